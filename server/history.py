@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 from ..plan import Plan, Protection
 from ..privacy.secagg.fewer_sites import protected_by
@@ -56,6 +56,21 @@ class Verdict(StrEnum):
     REFUSED = "refused"  # the site would not or could not do it
     ABSENT = "absent"  # no sign of life until the deadline
     LATE = "late"  # came after the round had closed
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A statement or warning about a run, shown once per ``code``.
+
+    A recorded notice keeps the text of its first occurrence, in ``round`` (0 if outside any round). ``num_rounds``
+    counts the rounds in which it occurred.
+    """
+
+    code: str
+    text: str
+    level: Literal["info", "warning"] = "warning"
+    round: int = 0
+    num_rounds: int = 0
 
 
 @dataclass(frozen=True, slots=True)

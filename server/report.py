@@ -9,6 +9,7 @@ import jinja2
 
 from .. import __version__
 from ..output import moment
+from .run_told import format_notice
 from .score_map import score_map
 
 WIDTH, HEIGHT = 640, 200
@@ -21,6 +22,7 @@ def render(run: Mapping[str, Any]) -> str:
         loader=jinja2.PackageLoader("foedus.server", "."), autoescape=True, undefined=jinja2.StrictUndefined
     )
     environment.filters["moment"] = moment
+    environment.filters["format_notice"] = format_notice
     rounds = [r for r in run["rounds"] if r["evaluation_metrics"]]
     names = sorted({name for r in rounds for name in r["evaluation_metrics"]})
     curves = [

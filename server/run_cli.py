@@ -11,7 +11,7 @@ import click
 from ..errors import ConnectionFailed, RoundFailed
 from ..output import emit, json_option, moment, table
 from .cli import ask_server, operator_option
-from .run_told import details, event_details, event_line, in_words, summary
+from .run_told import describe_notices, details, event_details, event_line, format_notice, in_words, summary
 
 
 @click.group()
@@ -44,7 +44,12 @@ def submit(plan: Path, model: Path | None, watching: bool, operator: Path, as_js
     checked, initial = (load(Plan, plan), model) if model else read_plan(plan)
     created = ask_server(operator, lambda stub: send(stub, checked, initial))
     if not watching:
-        emit(summary(created), f"run {created.id} ({created.name}) is {created.state}", as_json=as_json)
+        notices = describe_notices(created.notices)
+        text = f"run {created.id} ({created.name}) is {created.state}"
+        emit(summary(created) | {"notices": notices}, text, as_json=as_json)
+        if not as_json:
+            for notice in notices:
+                click.echo(format_notice(notice), err=True)
         return
     click.echo(f"run {created.id} ({created.name})", err=True)
     _follow(operator, created.id, as_json)
@@ -144,12 +149,18 @@ def _follow(operator: Path, id: str, as_json: bool) -> None:
 
     async def following(stub: Any) -> Any:
         last = None
+        shown: set[str] = set()
         async for event in stub.WatchRun(operations_pb2.RunRequest(run=id)):
             last = event.run
+            notices = describe_notices(notice for notice in last.notices if notice.code not in shown)
+            shown.update(notice.code for notice in last.notices)
             if as_json:
-                click.echo(json.dumps(event_details(event)))
-            else:
+                click.echo(json.dumps(event_details(event) | {"notices": notices}))
+                continue
+            if event.name != "notice_recorded":
                 click.echo(event_line(event))
+            for notice in notices:
+                click.echo(format_notice(notice))
         return last
 
     last = ask_server(operator, following)

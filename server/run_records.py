@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from ..clock import Clock
 from ..errors import RunStateError
 from ..plan import Plan
-from .history import Run, RunState, run_from
+from .history import Notice, Run, RunState, run_from
 from .journal import append_event
 from .noise_records import forget_secrets
 from .store import Store
@@ -85,6 +85,26 @@ class RunRecords:
         """Say what a run is waiting for, without changing its state."""
         with self.store.transaction(f"explaining run {id}") as db:
             db.execute("UPDATE runs SET reason = ? WHERE id = ? AND reason <> ?", (reason, id, reason))
+
+    def add_notice(self, id: str, notice: Notice, round: int) -> bool:
+        """Record that a notice occurred in a round, and return whether its code is new to the run."""
+        with self.store.transaction(f"recording a notice of run {id}") as db:
+            known = db.execute("SELECT 1 FROM notices WHERE run = ? AND code = ?", (id, notice.code)).fetchone()
+            db.execute(
+                "INSERT OR IGNORE INTO notices VALUES (?, ?, ?, ?, ?)",
+                (id, notice.code, round, notice.level, notice.text),
+            )
+        return known is None
+
+    def list_notices(self, id: str) -> list[Notice]:
+        """Return a run's recorded notices, one per code, oldest first."""
+        # SQLite takes the bare columns from the row that holds the minimum.
+        rows = self.store.query(
+            "SELECT code, text, level, min(round) AS first, sum(round > 0) FROM notices"
+            " WHERE run = ? GROUP BY code ORDER BY first, code",
+            id,
+        )
+        return [Notice(*row) for row in rows]
 
     def blobs_in_use(self) -> set[str]:
         """Digests of the models and of the optimizers' and aggregators' states that any run still needs.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ..output import moment, numbers, table
@@ -17,6 +18,7 @@ def in_words(found: Any) -> str:
         f"run {found.id} ({found.name}) is {found.state}" + (f": {found.reason}" if found.reason else ""),
         *_models_told(found, gossip=gossip),
         *([f"privacy {told}"] if (told := shown["privacy"]) else []),
+        *map(format_notice, shown["notices"]),
         "",
         table(
             (
@@ -43,6 +45,22 @@ def in_words(found: Any) -> str:
         ),
     ]
     return "\n".join(lines)
+
+
+def describe_notices(notices: Iterable[Any]) -> list[dict[str, Any]]:
+    """Convert notices to the objects that ``--json`` prints."""
+    return [
+        {"code": n.code, "level": n.level, "text": n.text, "round": n.round, "num_rounds": n.num_rounds}
+        for n in notices
+    ]
+
+
+def format_notice(notice: Mapping[str, Any]) -> str:
+    """Format one result of ``describe_notices`` as a line of text."""
+    label = "warning" if notice["level"] == "warning" else "note"
+    more = f" and {notice['num_rounds'] - 1} more" if notice["num_rounds"] > 1 else ""
+    when = f" (round {notice['round']}{more})" if notice["round"] else ""
+    return f"{label}{when}: {notice['text']}"
 
 
 def _models_told(found: Any, *, gossip: bool) -> list[str]:
@@ -111,6 +129,7 @@ def details(found: Any) -> dict[str, Any]:
     return summary(found) | {
         "plan": plan,
         "privacy": privacy_told(plan, [r.account_json for r in found.rounds]),
+        "notices": describe_notices(found.notices),
         "rounds": [
             {
                 "number": r.number,

@@ -175,6 +175,16 @@ MIGRATIONS: tuple[str, ...] = (
     """
     ALTER TABLE participations ADD COLUMN seal TEXT NOT NULL DEFAULT '';
     """,
+    """
+    CREATE TABLE notices (
+        run TEXT NOT NULL REFERENCES runs,
+        code TEXT NOT NULL,
+        round INTEGER NOT NULL,
+        level TEXT NOT NULL,
+        text TEXT NOT NULL,
+        PRIMARY KEY (run, code, round)
+    ) STRICT;
+    """,
 )
 
 

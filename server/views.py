@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import asdict
 
 from ..privacy.secagg.roster import Roster
 from ..protos.messages import Phase
@@ -12,6 +13,7 @@ from .federation import Federation
 from .feed import Happening
 from .history import Participation, Round, Run, RunState
 from .members import Member
+from .notices import list_notices
 from .registry import Standing
 
 # Of one message: with metrics and reasons of the greatest size they are half of what a message may hold.
@@ -35,6 +37,7 @@ def run(fed: Federation, record: Run) -> operations_pb2.Run:
         initial_sha256=record.initial_sha256,
         last_sha256=last,
         best_sha256=record.best_sha256 or "",
+        notices=[operations_pb2.Notice(**asdict(notice)) for notice in list_notices(fed, record)],
     )
 
 

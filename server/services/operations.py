@@ -55,10 +55,11 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         return views.run(self._fed, run)
 
     async def ListRuns(self, request: operations_pb2.ListRunsRequest, context: Context) -> operations_pb2.ListRunsReply:
-        """Every run, oldest first, without its plan: thousands must fit into one message."""
+        """Every run, oldest first, without plan and notices: thousands must fit into one message."""
         runs = [views.run(self._fed, run) for run in self._fed.runs.all()]
         for run in runs:
             run.ClearField("plan_json")
+            run.ClearField("notices")
         return operations_pb2.ListRunsReply(runs=runs)
 
     async def ShowRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.Run:
