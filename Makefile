@@ -6,8 +6,11 @@ VENV := .venv
 BIN := $(VENV)/bin
 BUILT_FROM := pyproject.toml $(wildcard aggregators/*.c)
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
+# Tests start hundreds of interpreters: let them share compiled bytecode, and keep each to one thread.
+TEST_ENV := PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=0 OMP_NUM_THREADS=1
+PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile
 
-.PHONY: help demo test flower check format protos baseline bench wheel clean
+.PHONY: help demo test test-slow test-all flower check format protos baseline bench wheel clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -18,7 +21,8 @@ help:
 	@echo '             PRIVACY=1: nobody can make out from the model whether a patient was in it;'
 	@echo '             COORDINATOR=asynchronous: a model whenever half of the updates are there;'
 	@echo '             COORDINATOR=gossip: models pass between the hospitals, and the server has none'
-	@echo 'make test    the tests; ARGS="-k layout" chooses some'
+	@echo 'make test    the quick tests, which cover every feature; ARGS="-k layout" chooses some'
+	@echo '             test-slow: exhaustive sweeps and tests that need outside services; test-all: both, and flower'
 	@echo 'make flower  the tests that need Flower'
 	@echo 'make check   format, lint, types, import rules, generated code'
 	@echo 'make bench   every benchmark, one JSON object each'
@@ -31,10 +35,18 @@ demo: $(VENV)/.installed-demo
 	$(BIN)/foedus demo $(if $(CLUSTER),shakespeare,heart)
 
 test: $(VENV)/.installed-dev
-	$(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile $(ARGS)
+	$(PYTEST) --tier=quick $(ARGS)
+
+test-slow: $(VENV)/.installed-dev
+	$(PYTEST) --tier=slow $(ARGS)
+
+test-all: $(VENV)/.installed-dev
+	$(PYTEST) $(ARGS)
+	$(MAKE) flower ARGS=
 
 flower: .venv-flower/.installed
-	.venv-flower/bin/python -m pytest tests/simulations/flower $(ARGS)
+	.venv-flower/bin/python -c 'import flwr'
+	$(TEST_ENV) .venv-flower/bin/python -m pytest tests/simulations/flower $(ARGS)
 
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .

@@ -1,6 +1,10 @@
-"""The same examples on every machine, however slow: a failure in continuous integration repeats here."""
+"""Suite-wide settings: test tiers, and the same random draws and generated examples on every machine."""
 
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
-settings.register_profile("repeatable", derandomize=True, deadline=None, max_examples=60)
+pytest_plugins = ["pytester", "seeding", "tiers"]
+
+settings.register_profile(
+    "repeatable", derandomize=True, deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("repeatable")

@@ -1,4 +1,4 @@
-"""The two commands a newcomer types fail with a sentence, and continuous integration with pytest's own status."""
+"""The Makefile sets up what it needs and names what is missing; CI fails when any step does."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def script(path: Path, body: str) -> Path:
 
 
 def run(folder: Path, *command: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "ARGS"))}
     return subprocess.run(
         command, cwd=folder, env=inherited | environment, capture_output=True, text=True, timeout=60, check=False
     )
@@ -85,23 +85,35 @@ def test_a_missing_python_is_named(checkout: Path) -> None:
     assert 'foedus needs Python 3.11 or newer and found no "no-such-python"' in made.stderr
 
 
-@pytest.mark.parametrize("status", [0, 1, 2, 5])
-def test_continuous_integration_ends_with_the_status_of_pytest(tmp_path: Path, status: int) -> None:
-    (tmp_path / ".ci").mkdir()
-    shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
-    script(tmp_path / "bin" / "make", "exit 0")
-    script(tmp_path / ".venv" / "bin" / "pytest", f'echo "pytest ran with $*"; exit {status}')
-    ran = run(tmp_path, ".ci/run", "-k", "x", PATH=f"{tmp_path / 'bin'}:{os.environ['PATH']}")
-    assert ran.returncode == status
-    assert "pytest ran with" in ran.stdout
-    assert " -k x\n" in ran.stdout
-    assert ("== all passed" in ran.stdout) == (status == 0)
+@pytest.fixture
+def ci(checkout: Path):
+    """Run the real CI script and Makefile; fake tools fail where their command line contains the given text."""
+    shutil.copytree(ROOT / ".ci", checkout / ".ci")
+    script(checkout / "benchmarks" / "constraints.txt", "")
+    script(checkout / "bin" / "git", "echo abc123")
+    tool = (
+        'line="$(basename "$0") $*"; echo "$line DEMO_JSON=" >> calls; echo .; case "$line" in *"$FAIL"*) exit 1; esac'
+    )
+    for name in ("python", "pip", "pytest", "ruff", "mypy", "lint-imports"):
+        for venv in (".venv", ".venv-flower"):
+            script(checkout / venv / "bin" / name, tool)
+    script(checkout / "protos" / "check.sh", tool)
+    return lambda fail: run(checkout, ".ci/run", FAIL=fail, PATH=f"{checkout / 'bin'}:{os.environ['PATH']}")
 
 
-def test_continuous_integration_stops_at_the_first_failure(tmp_path: Path) -> None:
-    (tmp_path / ".ci").mkdir()
-    shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
-    script(tmp_path / "bin" / "make", "exit 2")
-    ran = run(tmp_path, ".ci/run", PATH=f"{tmp_path / 'bin'}:{os.environ['PATH']}")
+def test_ci_runs_the_quick_tier_flower_and_a_part_of_the_slow_tier(checkout: Path, ci) -> None:
+    ran = ci("nothing")
+    assert ran.returncode == 0, ran.stderr
+    assert "== all passed" in ran.stdout
+    quick, flower, slow = (call.split() for call in calls(checkout) if "pytest" in call)
+    assert "--tier=quick" in quick
+    assert "tests/simulations/flower" in flower
+    assert {"--tier=slow", "--part=abc123"} <= set(slow)
+
+
+@pytest.mark.parametrize("fail", [".[dev]", "mypy", "--tier=quick", "flwr grpcio", "import flwr", "--tier=slow"])
+def test_ci_stops_at_a_failed_install_check_or_test(checkout: Path, ci, fail: str) -> None:
+    ran = ci(fail)
     assert ran.returncode == 2
-    assert "failed with 2: make check" in ran.stderr
+    assert "all passed" not in ran.stdout
+    assert fail in calls(checkout)[-1]

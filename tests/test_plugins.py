@@ -1,0 +1,70 @@
+"""The suite's own plugins: every test belongs to one tier and one part, and random draws repeat."""
+
+import re
+from pathlib import Path
+
+import pytest
+from tiers import SLOW_PARTS
+
+SWEEP = """
+import pytest
+pytestmark = pytest.mark.slow
+def test_long(): pass
+@pytest.mark.quick
+def test_short(): pass
+@pytest.mark.quick("{case}")
+@pytest.mark.parametrize("n", [1, 2])
+def test_sweep(n): pass
+"""
+DRAWS = """
+import os, random, secrets, numpy, pytest
+@pytest.fixture(scope="module")
+def shared(): return os.urandom(8).hex()
+@pytest.mark.parametrize("name", ["first", "second"])
+def test_draw(name, shared):
+    print("\\ndrawn", shared, secrets.token_hex(8), random.random(), numpy.random.default_rng().random())
+"""
+
+
+@pytest.fixture(autouse=True)
+def _only_our_plugins(monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("support")))
+
+
+def selected(pytester, *options):
+    _, calls = pytester.inline_genitems("-p", "tiers", *options)
+    return [item.name for item in calls.getcall("pytest_collection_finish").session.items]
+
+
+def test_every_test_is_in_one_tier(pytester):
+    pytester.makepyfile(test_a="def test_plain(): pass", test_b=SWEEP.format(case=2))
+    assert selected(pytester, "--tier=quick") == ["test_plain", "test_short", "test_sweep[2]"]
+    assert selected(pytester, "--tier=slow") == ["test_long", "test_sweep[1]"]
+    assert len(selected(pytester)) == 5
+
+
+def test_parts_cover_a_tier_once(pytester):
+    pytester.makepyfile(**{f"test_{n}": f"def test_{n}(): pass" for n in range(9)})
+    parts = [selected(pytester, f"--part={0xFDAE260 + n:x}") for n in range(SLOW_PARTS)]
+    assert all(parts)
+    assert sorted(name for part in parts for name in part) == [f"test_{n}" for n in range(9)]
+
+
+def test_unknown_quick_case_is_an_error(pytester):
+    pytester.makepyfile(SWEEP.format(case=3))
+    result = pytester.runpytest("-p", "tiers")
+    assert result.ret != 0
+    assert "test_sweep has no case ['3']" in result.stdout.str()
+
+
+def test_draws_depend_on_seed_and_test_name_only(pytester):
+    pytester.makepyfile(DRAWS)
+
+    def draws(*options):
+        return re.findall(r"drawn (.*)", pytester.runpytest_subprocess("-p", "seeding", "-s", *options).stdout.str())
+
+    first, second = draws()
+    assert first != second
+    assert draws("-k", "second") == [second]
+    assert set(draws("--seed=1")[1].split()).isdisjoint(second.split())
