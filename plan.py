@@ -23,6 +23,8 @@ Protection = Literal["none", "masks", "groups", "sketch", "shares"]
 PROTECTIONS: tuple[Protection, ...] = get_args(Protection)
 
 SEED_LIMIT = 1 << 63
+MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the sum
+DEFAULT_MIN_SITES = 5  # what a site that requires protection expects
 
 
 class Cohort(Settings):
@@ -241,7 +243,8 @@ class SecureAggregation(Settings):
     unit; unset, as many as a sum in 32-bit words has room for. A site with ``examples_per_weight`` examples
     weighs 1 in a weighted mean, one with 1024 times as many or more weighs 1024. No stage goes on with fewer than
     ``min_sites`` sites, of which ``colluders`` may be in league with the server; unset, a fifth, rounded up.
-    A site's own policy may demand more of all of this.
+    Under "masks", a sum has at least ``min_honest`` sites beside the colluders, and the defaults of both limits are
+    lowered for a small cohort (``Plan.resolve_secure_defaults``). A site's own policy may demand more of all of this.
 
     Groups have ``group_size`` sites or more, and are drawn once for a run or anew for every round
     (``regroup``). Of the sites that share sketches or updates, ``wrong_holders`` may answer falsely and
@@ -257,7 +260,8 @@ class SecureAggregation(Settings):
     clip_norm: Positive = 10.0
     scale: Positive | None = None
     examples_per_weight: PositiveInt = 1
-    min_sites: Annotated[int, Field(ge=2)] = 5
+    min_sites: Annotated[int, Field(ge=2)] = DEFAULT_MIN_SITES
+    min_honest: Literal[2, 3] = 3
     colluders: Annotated[int, Field(ge=0)] | None = None
     group_size: Annotated[int, Field(ge=2)] = 5
     regroup: Literal["run", "round"] = "run"
@@ -476,6 +480,29 @@ class Plan(Settings):
                 'coordinator gossip needs a table gossip, such as topology = "ring", and no other has a use for one'
             )
         return self
+
+    @model_validator(mode="after")
+    def _apply_secure_defaults(self) -> Plan:
+        # Done here because serialization loses the difference between a default and an explicit value.
+        object.__setattr__(self, "secure", self.resolve_secure_defaults())
+        return self
+
+    def resolve_secure_defaults(self) -> SecureAggregation:
+        """Return ``secure`` with its unset limits lowered to fit masked rounds of three or four sites."""
+        secure, cohort = self.secure, self.cohort
+        if self.protection != "masks":
+            return secure
+        selected, quorum = cohort.sites_needed, cohort.fewest_updates
+        if self.buffer is not None:
+            selected = self.buffer.size
+            quorum = cohort.quorum or (selected if selected >= DEFAULT_MIN_SITES else MIN_MASKED_SITES)
+        lowered = {}
+        if "min_sites" not in secure.model_fields_set and quorum < DEFAULT_MIN_SITES:
+            lowered["min_sites"] = max(MIN_MASKED_SITES, quorum)
+        sums_of_three = min(selected, lowered.get("min_sites", selected)) <= MIN_MASKED_SITES
+        if "min_honest" not in secure.model_fields_set and sums_of_three and secure.colluders != 0:
+            lowered["min_honest"] = 2
+        return secure.model_copy(update=lowered)
 
     @property
     def fewest_updates(self) -> int:

@@ -9,9 +9,11 @@ import grpc
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..errors import ConfigError
-from ..files import private_folder
+from ..files import private_folder, write
 from ..privacy.signing_keys import public_key, read_signing_key
 from ..protos.channel import SERVER_NAME, secure_channel
+
+PIN_ROSTER_KEY = "get the output of 'foedus roster key' from the operator and run 'foedus site pin-roster-key KEY'"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +53,7 @@ class SiteHome:
 
     @property
     def roster_key(self) -> Path:
-        """The key that signs rosters, in hex: pinned when joining, never changed afterwards."""
+        """The key that signs rosters, in hex: pinned when joining or by the administrator, never by the server."""
         return self.path / "roster-key.pub"
 
     @property
@@ -162,7 +164,7 @@ class SiteHome:
         return read_signing_key(self._read(self.signing_key), str(self.signing_key))
 
     def pinned_roster_key(self) -> bytes | None:
-        """The Ed25519 key, 32 bytes, that signs rosters; None if the invitation named none.
+        """The Ed25519 key, 32 bytes, that signs rosters; None if none is pinned.
 
         Raises:
             ConfigError: the file cannot be read, or holds no such key.
@@ -170,6 +172,21 @@ class SiteHome:
         if not self.roster_key.exists():
             return None
         return public_key(self._read(self.roster_key).decode(errors="replace").strip(), str(self.roster_key))
+
+    def pin_roster_key(self, key: str) -> None:
+        """Pin the operator's public roster key, given in hex. Pinning the same key again does nothing.
+
+        Raises:
+            ConfigError: the home is not enrolled, the text is not a key, or another key is pinned.
+        """
+        self.credentials()
+        new, pinned = public_key(key.strip().lower(), "the roster key"), self.pinned_roster_key()
+        if pinned is not None and pinned != new:
+            raise ConfigError(
+                f"{self.path} has pinned another roster key, {pinned.hex()}",
+                hint=f"confirm the new key with the operator, then delete {self.roster_key} and try again",
+            )
+        write(self.roster_key, f"{new.hex()}\n")
 
     def _read(self, path: Path) -> bytes:
         try:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import time
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field, PositiveInt, field_validator, model_validator
 
 from ..configuration import Settings
 from ..errors import BudgetExhausted, PolicyRefused, SiteVeto
-from ..plan import PROTECTIONS, Name, Protection
+from ..plan import MIN_MASKED_SITES, PROTECTIONS, Name, Protection
 from ..privacy.secagg.descriptor import Mode
 from ..privacy.secagg.policy import SumPolicy
 from .config import quoted
@@ -43,6 +43,8 @@ class TaskPolicy(Settings):
 class SumSettings(Settings):
     """What a site demands of a secure sum, whatever the server asks for.
 
+    The defaults are lowered for a site that allows plain updates and sets no limit here (``Policy.for_updates``).
+
     Attributes:
         min_sites: fewest sites at any stage.
         min_survivors: fewest sites in a sum.
@@ -52,6 +54,8 @@ class SumSettings(Settings):
         regrouping: whether groups may be drawn anew in every round, which lets more be worked out.
         trainings_per_model: in how many rounds an update of one model may be sent; with 2, once more after a round
             that came to nothing once its sum was open, to a server that is trusted not to make up such rounds.
+        repeat_starts: further cases in which a model may be trained from again: "same-participants" (every sum is over
+            exactly the same sites) and "dp-sgd" (the training is charged against the dataset's ``max_epsilon``).
         unequal_weights: whether a sum may weigh one update more than another, which can show the whole of one.
         mixed_models: whether the updates in a sum may start from different models, as those of asynchronous runs do; to
             a server that is trusted not to choose models so that one update is left.
@@ -66,6 +70,7 @@ class SumSettings(Settings):
     colluding_percent_in_groups: Annotated[int, Field(ge=0, lt=100)] = 20
     regrouping: bool = False
     trainings_per_model: PositiveInt = 1
+    repeat_starts: tuple[Literal["same-participants", "dp-sgd"], ...] = ()
     unequal_weights: bool = False
     mixed_models: bool = False
     min_noise_multiplier: Annotated[float, Field(ge=0)] = 0.0
@@ -102,8 +107,41 @@ class Policy(Settings):
     analytics: QuerySettings = QuerySettings()
     peers: dict[PeerName, PeerKey] = Field(default_factory=dict)
 
+    @property
+    def relaxed(self) -> bool:
+        """Whether the site allows plain updates and sets no secure aggregation limit of its own."""
+        return "none" in self.protections and self.secure.model_fields_set <= {"repeat_starts"}
+
+    def for_updates(self, mode: Mode, *, noised: bool = False, dp_sgd_task: str | None = None) -> SumPolicy:
+        """Return the limits for securely aggregating values that a plain run would send unmasked.
+
+        Args:
+            mode: the secure aggregation mode.
+            noised: whether the sum has distributed DP noise. Its ε depends on the assumed share of colluders, which
+                is therefore not relaxed.
+            dp_sgd_task: the task, if the update is trained with DP-SGD.
+        """
+        limits = self.for_sums()
+        if not self.relaxed:
+            budgeted = dp_sgd_task is not None and self.limits_of(self.dataset_of(dp_sgd_task)).max_epsilon is not None
+            return replace(limits, repeats="always") if budgeted and "dp-sgd" in self.secure.repeat_starts else limits
+        limits = replace(limits, repeats="always", mixed_models=True)
+        if mode is not Mode.MASKS:
+            return limits
+        fewest = min(limits.min_sites, max(MIN_MASKED_SITES, self.smallest_cohort))
+        percent = limits.colluding_percent if noised else 0
+        return replace(limits, min_sites=fewest, min_survivors=fewest, min_honest=2, colluding_percent=percent)
+
+    def for_queries(self) -> SumPolicy:
+        """Return the limits for federated analytics: strict, except for an explicit ``analytics.min_sites``."""
+        limits = self.for_sums()
+        if not self.relaxed:
+            return limits
+        fewest = min(limits.min_sites, self.analytics.min_sites)
+        return replace(limits, min_sites=fewest, min_survivors=fewest)
+
     def for_sums(self) -> SumPolicy:
-        """The same as ``privacy.secagg`` asks it."""
+        """Return the limits of ``[secure]``, without any relaxation."""
         wanted = self.secure
         return SumPolicy(
             modes=frozenset(Mode[name.upper()] for name in self.protections if name != "none"),
@@ -114,6 +152,7 @@ class Policy(Settings):
             colluding_percent_in_groups=wanted.colluding_percent_in_groups,
             regrouping=wanted.regrouping,
             trainings_per_model=wanted.trainings_per_model,
+            repeats="same-participants" if "same-participants" in wanted.repeat_starts else "never",
             unequal_weights=wanted.unequal_weights,
             mixed_models=wanted.mixed_models,
             min_noise_multiplier=wanted.min_noise_multiplier,
@@ -235,7 +274,7 @@ def check_round(
         return _no(
             SiteVeto, f"the run's protection is {protection}, the site's policy allows {', '.join(policy.protections)}"
         )
-    if prepares and not policy.secure.mixed_models:
+    if prepares and not (policy.relaxed or policy.secure.mixed_models):
         return _no(
             SiteVeto,
             "the run sums updates that start from different models, the site's policy does not allow "

@@ -22,8 +22,10 @@ from ..layout import Layout, Role
 from ..modelfile import Model, ModelFile, write_model
 from ..plan import Gossip, LocalTraining, Plan, Protection
 from ..privacy.accounting.prices import price
+from ..privacy.secagg.descriptor import Mode
 from ..privacy.secagg.protectable import require_protectable, require_protectable_model
 from ..privacy.secagg.ready_sites import as_one_round
+from ..privacy.secagg.small_cohorts import fit_cohort_to_masks
 from ..privacy.secagg.terms import weighs_examples
 from ..protos.bounds import MAX_REASON_LENGTH
 from ..protos.messages import Evaluation, Heartbeat, Hello, Phase, Ready, Refusal, TaskOffer, UploadHeader, Work
@@ -73,7 +75,7 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
     installed = tasks[task].task
     received = ModelFile.open(model).read() if model else installed.initial(0)
     received.layout.require(installed.layout(), f"task {task!r}")
-    wanted = load(Plan, plan) if plan else None
+    wanted = fit_cohort_to_masks(load(Plan, plan)) if plan else None
     training = wanted.training if wanted else LocalTraining(steps=1)
     job = TrainingJob(
         run=RUN,
@@ -155,7 +157,8 @@ def _rehearsed(plan: Plan, policy: Policy, received: Model, result: LocalResult,
         return None
     floats = np.frombuffer(b"".join(update_blocks(received, result.model)), "<f4", received.layout.num_trainable)
     weight = weight_of(result.num_examples, plan.secure.examples_per_weight) if weighs_examples(plan) else None
-    return rehearse(floats, weight, as_one_round(plan), policy.for_sums(), scratch)
+    limits = policy.for_updates(Mode[plan.protection.upper()], noised=plan.secure.noise != "none")
+    return rehearse(floats, weight, as_one_round(plan), limits, scratch)
 
 
 def _holds(gossip: Gossip | None, rehearsal: Rehearsal | None) -> str:

@@ -47,7 +47,7 @@ def preview_query(home: Path, path: Path, folder: Path) -> dict[str, Any]:
     """
     place = SiteHome(home)
     config, policy, query = load(SiteConfig, place.config), load(Policy, place.policy), load(Query, path)
-    sums = policy.for_sums()
+    sums = policy.for_queries()
     num_sites = max(sums.min_sites, sums.min_survivors, query.min_sites)
     require_allowed(policy, query, num_sites, datetime.now().time())
     if config.records is None:

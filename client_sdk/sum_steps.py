@@ -15,9 +15,9 @@ from ..errors import ConfigError, SecureSumFailed
 from ..privacy.analytics.query import Query
 from ..privacy.analytics.sessions import guarded, require_session
 from ..privacy.certificates import read_identity
-from ..privacy.secagg.codes import AbortCode, Refusal, refusal_of
-from ..privacy.secagg.descriptor import Mode, SessionDescriptor
-from ..privacy.secagg.joining import join, require_unused
+from ..privacy.secagg.codes import AbortCode, Refusal, abort, refusal_of
+from ..privacy.secagg.descriptor import Mode, Noise, SessionDescriptor
+from ..privacy.secagg.joining import UNVERIFIED_ROSTER, join, require_unused
 from ..privacy.secagg.masking import mask
 from ..privacy.secagg.member import Local, Member
 from ..privacy.secagg.messages import Offer, unframe
@@ -28,8 +28,8 @@ from ..privacy.secagg.sharing_updates import share_update
 from ..privacy.secagg.site import receive
 from ..privacy.secagg.sketching import share_sketch
 from ..privacy.secagg.state import SiteState, Stage, Step
-from ..protos.messages import Phase, Work
-from .home import SiteHome
+from ..protos.messages import Assignment, Phase, Question, Work
+from .home import PIN_ROSTER_KEY, SiteHome
 from .policy import Policy
 from .sum_files import SumFiles
 from .sum_store import SumStore
@@ -57,31 +57,53 @@ class SumSteps:
         return SumFiles(self.home.sum_files)
 
     def member(self) -> Member:
-        """Who this site is.
+        """Return this site's identity and unrelaxed limits.
 
         Raises:
-            ConfigError: it has no signing key, or has pinned no roster key.
+            ConfigError: it has no signing key, or its policy needs a roster key and none is pinned.
         """
         federation = read_identity(self.home.certificate.read_bytes()).federation
-        key, operator_key = self.home.signer(), self.home.pinned_roster_key()
-        if key is None or operator_key is None:
+        key, operator_key, policy = self.home.signer(), self.home.pinned_roster_key(), load(Policy, self.home.policy)
+        if key is None:
             raise ConfigError(
-                f"this site has {'no signing key' if key is None else 'pinned no roster key'}, so it takes part in no "
-                "secure sum",
-                hint="ask the operator to run 'foedus roster key', and join again with a new invitation",
+                "this site has no signing key, so it takes part in no secure sum",
+                hint="join again with a new invitation",
             )
-        return Member(key, federation, operator_key, load(Policy, self.home.policy).for_sums(), self.files)
+        if operator_key is None and not policy.relaxed:
+            raise ConfigError(f"this site has pinned no roster key, which its policy needs: {PIN_ROSTER_KEY}")
+        return Member(key, federation, operator_key, policy.for_sums(), self.files)
 
-    def join(self, offer: bytes, work: Work, local: Local, query: Query | None) -> Step | Refusal:
+    def _load_member_for(
+        self, session: SessionDescriptor, order: Assignment | Question | None = None, *, query: bool = False
+    ) -> Member:
+        """Return this site's identity with the limits that apply to a session.
+
+        Raises:
+            ConfigError: as ``member``, or the session needs a roster key and none is pinned.
+        """
+        member, policy, noised = self.member(), load(Policy, self.home.policy), session.noise is not Noise.NONE
+        # Invented participants would expose an answer that never leaves in plain, or void the ε in the ledger.
+        if member.operator_key is None and (query or noised):
+            use = "federated analytics" if query else "distributed DP"
+            raise ConfigError(f"this site has pinned no roster key, which {use} needs: {PIN_ROSTER_KEY}")
+        if query:
+            return replace(member, policy=policy.for_queries())
+        task = order.task if isinstance(order, Assignment) and order.privacy is not None else None
+        return replace(member, policy=policy.for_updates(session.mode, noised=noised, dp_sgd_task=task))
+
+    def join(
+        self, offer: bytes, work: Work, local: Local, query: Query | None, order: Assignment | Question | None = None
+    ) -> Step | Refusal:
         """Answer an offer, or say why it is left alone.
 
         Raises:
             SecureSumFailed: it is no offer.
             ConfigError, StoreError: this site is not ready for secure sums, or its state cannot be kept.
         """
-        member = self.member()
+        session = SessionDescriptor.from_bytes(Offer.from_bytes(unframe(offer)[2]).descriptor)
+        member = self._load_member_for(session, order, query=query is not None)
         self._note_roster(offer, member)
-        if refusal := self._elsewhere(offer, work, query):
+        if refusal := self._elsewhere(session, work, query):
             return refusal
         # A query may be asked again; what it gives away is held against what was answered.
         trainings = () if query else self.store.trainings(local.base_digest.hex(), work)
@@ -97,7 +119,8 @@ class SumSteps:
         Raises:
             FoedusError: as ``receive`` of ``privacy.secagg.site``; ConfigError and StoreError as ``join``.
         """
-        member = self.member()
+        # After the offer, relaxed limits matter only for the staleness weights of the survivors.
+        member = self._load_member_for(state.descriptor) if state.descriptor.staleness else self.member()
         step = receive(state, message, member)
         if state.descriptor.whole:  # of sites that differ, so many may tell the server what they have sent
             fewest = state.descriptor.colluders + member.policy.min_honest
@@ -111,8 +134,14 @@ class SumSteps:
             return {}
         return boxes_wanted(state) if unframe(message)[1] == state.descriptor.sid else {}
 
-    def mask(self, state: SiteState, update: Callable[[SessionDescriptor], Update], weight: int | None) -> Step:
-        """Mask an update, or share it as it is, unless one of its model was sent in another session meanwhile.
+    def mask(
+        self,
+        state: SiteState,
+        update: Callable[[SessionDescriptor], Update],
+        weight: int | None,
+        order: Assignment | Question | None = None,
+    ) -> Step:
+        """Mask an update, or share it as it is, if the policy still allows the session.
 
         Raises:
             InvalidUpdate: the update cannot be used.
@@ -120,7 +149,7 @@ class SumSteps:
             ConfigError: as ``join``.
         """
         session = state.descriptor
-        if refusal := self._used_meanwhile(state):
+        if refusal := self._recheck(state, order):
             step = Step(state.ended(refusal), refusal=refusal)
         elif session.mode is Mode.SHARES:
             step = share_update(state, update(session), self.member())
@@ -149,27 +178,33 @@ class SumSteps:
 
     def _note_roster(self, offer: bytes, member: Member) -> None:
         """A roster that the operator has signed is the newest seen from now on, whatever becomes of the offer."""
+        if member.operator_key is None:
+            return
         roster = Roster.from_bytes(Offer.from_bytes(unframe(offer)[2]).roster)
         with suppress(SecureSumFailed):
             roster.verify(member.operator_key, federation=member.federation, at_least=self.store.roster_version() + 1)
             self.store.note_roster(roster.version)
 
-    def _used_meanwhile(self, state: SiteState) -> Refusal | None:
-        """Why an update must not be sent any more, since a session that was joined beside this one was faster."""
+    def _recheck(self, state: SiteState, order: Assignment | Question | None) -> Refusal | None:
+        """Check a joined session again: the policy may be stricter by now, or another session used the model."""
         session = state.descriptor
         if session.whole:
             return None
         work = Work(session.run, session.round, Phase.TRAIN)
+        policy = self._load_member_for(session, order).policy
         try:
+            if state.roster_version == UNVERIFIED_ROSTER and not load(Policy, self.home.policy).relaxed:
+                raise abort(AbortCode.POLICY, "the session was joined without verifying the roster")
+            if session.mode is not Mode.GROUPS:  # there the state has the descriptor of one group only
+                policy.require(session)
             trainings = self.store.trainings(state.base_digest.hex(), work)
-            require_unused(state.asked, trainings, self.member().policy)
+            require_unused(state.asked, trainings, policy, session)
         except SecureSumFailed as error:
             return refusal_of(error)
         return None
 
-    def _elsewhere(self, offer: bytes, work: Work, query: Query | None) -> Refusal | None:
+    def _elsewhere(self, session: SessionDescriptor, work: Work, query: Query | None) -> Refusal | None:
         """Why an offer cannot be of this work, whose state alone it is held against."""
-        session = SessionDescriptor.from_bytes(Offer.from_bytes(unframe(offer)[2]).descriptor)
         if (session.run, session.round) != (work.run, work.round):
             reason = f"the session is of round {session.round} of run {session.run}, the assignment of {work}"
             return Refusal(AbortCode.POLICY, reason)

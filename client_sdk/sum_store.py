@@ -21,7 +21,7 @@ from ..privacy.event_json import read, written
 from ..privacy.events import Event
 from ..privacy.secagg.descriptor import Mode
 from ..privacy.secagg.encoding import SITE_ID_BYTES
-from ..privacy.secagg.reuse import Training
+from ..privacy.secagg.reuse import Training, find_fixed_cohort
 from ..privacy.secagg.state import SiteState
 from ..privacy.secagg.stored import restored, stored
 from ..privacy.secrets import Secret
@@ -224,7 +224,7 @@ class SumStore:
                 session.attempt,
                 state.base_digest.hex(),
                 session.colluders,
-                b"".join(sorted(state.summed)) or None,
+                b"".join(sorted(state.summed or find_fixed_cohort(session))) or None,
             ),
         )
 

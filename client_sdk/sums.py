@@ -37,7 +37,10 @@ log = logging.getLogger(__name__)
 
 MAX_WAITING = 64  # messages of the server, each of ``SECURE_BYTES`` at most
 _LEAVING = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # where the update leaves, or may leave again
-MODEL_REUSED = "; two sums from one model tell updates apart, so begin with a model that nobody has trained from"
+MODEL_REUSED = (
+    "; the difference of two sums can reveal an update: begin with a model that nobody has trained from, or ask the "
+    "site about secure.repeat_starts"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +159,7 @@ class Sums:
                 joined = state is not None and state.descriptor.sid == self._current.get(work)
                 if state is not None and joined and _same_work(self._order(work), order):
                     if state.stage in _LEAVING.get(state.descriptor.mode, (Stage.DELIVERED, Stage.MASKED)):
-                        step = await asyncio.to_thread(self._steps.mask, state, update, weight)
+                        step = await asyncio.to_thread(self._steps.mask, state, update, weight, order)
                         if step.refusal is not None:
                             self._leave(work, step.refusal)
                         return step
@@ -226,7 +229,7 @@ class Sums:
             if expected is None or expected.local is None:
                 self._keep_early(heard.message)
                 return
-            step = await asyncio.to_thread(self._steps.join, body, work, expected.local, expected.query)
+            step = await asyncio.to_thread(self._steps.join, body, work, expected.local, expected.query, expected.order)
         else:
             state = await asyncio.to_thread(self.store.find, work.run, work.round)
             if state is None or state.descriptor.sid != sid:

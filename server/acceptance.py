@@ -8,17 +8,19 @@ from ..errors import ConfigError, FoedusError
 from ..modelfile import ModelFile
 from ..plan import Plan
 from ..privacy.secagg.protectable import require_protectable_model
+from ..privacy.secagg.small_cohorts import fit_cohort_to_masks
 from ..privacy.site_privacy import with_noise
 from ..privacy.site_privacy_checks import require_model_for_site_privacy
 from .judging import require_coherent
 
 
 def accepted_plan(plan: Plan) -> Plan:
-    """The plan as it is run: with the noise that its privacy asks for.
+    """The plan as it is run: with a cohort that can be masked, and the noise that its privacy asks for.
 
     Raises:
         ConfigError: it asks for what cannot be done.
     """
+    plan = fit_cohort_to_masks(plan)
     require_coherent(plan)
     return with_noise(plan)
 

@@ -102,6 +102,7 @@ async def submit(stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Pa
     """
     size = await asyncio.to_thread(lambda: ModelFile.open(model).path.stat().st_size)
     sha256 = await asyncio.to_thread(sha256_file, model)
+    plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
 
     async def messages() -> AsyncIterator[operations_pb2.SubmitMessage]:
         header = operations_pb2.SubmitHeader(

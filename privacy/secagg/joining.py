@@ -15,11 +15,12 @@ from .keys import commitment, fresh_secret, public_key
 from .member import Local, Member
 from .messages import Keys, Offer, unframe
 from .policy import SumPolicy
-from .reuse import Training, reuse_fault
+from .reuse import Training, check_same_participants, reuse_fault
 from .roster import Roster
 from .signing import Kind, sign
 from .state import SiteState, Stage, Step, answered
 
+UNVERIFIED_ROSTER = 0  # in place of the version, which starts at 1
 MAX_OFFER_BYTES = 2 << 20
 MAX_SHARED = 2  # each attempt draws other sketches of the same update, and lets each colluder ask another question
 
@@ -52,7 +53,8 @@ def _joined(message: bytes, member: Member, local: Local, previous: SiteState | 
     session, roster = SessionDescriptor.from_bytes(offer.descriptor), Roster.from_bytes(offer.roster)
     if kind is not Kind.OFFER or sid != session.sid:
         raise abort(AbortCode.BAD_MESSAGE, "the message is not the offer of the session that it names")
-    roster.verify(member.operator_key, federation=member.federation, at_least=local.roster_version)
+    if member.operator_key is not None:
+        roster.verify(member.operator_key, federation=member.federation, at_least=local.roster_version)
     if session.federation != member.federation or session.roster_digest != roster.digest:
         raise abort(AbortCode.POLICY, "the session names another federation or another roster")
     site, keys = member.site, roster.by_id
@@ -63,7 +65,7 @@ def _joined(message: bytes, member: Member, local: Local, previous: SiteState | 
     member.policy.require(session)
     _require_same_work(session, local)
     _require_own_staleness(session, site, local)
-    require_unused(session.participants, local.trainings, member.policy)
+    require_unused(session.participants, local.trainings, member.policy, session)
     _require_fresh(session, previous)
     asked = session.participants
     if session.mode is Mode.GROUPS:
@@ -74,7 +76,7 @@ def _joined(message: bytes, member: Member, local: Local, previous: SiteState | 
         descriptor=session,
         site=site,
         public_keys=tuple(keys[other] for other in session.participants),
-        roster_version=roster.version,
+        roster_version=UNVERIFIED_ROSTER if member.operator_key is None else roster.version,
         base_digest=local.base_digest,
         seal_key=fresh_secret(),
         mask_key=fresh_secret(),
@@ -114,18 +116,27 @@ def _require_same_group(session: SessionDescriptor, local: Local) -> None:
         raise abort(AbortCode.BAD_GROUPING, reason)
 
 
-def require_unused(asked: Collection[bytes], trainings: Sequence[Training], policy: SumPolicy) -> None:
+def require_unused(
+    asked: Collection[bytes], trainings: Sequence[Training], policy: SumPolicy, session: SessionDescriptor | None = None
+) -> None:
     """Check that what other rounds have summed of a model does not tell updates apart with what is summed now.
 
     Args:
         asked: the ids of all participants; where sums are over groups, of all groups.
         trainings: in which this site has sent an update of the model.
         policy: this site's.
+        session: needed to recognize a repeat with the same participants.
 
     Raises:
         SecureSumFailed: "policy", with "model-reused" at the beginning.
     """
-    if fault := reuse_fault(asked, trainings, policy.min_honest, policy.trainings_per_model):
+    if policy.repeats == "always":
+        return
+    fault = reuse_fault(asked, trainings, policy.min_honest, policy.trainings_per_model)
+    if fault and policy.repeats == "same-participants" and session is not None:
+        difference = check_same_participants(session, trainings)
+        fault = f"{fault}; {difference}" if difference else ""
+    if fault:
         raise abort(AbortCode.POLICY, fault)
 
 

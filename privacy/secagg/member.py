@@ -52,14 +52,15 @@ class Member:
     Attributes:
         key: its Ed25519 identity.
         federation: the federation it has joined.
-        operator_key: the Ed25519 key, pinned at enrolment, that signs rosters.
+        operator_key: the pinned Ed25519 key that signs rosters. With None the roster is not verified, so masking
+            protects against an honest-but-curious server only.
         policy: its conditions.
         files: where it keeps what is long.
     """
 
     key: Ed25519PrivateKey = field(repr=False)
     federation: str
-    operator_key: bytes
+    operator_key: bytes | None
     policy: SumPolicy
     files: Files = field(default=NoFiles(), repr=False, compare=False)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Literal
 
 from ...errors import ConfigError, SecureSumFailed
 from .codes import AbortCode, abort
@@ -32,6 +33,7 @@ class SumPolicy:
         regrouping: whether groups may be drawn anew in every round of a run.
         trainings_per_model: in how many rounds an update of one model may be sent. With more than 1 the sums that this
             site sees tell of no few sites, but it does not see those that are opened without it.
+        repeats: when a model may be trained from again regardless of ``trainings_per_model``.
         unequal_weights: whether a sum may weigh one update more than another; its remainders by a common divisor of
             weights then show the others' rest: up to the whole of an update.
         mixed_models: whether the updates in a sum may start from different models, as those of asynchronous runs do. A
@@ -57,6 +59,7 @@ class SumPolicy:
     regrouping: bool = False
     unequal_weights: bool = False
     trainings_per_model: int = 1
+    repeats: Literal["never", "same-participants", "always"] = "never"
     mixed_models: bool = False
     clip_norms: tuple[float, float] = (1e-6, 1e6)
     scales: tuple[float, float] = (1.0, 2.0**40)

@@ -156,9 +156,9 @@ def _by_mode(plan: Plan) -> tuple[tuple[bool, str], ...]:
                 (bool(wanted.pre), "aggregator.pre mixes single updates, which the server does not see"),
                 (wanted.reject_norm is not None, "the server sees no update's norm: leave aggregator.reject_norm out"),
                 (
-                    asked < colluding + HONEST_BESIDE_COLLUDERS,
+                    asked < colluding + plan.secure.min_honest,
                     f"{asked} sites are asked, of whom {colluding} may collude, and sites expect "
-                    f"{HONEST_BESIDE_COLLUDERS} others: lower secure.colluders, or ask more sites",
+                    f"{plan.secure.min_honest} others: lower secure.colluders, or ask more sites",
                 ),
             )
         case "groups":

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from .descriptor import Mode, SessionDescriptor
+
 Cohort = frozenset[bytes]
 
 
@@ -19,8 +21,7 @@ class Training:
     Attributes:
         run, round: which.
         colluders: how many of those asked may collude with the server.
-        summed: the sites in the sum that enough sites have acknowledged; None if this site has not seen that they have,
-            and so does not know what was opened.
+        summed: the sites in the only sum that can have been opened; None if this site does not know them.
     """
 
     run: str
@@ -32,6 +33,22 @@ class Training:
     def work(self) -> tuple[str, int]:
         """The round; of its attempts one at the most is opened."""
         return self.run, self.round
+
+
+def find_fixed_cohort(session: SessionDescriptor) -> Cohort:
+    """Return the participants if the session can open only the sum over all of them, else the empty set."""
+    fixed = session.mode is Mode.MASKS and not session.staleness and session.needed_survivors == session.num_sites
+    return frozenset(session.participants if fixed else ())
+
+
+def check_same_participants(session: SessionDescriptor, earlier: Sequence[Training]) -> str:
+    """Return why the session may sum other sites than the earlier sums of its model did, or "" if it cannot."""
+    cohort = find_fixed_cohort(session)
+    if not cohort:
+        return "a repeat needs synchronous masks that tolerate no dropout (remove cohort.quorum and over_selection)"
+    if any(training.summed != cohort for training in earlier):
+        return "an earlier sum of this model was, or may have been, over other participants"
+    return ""
 
 
 def reuse_fault(participants: Collection[bytes], earlier: Sequence[Training], min_honest: int, most: int) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
-from ...plan import Plan
+from ...plan import DEFAULT_MIN_SITES, Plan
 from .descriptor import Mode, Noise, SessionDescriptor
 from .grouping import colluders_in_group, fewest_in_group, group_threshold
 from .holders import Reserves, answers_needed, widest_packing
@@ -239,4 +239,8 @@ def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> Terms:
                 wrong_holders=reserves.wrong_holders,
             )
         case _:
-            return replace(masked_terms(n, colluders, max(least, quorum)), min_sites=least)
+            # Up to the quorum, meeting the limits of sites that require protection costs no dropout tolerance.
+            strict = min(quorum, max(DEFAULT_MIN_SITES, least))
+            least = max(wanted.min_sites, colluders + wanted.min_honest, strict)
+            survivors = max(least, quorum, math.ceil(n / 2))
+            return replace(masked_terms(n, colluders, least), min_sites=least, min_survivors=survivors)
