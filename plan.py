@@ -10,6 +10,7 @@ from typing import Annotated, Literal, get_args
 from pydantic import Field, PositiveInt, model_validator
 
 from .configuration import Settings
+from .metric_direction import infer_goal
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$")]
 Positive = Annotated[float, Field(gt=0)]
@@ -412,8 +413,8 @@ class Evaluation(Settings):
 
     @property
     def larger_is_better(self) -> bool:
-        """Whether a larger value of ``metric`` is better."""
-        return self.goal == "max" or (self.goal is None and self.metric != "loss")
+        """Whether a larger value of ``metric`` is better: by ``goal``, else by its name, else assumed."""
+        return (self.goal or infer_goal(self.metric)) != "min"
 
     def due(self, round: int, rounds: int) -> bool:
         """Whether the model of a round is evaluated; that of the last, or a later one, is, unless ``every`` is 0."""

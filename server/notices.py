@@ -6,15 +6,29 @@ from collections.abc import Callable, Iterable
 
 from ..plan import Plan
 from .federation import Federation
-from .history import Notice, Run
+from .history import Notice, RoundState, Run, RunState
+from .metric_notices import check_reported, describe_direction
 
 # Each source derives notices from the plan alone. Sources run whenever a run is shown, so they must be cheap.
-PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = ()
+PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (describe_direction,)
 
 
 def list_notices(fed: Federation, run: Run) -> list[Notice]:
-    """Return the notices derived from a run's plan, followed by the recorded ones."""
-    return [*(notice for source in PLAN_SOURCES for notice in source(run.plan)), *fed.runs.list_notices(run.id)]
+    """Return the notices derived from a run's plan and metrics, followed by the recorded ones."""
+    planned = [notice for source in PLAN_SOURCES for notice in source(run.plan)]
+    return [*planned, *check_metric(fed, run), *fed.runs.list_notices(run.id)]
+
+
+def check_metric(fed: Federation, run: Run) -> Iterable[Notice]:
+    """Warn if the first evaluation is over and no site has reported the plan's metric."""
+    evaluation = run.plan.evaluation
+    if run.best_value is not None or not evaluation.every:
+        return ()
+    first = fed.rounds.find(run.id, evaluation.every)
+    evaluated = run.state is RunState.FINISHED or (first is not None and first.state is RoundState.EVALUATED)
+    if not evaluated or (first is not None and evaluation.metric in first.evaluation_metrics):
+        return ()
+    return check_reported(run.plan, fed.runs.list_metrics(run.id))
 
 
 def record_notice(fed: Federation, run: str, notice: Notice, round: int = 0) -> None:

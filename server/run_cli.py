@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -44,12 +45,8 @@ def submit(plan: Path, model: Path | None, watching: bool, operator: Path, as_js
     checked, initial = (load(Plan, plan), model) if model else read_plan(plan)
     created = ask_server(operator, lambda stub: send(stub, checked, initial))
     if not watching:
-        notices = describe_notices(created.notices)
         text = f"run {created.id} ({created.name}) is {created.state}"
-        emit(summary(created) | {"notices": notices}, text, as_json=as_json)
-        if not as_json:
-            for notice in notices:
-                click.echo(format_notice(notice), err=True)
+        _emit_with_notices(summary(created), text, created.notices, as_json)
         return
     click.echo(f"run {created.id} ({created.name})", err=True)
     _follow(operator, created.id, as_json)
@@ -119,10 +116,15 @@ _change("stop", "End a run for good; its last model stays.")
 @json_option
 def fetch(id: str, which: str, path: Path, operator: Path, as_json: bool) -> None:
     """Download a run's last, best or initial model as a safetensors file."""
+    from ..protos.v1 import operations_pb2
     from .operator import fetch as download
 
-    sha256 = ask_server(operator, lambda stub: download(stub, id, which, path))
-    emit({"path": str(path), "sha256": sha256}, f"{path}: {which} model {sha256}", as_json=as_json)
+    async def fetch_with_run(stub: Any) -> tuple[Any, str]:
+        return await stub.ShowRun(operations_pb2.RunRequest(run=id)), await download(stub, id, which, path)
+
+    found, sha256 = ask_server(operator, fetch_with_run)
+    notices = [notice for notice in found.notices if which == "best" and notice.code.startswith("metric_")]
+    _emit_with_notices({"path": str(path), "sha256": sha256}, f"{path}: {which} model {sha256}", notices, as_json)
 
 
 @run.command()
@@ -136,6 +138,14 @@ def report(id: str, path: Path, operator: Path) -> None:
 
     write(path, render(details(_show(operator, id))))
     click.echo(str(path))
+
+
+def _emit_with_notices(data: dict[str, Any], text: str, notices: Iterable[Any], as_json: bool) -> None:
+    described = describe_notices(notices)
+    emit(data | {"notices": described}, text, as_json=as_json)
+    if not as_json:
+        for notice in described:
+            click.echo(format_notice(notice), err=True)
 
 
 def _show(operator: Path, id: str) -> Any:

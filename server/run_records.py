@@ -106,6 +106,26 @@ class RunRecords:
         )
         return [Notice(*row) for row in rows]
 
+    def list_metrics(self, id: str) -> list[str]:
+        """Return the names of the evaluation metrics reported in any round of a run."""
+        rows = self.store.query("SELECT DISTINCT key FROM rounds, json_each(evaluation_metrics) WHERE run = ?", id)
+        return [row["key"] for row in rows]
+
+    def list_maximised(self) -> list[Run]:
+        """Return the runs from schema 9 whose metric was maximised by default and that await ``correct_best``."""
+        rows = self.store.query("SELECT runs.* FROM runs JOIN maximised_runs ON run = id WHERE NOT corrected")
+        return [run_from(row) for row in rows]
+
+    def correct_best(self, id: str, best: tuple[str, float] | None) -> None:
+        """Replace such a run's best model and value, or confirm them with None. A replaced model's file is kept."""
+        with self.store.transaction(f"correcting the best model of run {id}") as db:
+            if best is None:
+                db.execute("DELETE FROM maximised_runs WHERE run = ?", (id,))
+                return
+            db.execute("UPDATE maximised_runs SET corrected = 1 WHERE run = ?", (id,))
+            db.execute("UPDATE runs SET best_sha256 = ?, best_value = ? WHERE id = ?", (*best, id))
+            append_event(db, self.clock.now(), "best_model_corrected", {"run": id, "model": best[0]})
+
     def blobs_in_use(self) -> set[str]:
         """Digests of the models and of the optimizers' and aggregators' states that any run still needs.
 
@@ -115,6 +135,7 @@ class RunRecords:
         rows = self.store.query(
             """
             SELECT initial_sha256 AS sha256 FROM runs UNION SELECT best_sha256 FROM runs
+            UNION SELECT best_sha256 FROM maximised_runs
             UNION SELECT model_sha256 FROM rounds r WHERE number =
                 (SELECT max(number) FROM rounds WHERE run = r.run AND model_sha256 IS NOT NULL)
             UNION SELECT optimizer_sha256 FROM rounds r WHERE number =

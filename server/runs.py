@@ -20,6 +20,7 @@ from ..logs import log_event
 from ..privacy.secagg.codes import AbortCode
 from ..protos.messages import Outcome, Phase, Release, Work
 from .assignments import open_work
+from .best_model_upgrade import upgrade_best_models
 from .buffer import at_work, order_in, waiting
 from .coordinators.rounds import run_round
 from .ending import is_over, spent_budget
@@ -40,6 +41,7 @@ class Runs:
 
     def recover(self) -> None:
         """Take up every run that was alive when the server ended."""
+        upgrade_best_models(self._fed)
         for run in self._fed.runs.all((RunState.QUEUED, RunState.RUNNING)):
             self._drive(run.id)
 

@@ -75,6 +75,11 @@ class Sessions:
             and (session.hello.peer_card or not peers)
         )
 
+    def list_other_offers(self, task: str) -> list[set[str]]:
+        """Return the task names of each connected site that does not offer ``task``."""
+        offers = ({offer.name for offer in live.hello.tasks} for live in self._live.values() if not live.closing)
+        return [names for names in offers if task not in names]
+
     def send(self, site: str, message: ServerMessage) -> None:
         """Send to a site if it is connected; if not, it hears when it connects again."""
         session = self._live.get(site)

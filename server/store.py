@@ -185,6 +185,16 @@ MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (run, code, round)
     ) STRICT;
     """,
+    """
+    CREATE TABLE maximised_runs (
+        run TEXT PRIMARY KEY REFERENCES runs,
+        best_sha256 TEXT,
+        corrected INTEGER NOT NULL
+    ) STRICT;
+    INSERT INTO maximised_runs SELECT id, best_sha256, 0 FROM runs
+        WHERE json_extract(plan_json, '$.evaluation.goal') IS NULL
+        AND json_extract(plan_json, '$.evaluation.metric') <> 'loss';
+    """,
 )
 
 

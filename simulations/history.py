@@ -12,6 +12,8 @@ from ..modelfile import Model
 if TYPE_CHECKING:
     import pandas as pd
 
+    from ..server.history import Notice
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Round:
@@ -32,10 +34,11 @@ class Round:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
-    """All rounds, and the model after the last."""
+    """All rounds, the model after the last, and notices such as the direction of the metric."""
 
     rounds: tuple[Round, ...]
     model: Model
+    notices: tuple[Notice, ...] = ()
 
     def curve(self, metric: str, over: Literal["round", "seconds"] = "round") -> list[tuple[float, float]]:
         """(round or seconds, value) for every round in which the metric was measured."""

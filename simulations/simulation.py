@@ -14,6 +14,7 @@ from ..plan import AggregatorPlan, Cohort, LocalTraining, Plan
 from ..server.history import RunState
 from ..server.judging import require_coherent
 from .history import History, Round
+from .notices import attach_notices
 from .partitions import iid
 from .partitions.sharing import Indices, numbered
 from .untimed import can_be_untimed, run_untimed
@@ -91,10 +92,10 @@ def run(plan: Plan, tasks: Mapping[str, Task], fleet: Fleet | None = None, *, ve
     """
     plan = planned_for(plan, tasks)
     if fleet is None and can_be_untimed(plan):
-        return run_untimed(plan, tasks, vectorised=vectorised)
+        return attach_notices(plan, run_untimed(plan, tasks, vectorised=vectorised))
     from .virtual.federation import run_in_time  # the whole server, which takes longer to import than small runs do
 
-    return _told(run_in_time(plan, tasks, fleet or AT_ONCE, seed=plan.seed))
+    return attach_notices(plan, _told(run_in_time(plan, tasks, fleet or AT_ONCE, seed=plan.seed)))
 
 
 def _told(done: TimedRun) -> History:

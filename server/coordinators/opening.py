@@ -11,6 +11,7 @@ from ...plan import Cohort, Protection
 from ...privacy.site_privacy import rest_between, sampling_probability
 from ..federation import Federation
 from ..history import Round, Run, under
+from ..metric_notices import format_choices
 from ..peers import keeper
 from ..planner import Selection, select, select_each
 from .asynchronous import give_up_outdated
@@ -119,6 +120,7 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
     plan, rest = run.plan, rest_between(run.plan)
     reference = plan.aggregator.reference or keeper(fed, run, number)
     patience = fed.clock.monotonic() + (plan.cohort.patience_seconds or float("inf"))
+    announced = False
     while True:
         available, cohorts = fed.available(plan.task, peers=plan.gossip is not None), [plan.cohort]
         if plan.buffer is not None:
@@ -147,7 +149,14 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
             lack += f"; {', '.join(aloof)} would exchange models with nobody ([peers] in a site's policy.toml)"
         if rest:
             lack += f" that were in none of the last {rest} rounds"
+        if others := fed.sessions.list_other_offers(plan.task):
+            who = "1 connected site offers" if len(others) == 1 else f"{len(others)} connected sites offer"
+            offered = set[str]().union(*others)
+            lack += f"; {who} " + (f"only {format_choices(plan.task, offered)}" if offered else "no task")
         fed.runs.explain(run.id, lack)
+        if others and len(others) == len(fed.sessions) and not announced:  # probably a misspelt task
+            fed.feed.publish("task_not_offered", run=run.id, detail=lack)
+            announced = True
         try:
             async with asyncio.timeout(_remaining(patience, fed)):
                 await _change(fed)

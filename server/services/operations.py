@@ -19,6 +19,7 @@ from ..exclusion import cut_off
 from ..federation import Federation
 from ..history import Run, RunState
 from ..members import MemberState
+from ..notices import check_metric
 from ..queries import Queries
 from ..runs import Runs
 from .submission import take_submission
@@ -133,7 +134,8 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
                 hint=f"a site's administrator has them: 'foedus site model {run.id}'",
             )
         if not found[request.which]:
-            raise NotFound(f"run {run.id} has no {request.which} model yet")
+            hint = "; ".join(notice.text for notice in check_metric(self._fed, record))
+            raise NotFound(f"run {run.id} has no {request.which} model yet", hint=hint)
         for offset, data in chunks(self._fed.blobs.path(found[request.which])):
             self._fed.registry.authorise(who.identity, who.key_sha256)
             yield common_pb2.Chunk(offset=offset, data=data)

@@ -21,6 +21,7 @@ from ...plan import Plan
 from ...server.optimizers import optimizer_for
 from ..cohort import cohort_of
 from ..history import History, Round
+from ..notices import attach_notices
 from ..scenarios.settings import Case
 from ..scenarios.sites import sites_of
 from ..simulation import planned_for
@@ -121,7 +122,7 @@ def _led(plan: Plan, model: Model, grid: Grid, num_sites: int) -> History:
         rounds.append(Round(number=number, metrics=metrics))
         if plan.evaluation.metric in metrics and plan.evaluation.reached(metrics[plan.evaluation.metric]):
             break
-    return History(rounds=tuple(rounds), model=model_of(arrays, model.layout))
+    return attach_notices(plan, History(rounds=tuple(rounds), model=model_of(arrays, model.layout)))
 
 
 def _names(grid: Grid, num_sites: int) -> dict[int, str]:

@@ -77,6 +77,8 @@ def simulate(
         return outcome
 
     found, missing = _of_cases(chosen, simulated)
+    for text in dict.fromkeys(n.text for outcome in found for n in outcome.notices if n.level == "info"):
+        click.echo(f"note: {text}", err=True)  # warnings have been logged
     if report:
         from .report import render
 

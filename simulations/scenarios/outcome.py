@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from ...errors import ConfigError
 from ...plan import Evaluation
+from ...server.history import Notice
 from ..history import History
 from ..partitions import Holdings
 from ..simulation import run
@@ -42,11 +43,17 @@ class Outcome:
         """What the case measures, of each run; None where the target was not reached, or nothing measured."""
         return [figure(history, self.case.measure, self.case.plan.evaluation) for history in self.histories]
 
+    @property
+    def notices(self) -> list[Notice]:
+        """The distinct notices of all runs."""
+        return list(dict.fromkeys(notice for history in self.histories for notice in history.notices))
+
     def as_json(self) -> dict[str, Any]:
         """Every run's rounds, for programs."""
         return {
             "scenario": self.scenario.name,
             "case": self.name,
+            "notices": [asdict(notice) for notice in self.notices],
             "rounds": [
                 [{"number": r.number, "seconds": r.seconds, "num_bytes": r.num_bytes, **r.metrics} for r in h.rounds]
                 for h in self.histories

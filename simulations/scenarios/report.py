@@ -29,12 +29,22 @@ def render(outcomes: Sequence[Outcome], missing: Mapping[str, str]) -> str:
     scenarios = [(scenario, list(of_it)) for scenario, of_it in groupby(outcomes, lambda outcome: outcome.scenario)]
     return environment.get_template("report.html").render(
         scenarios=[
-            (scenario, [figure.row for figure in figures_of(of_it)], _learning(of_it), _pictures(of_it))
+            (
+                scenario,
+                [figure.row for figure in figures_of(of_it)],
+                _learning(of_it),
+                _pictures(of_it),
+                _list_notices(of_it),
+            )
             for scenario, of_it in scenarios
         ],
         missing=missing,
         version=__version__,
     )
+
+
+def _list_notices(outcomes: Sequence[Outcome]) -> list[str]:
+    return list(dict.fromkeys(notice.text for outcome in outcomes for notice in outcome.notices))
 
 
 def _learning(outcomes: Sequence[Outcome]) -> str:

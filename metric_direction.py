@@ -1,0 +1,55 @@
+"""Infer from a metric's name whether lower or higher values are better."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Literal
+
+
+def _compile(names: str) -> re.Pattern[str]:
+    """Match any of the names as a word, with an optional fused prefix or number: ``valloss``, ``map50``."""
+    alternatives = "|".join(names.replace("_", "_?").split())
+    return re.compile(rf"(?<![a-z])(?:val|valid|eval|test|train|dev|mean|avg)?(?:{alternatives})(?![a-z])")
+
+
+_LOWER = _compile(
+    """
+    loss losses log_loss err errors? cost [nr]?mse n?rmse r?msle rmsd rmspe n?mae medae [sw]?mape wape mase
+    nll b?ce cross_entropy xent perplexity ppl bp[bcd] bits_per deviance brier hinge huber pinball crps
+    kld? divergence wer cer eer ece fpr fnr false_(?:positive|negative)s? misclassification regret
+    fid lpips hausdorff hd95 assd
+    """
+)
+_HIGHER = _compile(
+    """
+    b?acc accuracy auc auroc auprc aupr roc_auc pr_auc f1 f_beta f_score f_measure precision recall sensitivity
+    specificity tpr tnr ppv npv m?ap m?iou dice dsc jaccard r2 r_squared explained_variance mcc matthews kappa
+    pearsonr? spearmanr? correlation c_index concordance (?:sacre)?bleu rouge(?:l|lsum)? meteor chrf exact_match
+    ndcg mrr hit_rate psnr ssim reward (?:log)?likelihood
+    """
+)
+_NEGATED = re.compile(r"^(?:(?:val|valid|validation|eval|test|train|dev|mean|avg)_)*(?:neg|negative)_")
+# These words can reverse the meaning of a known name, as in "accuracy_drop" or "loss_reduction".
+_AMBIGUOUS = _compile(
+    """
+    drop gap gain diff difference delta change reduction decrease increase improvement degradation disparity
+    savings? free skill std stdev stddev stderr sd var variance minus inv inverse no non neg negative
+    """
+)
+
+
+@lru_cache(maxsize=256)
+def infer_goal(metric: str) -> Literal["min", "max"] | None:
+    """Return the direction of a well-known metric, or None if the name is unknown or ambiguous."""
+    camel_split = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", metric.replace("IoU", "Iou"))
+    name, negated = _NEGATED.subn("", re.sub(r"[^a-z0-9]+", "_", camel_split.lower()))
+    if _AMBIGUOUS.search(_HIGHER.sub("", _LOWER.sub("", name))):
+        return None
+    lower = bool(_LOWER.search(name))
+    higher = bool(_HIGHER.search(name)) and not name.endswith(("_loss", "_error"))  # "dice_loss" is a loss
+    if lower == higher:
+        return None
+    if negated and not re.search("likelihood|log_loss|error|deviance|brier|mse|mae", name):
+        return None  # "negative_recall" may be the recall of the negative class
+    return "min" if lower != bool(negated) else "max"

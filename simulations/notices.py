@@ -1,0 +1,24 @@
+"""Notices about the evaluation metric of a simulated run."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from ..plan import Plan
+from ..server.metric_notices import check_reported, describe_direction
+from .history import History
+
+log = logging.getLogger(__name__)
+
+
+def attach_notices(plan: Plan, history: History) -> History:
+    """Return the history with its notices, and log the warnings among them."""
+    notices = list(describe_direction(plan))
+    # A simulation selects no best model, so the default metric is unused unless there is a target.
+    if plan.evaluation.target is not None or "metric" in plan.evaluation.model_fields_set:
+        notices += check_reported(plan, {name for round in history.rounds for name in round.metrics})
+    for notice in notices:
+        if notice.level == "warning":
+            log.warning("%s", notice.text)
+    return replace(history, notices=tuple(notices))
