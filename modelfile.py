@@ -264,7 +264,7 @@ def _read_table(file: BinaryIO, path: Path) -> tuple[dict[str, Any], int]:
     start = file.read(8)
     length = struct.unpack("<Q", start)[0] if len(start) == 8 else 0
     if not 2 <= length <= MAX_HEADER_BYTES:
-        raise ConfigError(f"{path} is not a safetensors file")
+        raise ConfigError(f"{path} is not a safetensors file", hint=_suggest_format(start))
     text = file.read(length)
     try:
         table = json.loads(text)
@@ -273,6 +273,14 @@ def _read_table(file: BinaryIO, path: Path) -> tuple[dict[str, Any], int]:
     if len(text) != length or not isinstance(table, dict):
         raise ConfigError(f"{path} is not a safetensors file: its header is cut off")
     return table, 8 + length
+
+
+def _suggest_format(start: bytes) -> str:
+    """Return the fix for a file of another format, given its first eight bytes."""
+    if start == b"version ":
+        return "it looks like a Git LFS pointer: fetch the model with 'git lfs pull'"
+    fix = "write the initial model with 'foedus task init TASK FILE'"
+    return f"PyTorch, NumPy and pickle files are not read: {fix}" if start.startswith((b"PK", b"\x80")) else fix
 
 
 def _layout_in(table: dict[str, Any], path: Path) -> Layout:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import unicodedata
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import click
 
 JSON_SCHEMA = 1
+_JOINERS = "\u200c\u200d"  # part of ordinary spelling in Persian and Indic scripts
 
 
 def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -17,14 +19,28 @@ def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")(command)
 
 
+def escape(text: str) -> str:
+    """Make text safe for one line of a terminal: show line breaks, control codes and bidi overrides as escapes."""
+    if text.isprintable():
+        return text
+    return "".join(
+        c if c.isprintable() or c in _JOINERS or unicodedata.category(c) == "Zs" else ascii(c)[1:-1] for c in text
+    )
+
+
+def echo(text: str, *, err: bool = False) -> None:
+    """Print lines with control codes escaped. Pass user text through ``escape`` first, so that it adds no line."""
+    click.echo("\n".join(map(escape, text.split("\n"))), err=err)
+
+
 def emit(data: object, text: str, *, as_json: bool) -> None:
     """Print ``data`` in the envelope, or ``text``."""
-    click.echo(json.dumps({"schema": JSON_SCHEMA, "status": "ok", "data": data}) if as_json else text)
+    echo(json.dumps({"schema": JSON_SCHEMA, "status": "ok", "data": data}) if as_json else text)
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Plain columns, wide enough for what is in them."""
-    cells = [list(headings), *([str(cell) for cell in row] for row in rows)]
+    cells = [[escape(str(cell)) for cell in row] for row in (headings, *rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     return "\n".join("  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in cells)
 
@@ -38,4 +54,4 @@ def moment(unix_seconds: float) -> str:
 
 def numbers(metrics: dict[str, float]) -> str:
     """Metrics on one line."""
-    return " ".join(f"{name}={value:.4g}" for name, value in sorted(metrics.items()))
+    return " ".join(f"{escape(name)}={value:.4g}" for name, value in sorted(metrics.items()))

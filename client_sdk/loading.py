@@ -19,6 +19,7 @@ from .config import TaskEntry
 from .task import Task
 
 NO_CLUSTER = ClusterSettings()
+MAX_SOURCE_BYTES = 64 << 20
 
 _METHODS = ("layout", "initial", "train", "evaluate")
 
@@ -86,6 +87,8 @@ def load_attribute(entry: str, base_folder: Path) -> Any:
         ConfigError: the file, module or attribute is missing or fails.
     """
     source, _, attribute = entry.partition(":")
+    if not source or not attribute:
+        raise ConfigError(f"{entry!r} is not FILE.py:NAME or MODULE:NAME", hint="for example training.py:task")
     found: Any = _module(source, base_folder)
     for part in attribute.split("."):
         if not hasattr(found, part):
@@ -140,10 +143,26 @@ def _module(source: str, base_folder: Path) -> ModuleType:
     sys.modules[name] = module
     try:
         _guarded(f"{path} could not be imported", lambda: loader.exec_module(module))
-    except FoedusError:
+    except FoedusError as error:
         del sys.modules[name]
+        error.hint = error.hint or _suggest_package(path, error.__cause__)
         raise
     return module
+
+
+def _suggest_package(path: Path, error: BaseException | None) -> str:
+    """Return the fix for a single file that imports a module beside it; "" for any other error."""
+    if not isinstance(error, ImportError):
+        return ""
+    module = (error.name or "").partition(".")[0]
+    beside = module and ((path.parent / f"{module}.py").is_file() or (path.parent / module).is_dir())
+    if not beside and "relative import" not in str(error):
+        return ""
+    return (
+        f"a single file cannot import the files beside it, so make a package: put them in a folder mytask with an "
+        f"empty __init__.py, write 'from .{module or 'module'} import …', and name mytask.{path.stem}:NAME; the folder "
+        "belongs in the site's home, or in the current folder for 'foedus task'"
+    )
 
 
 def _source_path(source: str, base_folder: Path) -> Path:
@@ -152,6 +171,8 @@ def _source_path(source: str, base_folder: Path) -> Path:
         path = (base_folder / source).resolve()
         if not path.is_file():
             raise ConfigError(f"there is no file {path}", hint="a path is relative to the site's home")
+        if path.stat().st_size > MAX_SOURCE_BYTES:
+            raise ConfigError(f"{path} is larger than {MAX_SOURCE_BYTES} bytes", hint="keep data in separate files")
         return path
     _find_here(base_folder)
     spec = _guarded(f"{source} could not be found", lambda: importlib.util.find_spec(source))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -11,7 +10,8 @@ from typing import TYPE_CHECKING
 import click
 
 from ..errors import EXIT_FAILED, ConfigError, Corrupt
-from ..output import emit, json_option
+from ..inputs import read_json
+from ..output import emit, escape, json_option
 
 if TYPE_CHECKING:
     from ..privacy.merges.entries import Seal
@@ -54,7 +54,9 @@ def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as
             rows.append({"file": str(path), **row, "sha256": ledger.hashes[-1]})
             lines.append(f"{path}: {count} entries of {site} in run {run}; others vouch for the first {vouched}")
     lines += [f"{finding.fault}: {finding.text}" for finding in findings] or ["nothing contradicts anything else"]
-    emit({"ledgers": rows, "findings": [asdict(one) for one in findings]}, "\n".join(lines), as_json=as_json)
+    emit(
+        {"ledgers": rows, "findings": [asdict(one) for one in findings]}, "\n".join(map(escape, lines)), as_json=as_json
+    )
     if findings:
         raise SystemExit(EXIT_FAILED)
 
@@ -66,7 +68,7 @@ def _key_ids(path: Path) -> Mapping[str, str]:
         ConfigError: the file holds something else.
     """
     try:
-        return {str(site["name"]): str(site["key_id"]) for site in json.loads(path.read_bytes())["data"]["sites"]}
+        return {str(site["name"]): str(site["key_id"]) for site in read_json(path)["data"]["sites"]}
     except (ValueError, KeyError, TypeError):
         raise ConfigError(f"{path} is no roster", hint="write it with 'foedus roster show --json'") from None
 
@@ -80,7 +82,7 @@ def _told(path: Path) -> list[Seal]:
     from ..privacy.merges.entries import read_seal
 
     try:
-        rounds = json.loads(path.read_bytes())["data"]["rounds"]
+        rounds = read_json(path)["data"]["rounds"]
         texts = [part["seal"] for one in rounds for part in one["participations"] if part["seal"]]
         return [read_seal(text.encode()) for text in texts]
     except (ValueError, KeyError, TypeError, AttributeError, Corrupt):

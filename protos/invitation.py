@@ -9,12 +9,17 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+import os
+import quopri
 import re
 import zlib
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 from ..errors import ConfigError
+from ..inputs import read_text
 from .address import split_address
 
 PREFIX: Final = "foedus1."
@@ -22,6 +27,7 @@ MAX_TEXT_LENGTH: Final = 8 * 1024
 MAX_JSON_BYTES: Final = 32 * 1024
 LAST_MOMENT: Final = 1e11  # in Unix seconds, past any calendar
 _ROSTER_KEY: Final = re.compile("([0-9a-f]{64})?")
+_MAX_CANDIDATES: Final = 100
 _HINT = "copy the whole line that 'foedus server invite' printed, or ask the operator for a new one"
 
 
@@ -87,6 +93,51 @@ class Invitation:
             values["expires"],
             bytes.fromhex(values["roster_key"]),
         )
+
+
+def read_invitation(argument: str) -> Invitation:
+    """Read the invitation in a command's argument, or in the file that the argument names.
+
+    Raises:
+        ConfigError: the file cannot be read, or there is not exactly one intact invitation.
+    """
+    if not os.path.exists(argument):  # noqa: PTH110  (Path.exists raises for a name that is too long)
+        if PREFIX in argument and not re.search(r"foedus1\.\w{1,3}$", argument):
+            return find_invitation(argument, "the argument")
+        if re.search(r"[\w-]{70}", argument):  # part of an invitation: keep its secret out of the message
+            raise ConfigError(f"this is not an invitation: it does not start with {PREFIX!r}", hint=_HINT)
+    return find_invitation(read_text(Path(argument), lossy=True), argument)
+
+
+def find_invitation(text: str, source: str) -> Invitation:
+    """Find the invitation in a message, where it may be wrapped, quoted or surrounded by other text.
+
+    Raises:
+        ConfigError: there is not exactly one intact invitation.
+    """
+    found = set()
+    for message in (text, quopri.decodestring(text.encode("ascii", "ignore")).decode("ascii", "ignore")):
+        for rest in re.sub(r"</?\w[^<>]*>|&\w+;", "", message).split(PREFIX)[1 : _MAX_CANDIDATES + 1]:
+            with suppress(zlib.error):
+                found.add(Invitation.decode(PREFIX + _extract_payload(rest)))
+    if len(found) > 1:
+        raise ConfigError(f"{source} holds {len(found)} different invitations", hint="keep only the one for this site")
+    if found:
+        return found.pop()
+    if PREFIX in text:
+        raise ConfigError("the invitation is damaged", hint=_HINT)
+    raise ConfigError(f"{source} holds no invitation: nothing in it starts with {PREFIX!r}", hint=_HINT)
+
+
+def _extract_payload(text: str) -> str:
+    """Return the base64 payload at the start of the text. Its zlib stream has a checksum and marks its own end."""
+    digits = re.sub(r"[^A-Za-z0-9_-]", "", text)[:MAX_TEXT_LENGTH]
+    packed = base64.urlsafe_b64decode(digits + "A" * (-len(digits) % 4))
+    inflater = zlib.decompressobj()
+    inflater.decompress(packed, MAX_JSON_BYTES)
+    if not inflater.eof:
+        raise zlib.error("the stream is incomplete")
+    return base64.urlsafe_b64encode(packed.removesuffix(inflater.unused_data)).rstrip(b"=").decode()
 
 
 def _unpack(text: str) -> dict[str, Any]:

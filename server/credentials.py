@@ -10,6 +10,7 @@ import grpc
 
 from ..errors import CertificateExpired, ConfigError
 from ..files import private_folder, write, write_private
+from ..inputs import read_pem, read_text
 from ..privacy.certificates import expires
 from ..protos.channel import secure_channel
 
@@ -53,6 +54,20 @@ class OperatorHome:
         write(self.certificate, certificate_pem)
         write(self.address, f"{address}\n")
 
+    def read_certificate(self) -> bytes:
+        """Read the operator's certificate, or raise ConfigError."""
+        return read_pem(self.certificate, "CERTIFICATE", missing=self._missing_error(self.certificate))
+
+    def read_key(self) -> bytes:
+        """Read the operator's private key, or raise ConfigError."""
+        return read_pem(self.key, "PRIVATE KEY", missing=self._missing_error(self.key))
+
+    def _missing_error(self, path: Path) -> ConfigError:
+        return ConfigError(
+            f"there are no operator credentials in {self.folder} ({path.name} is missing)",
+            hint="name the folder with --operator or FOEDUS_OPERATOR; 'foedus server init' makes the first one",
+        )
+
     def channel(self) -> grpc.aio.Channel:
         """A channel to the server as this operator.
 
@@ -60,15 +75,10 @@ class OperatorHome:
             ConfigError: the folder holds no credentials.
             CertificateExpired: the certificate is past its end.
         """
-        try:
-            address = self.address.read_text().strip()
-            certificate = self.certificate.read_bytes()
-            key, authority = self.key.read_bytes(), self.authority.read_bytes()
-        except FileNotFoundError as error:
-            raise ConfigError(
-                f"there are no operator credentials in {self.folder} ({Path(error.filename).name} is missing)",
-                hint="name the folder with --operator or FOEDUS_OPERATOR; 'foedus server init' makes the first one",
-            ) from None
+        address = read_text(self.address, missing=self._missing_error(self.address)).strip()
+        certificate = self.read_certificate()
+        key = self.read_key()
+        authority = read_pem(self.authority, "CERTIFICATE", missing=self._missing_error(self.authority))
         if expires(certificate) <= time.time():
             raise CertificateExpired(
                 f"the operator certificate in {self.folder} has expired",

@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..errors import ConfigError
 from ..files import private_folder, write_private
+from ..inputs import read_text
 from ..privacy.signing_keys import new_signing_key_pem, read_signing_key
 from .config import ServerHome
 from .credentials import OperatorHome
@@ -52,13 +53,8 @@ def read_roster_key(path: Path) -> Ed25519PrivateKey:
     Raises:
         ConfigError: there is none, or the file holds something else.
     """
-    try:
-        pem = path.read_bytes()
-    except FileNotFoundError:
-        raise ConfigError(
-            f"there is no roster key {path}",
-            hint="make one with 'foedus roster key', or name it with --file or FOEDUS_ROSTER_KEY",
-        ) from None
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-    return read_signing_key(pem, str(path))
+    missing = ConfigError(
+        f"there is no roster key {path}",
+        hint="make one with 'foedus roster key', or name it with --file or FOEDUS_ROSTER_KEY",
+    )
+    return read_signing_key(read_text(path, missing=missing, lossy=True).encode(), str(path))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from ...errors import ConfigError, Corrupt
-from ...files import storing
+from ...inputs import MAX_EXPORT_BYTES, read_bytes
 from ...privacy.merges.entries import read_entry
 from ...privacy.merges.ledger import Ledger
 from ..chained_file import unbroken
@@ -17,12 +17,10 @@ def read_ledger(path: Path) -> Ledger:
     What follows the last whole line was cut off in writing, and is no part of it.
 
     Raises:
-        ConfigError: it has no first entry.
+        ConfigError: the file cannot be read, is too large, or has no first entry.
         Corrupt: a line that does follow is no entry.
-        StoreError: the file cannot be read.
     """
-    with storing(f"reading {path}"):
-        *lines, _cut_off = path.read_bytes().split(b"\n")
+    *lines, _cut_off = read_bytes(path, MAX_EXPORT_BYTES).split(b"\n")
     followed = unbroken(lines)
     if not followed:
         raise ConfigError(

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import shlex
-import tomllib
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -18,6 +17,7 @@ from ...configuration import Settings
 from ...errors import ConfigError
 from ...named import nearest
 from ...plan import NonNegative, Plan, Positive
+from ...toml_parser import parse_toml
 from ..virtual.fleet import Fleet
 
 SHIPPED = Path(__file__).parent
@@ -136,26 +136,28 @@ def read_scenario(source: str, changes: Collection[str] = (), only: Collection[s
     """Read a scenario from a file, or one that comes with foedus by its name.
 
     Args:
-        source: a path that ends with .toml, or a name.
+        source: the name of a scenario that comes with foedus, or else a path.
         changes: such as "plan.rounds = 3"; they hold for every case.
         only: the names of the cases that are wanted; by default all.
 
     Raises:
         ConfigError: there is none, or it is not valid.
     """
-    path = Path(source) if source.endswith(".toml") else SHIPPED / f"{source}.toml"
-    if not source.endswith(".toml") and source not in shipped():
+    path = SHIPPED / f"{source}.toml" if source in shipped() else Path(source)
+    if path.stem == source and not path.exists():
         raise ConfigError(f"there is no scenario {source!r}", hint=nearest(source, shipped()))
     tables = configuration.read_toml(path)
-    changed = [_parsed(change) for change in changes]
+    changed = [parse_toml(change, repr(change[:80]), hint="such as 'plan.rounds = 3'") for change in changes]
     cases = tables.pop("cases", {"": {}})
+    if not isinstance(cases, dict) or not all(isinstance(case, dict) for case in cases.values()):
+        raise ConfigError(f"{path}: cases: expected one table for each case", hint="start each with [cases.NAME]")
     _require_cases(only, cases, path.stem)
     wanted = {name: case for name, case in cases.items() if not only or name in only}
     whole = {key: tables.pop(key) for key in OF_ALL_CASES if key in tables}
-    base = {"plan": {"name": path.stem, "task": path.stem}}
+    base = {"plan": dict.fromkeys(("name", "task"), configuration.make_name(path.stem))}
     merged = {name: _merged(base, tables, case, *changed) for name, case in wanted.items()}
     for case in merged.values():
-        if str(case.get("task", "")).partition(":")[0].endswith(".py"):
+        if isinstance(case.get("task"), str) and case["task"].partition(":")[0].endswith(".py"):
             case["task"] = str(path.parent.resolve() / case["task"])
     options = [*(f"--set={change}" for change in changes), *(f"--case={name}" for name in only)]
     whole |= {"name": path.stem, "command": shlex.join(["foedus", "simulate", source, *options]), "cases": merged}
@@ -170,13 +172,6 @@ def _require_cases(names: Iterable[str], cases: Collection[str], scenario: str) 
     for name in names:
         if name not in cases:
             raise ConfigError(f"scenario {scenario!r} has no case {name!r}", hint=nearest(name, cases))
-
-
-def _parsed(change: str) -> dict[str, Any]:
-    try:
-        return tomllib.loads(change)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{change!r} is not valid TOML: {error}", hint="such as 'plan.rounds = 3'") from None
 
 
 def _merged(*tables: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,9 +18,9 @@ IMPOSSIBLE = [
     ({"rounds": 0}, "rounds", "greater than 0"),
     ({"rounds": "many"}, "rounds", "valid integer"),
     ({"rounds": 10**7}, "rounds", "less than or equal to 1000000"),
-    ({"name": "Heart!"}, "name", "match pattern"),
-    ({"name": ""}, "name", "match pattern"),
-    ({"task": "../heart"}, "task", "match pattern"),
+    ({"name": "Heart!"}, "name", "lower-case letters"),
+    ({"name": ""}, "name", "lower-case letters"),
+    ({"task": "../heart"}, "task", "lower-case letters"),
     ({"seed": -1}, "seed", "greater than or equal to 0"),
     ({"seed": 2**63}, "seed", "less than"),
     ({"training": {}}, "training", "exactly one of epochs and steps"),
@@ -41,7 +41,7 @@ IMPOSSIBLE = [
     ({"cohort": {"deadline_seconds": 0}}, "cohort.deadline_seconds", "greater than 0"),
     ({"cohort": {"late": "maybe"}}, "cohort.late", "'drop' or 'keep'"),
     ({"cohort": {"over_selection": 5}}, "cohort.over_selection", "less than or equal to 4"),
-    ({"aggregator": {"name": "Magic!"}}, "aggregator.name", "match pattern"),
+    ({"aggregator": {"name": "Magic!"}}, "aggregator.name", "lower-case letters"),
     ({"aggregator": {"parameters": {"f": 1}}}, "aggregator", "f is no key of parameters: write it beside name"),
     ({"aggregator": {"max_examples": 0}}, "aggregator.max_examples", "greater than 0"),
     ({"server_optimizer": {"name": "sgd"}}, "server_optimizer", "'fedavg'"),
@@ -102,7 +102,7 @@ def test_files(tmp_path):
     with pytest.raises(ConfigError, match="not valid TOML"):
         load(Plan, path)
     path.write_bytes(b"name = '\xff'")
-    with pytest.raises(ConfigError, match="not valid TOML"):
+    with pytest.raises(ConfigError, match="not UTF-8 text: line 1"):
         load(Plan, path)
     path.write_bytes(b"#" * (1 << 21))
     with pytest.raises(ConfigError, match="larger than"):
