@@ -4,7 +4,12 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["pytester", "seeding", "tiers"]
 
+# A property still fails if all of its inputs are rejected.
 settings.register_profile(
-    "repeatable", derandomize=True, deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow]
+    "repeatable",
+    derandomize=True,
+    deadline=None,
+    max_examples=60,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 settings.load_profile("repeatable")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
+from foedus.clock import ManualClock
 from foedus.errors import (
     FoedusError,
     MessageTooLarge,
@@ -326,13 +328,14 @@ async def test_no_examples_no_metric(tmp_path):
 
 
 async def test_silence_is_absence_and_the_round_closes_with_its_quorum(tmp_path):
-    async with loopback(tmp_path) as local:
+    async with loopback(tmp_path, ManualClock(time.time())) as local:
         a, b = local.site("a"), local.site("b")
         await a.connect()
         await b.connect()
         run = await local.submit(plan(cohort={"count": 2, "quorum": 1, "deadline_seconds": 0.2}))
         order = await a.hear("assignment")
         assert (await a.upload(order, update_bytes(1.0))).accepted
+        local.fed.clock.advance(1)
         shown = await local.ended(run)
         assert {p.site: p.verdict for p in shown.rounds[0].participations} == {"a": "accepted", "b": "absent"}
         assert (await b.hear("release")).outcome == 3

@@ -5,7 +5,7 @@ import pytest
 from foedus.client_sdk.policy import Policy, WorkRequest, check, policy_toml, within
 from foedus.configuration import load
 from foedus.errors import ConfigError, PolicyRefused, error_classes
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 CODE = "ab" * 32
@@ -71,8 +71,7 @@ minutes = st.integers(0, 1439)
 
 @given(minutes, minutes, minutes)
 def test_hours_agree_with_walking_round_the_clock(start, end, now):
-    if start == end:
-        return
+    assume(start != end)
     moment = start
     inside = set()
     while moment != end:

@@ -33,6 +33,13 @@ POLL_SECONDS = 0.02
 T = TypeVar("T")
 
 
+class Federation(LocalFederation):
+    """A local federation whose server's deadlines allow for machine load."""
+
+    def start_server(self, command: list[str] | None = None) -> None:
+        super().start_server(command or [sys.executable, str(HERE.parent / "support" / "load_clock.py")])
+
+
 class Trial:
     """A federation under one folder, with a gate for everything that a site does.
 
@@ -46,7 +53,7 @@ class Trial:
         self.toy = folder / "toy"
         self.toy.mkdir()
         settings = {"heartbeat_seconds": 0.2, "drain_seconds": 5.0, **settings}
-        self.fed = LocalFederation(folder, name="trial", settings=settings)
+        self.fed = Federation(folder, name="trial", settings=settings)
         self.task: dict[str, Any] = {}
         self._open = ExitStack()
         self._open.enter_context(self.fed)

@@ -86,6 +86,10 @@ def count_transactions() -> None:
 
 if __name__ == "__main__":
     assert app
+    sys.path.append(str(Path(__file__).parents[1] / "support"))
+    from load_clock import compensate_server_clock
+
+    compensate_server_clock()
     shorten()
     count_transactions()
     for owner, name in ((os, "replace"), (os, "fsync"), (os, "unlink"), (shutil, "rmtree")):

@@ -3,6 +3,7 @@ and a site that die where they are told to."""
 
 from __future__ import annotations
 
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -153,8 +154,9 @@ class Mortal:
         return self.fed.processes[name].poll() is not None
 
     def dies(self, name):
-        """Wait for that."""
+        """Wait until the process has been killed."""
         self.trial.until(lambda: self.dead(name), f"{name} dies", poll_seconds=POLL_SECONDS)
+        assert self.fed.processes[name].returncode == -signal.SIGKILL
 
     def is_the_mean(self, run, start, *values):
         """The run ends, at the first attempt, in exactly the mean of these values."""

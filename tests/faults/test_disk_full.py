@@ -6,6 +6,8 @@ import os
 import shutil
 import sqlite3
 import subprocess
+import sys
+import tempfile
 from contextlib import closing, contextmanager
 
 import pytest
@@ -18,17 +20,37 @@ MODEL_BYTES = 4 * SIZE
 DISK = "24m"
 
 
+def can_mount():
+    with tempfile.TemporaryDirectory() as folder:
+        mounted = subprocess.run(["mount", "-t", "tmpfs", "tmpfs", folder], capture_output=True).returncode == 0
+        if mounted:
+            subprocess.run(["umount", folder], check=True)
+        return mounted
+
+
+@pytest.fixture(autouse=True, scope="module")
+def mount_privilege():
+    """Without the privilege to mount, run this module in a user namespace, and fail if it fails there."""
+    if can_mount():
+        return
+    assert "IN_USER_NAMESPACE" not in os.environ, "a tmpfs cannot be mounted in a user namespace here"
+    command = ["unshare", "--map-root-user", "--mount", sys.executable, "-m", "pytest", "-q", __file__]
+    with tempfile.TemporaryDirectory() as folder:
+        environment = os.environ | {"IN_USER_NAMESPACE": "1"}
+        ran = subprocess.run([*command, f"--basetemp={folder}"], env=environment, capture_output=True, text=True)
+    assert ran.returncode == 0, (
+        f"failed in a user namespace; where those are disabled, run as root\n{ran.stdout}{ran.stderr}"
+    )
+    pytest.skip("already passed in a user namespace")
+
+
 @contextmanager
 def small_disk(folder):
-    """Put the folder's content on a disk of its own, of ``DISK``; skip the test where that is not allowed."""
+    """Put the folder's content on a disk of its own, of ``DISK``."""
     aside = folder.with_name(f"{folder.name}.aside")
     folder.rename(aside)
     folder.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(folder)]
-    if os.geteuid() != 0 or subprocess.run(mount, capture_output=True).returncode:
-        folder.rmdir()
-        aside.rename(folder)
-        pytest.skip("a small disk cannot be mounted here")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(folder)], check=True)
     try:
         shutil.copytree(aside, folder, dirs_exist_ok=True)
         yield

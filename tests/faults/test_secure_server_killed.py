@@ -52,12 +52,7 @@ class Sweep:
         with suppress(FoedusError):  # it may die before it answers
             run = self.fed.submit(plan, model)
         if kill_at:
-            self.trial.until(
-                lambda: self.mortal.dead("server") or (run and self.fed.show(run).state == "finished"),
-                "death, or the end",
-                poll_seconds=self.secure.POLL_SECONDS,
-            )
-            self.fed.kill("server")  # a step that the run did not reach must not come later
+            self.mortal.dies("server")
             self.mortal.start_server()
             created = self.runs() - before
             run = created.pop() if created else self.fed.submit(plan, model)

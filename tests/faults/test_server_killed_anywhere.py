@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from contextlib import suppress
@@ -19,7 +20,7 @@ LAUNCHER = Path(__file__).with_name("killed_server.py")
 ROUNDS = 2
 CLIPPING = AggregatorPlan(name="centered-clipping", clip=1.0)  # both it and the optimizer carry a state on
 # More than an undisturbed run takes; ``test_the_steps_are_all_tried`` holds this to the truth.
-MOST_STEPS = 96
+MOST_STEPS = 104
 
 
 class Sweep:
@@ -37,6 +38,7 @@ class Sweep:
         trial.spawn("sites", [sys.executable, str(LAUNCHER.with_name("eager_sites.py")), *homes])
         trial.connected("a", "b")
         self.expected = self.run_once(0)
+        assert self.run_once(0) == self.expected  # a repeated run takes more steps: its models are already stored
         self.steps = (self.orders / "steps").read_text().splitlines()
 
     def start_server(self):
@@ -70,10 +72,8 @@ class Sweep:
         with suppress(FoedusError):  # it may die before it answers
             run = self.trial.submit(plan)
         if kill_at:
-            self.trial.until(
-                lambda: self.dead() or (run and self.fed.show(run).state == "finished"), "death, or the end"
-            )
-            self.fed.kill("server")  # a step that the run did not reach must not come later
+            self.trial.until(self.dead, f"the server is killed at step {kill_at}")
+            assert self.fed.processes["server"].returncode == -signal.SIGKILL
             self.start_server()
             created = self.runs() - before
             run = created.pop() if created else self.trial.submit(plan)
@@ -85,9 +85,6 @@ class Sweep:
             "evaluations": [dict(r.evaluation_metrics) for r in done.rounds],
             "judged": [[(p.site, p.verdict, p.weight, p.score) for p in r.participations] for r in done.rounds],
         }
-
-    def over(self, run):
-        return run and self.fed.show(run).state == "finished"
 
     def dead(self):
         return self.fed.processes["server"].poll() is not None
@@ -108,6 +105,8 @@ def test_the_steps_are_all_tried(sweep):
 
 @pytest.mark.parametrize("step", range(1, MOST_STEPS + 1))
 def test_killed_at_step(sweep, step):
+    if step > len(sweep.steps):
+        pytest.skip(f"a run has only {len(sweep.steps)} steps")
     before, judged = len(sweep.trained()), sweep.trial.sites()["a"].rounds_judged
     assert sweep.run_once(step) == sweep.expected
     assert sorted(sweep.trained()[before:]) == ["a train 1", "a train 2", "b train 1", "b train 2"]

@@ -13,7 +13,7 @@ from foedus.privacy.accounting.renyi import ORDERS, concentrated, divergence, ep
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, SkellamSum
 from foedus.privacy.inverse import skellam_table
 from foedus.privacy.secagg.quantise import norm_bound
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 DELTA, D = 1e-6, 1_000_000
@@ -96,8 +96,8 @@ def test_the_bound_on_skellam_by_hand() -> None:
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 400), st.integers(1, 4), st.integers(0, len(ORDERS) - 1))
 def test_no_divergence_is_above_what_is_charged(variance: int, shift: int, place: int) -> None:
-    if (order := ORDERS[place]) * shift > 4 * math.sqrt(variance):
-        return  # the probabilities that decide lie beyond the table
+    order = ORDERS[place]
+    assume(order * shift <= 4 * math.sqrt(variance))  # otherwise the probabilities that decide lie beyond the table
     event = SkellamSum(l2_sensitivity=shift, l1_sensitivity=shift, variance=float(variance))
     assert numeric(float(variance), shift, order) <= divergence(event)[place] * (1 + 1e-9)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -55,7 +56,8 @@ def watched(layout: ParallelLayout, slow_rank: int | None, observe: ObserveSetti
         nonlocal calls
         calls += 1
         if slow:
-            time.sleep(SLOW_SECONDS)
+            # On a busy machine the other rank is slower too, so the delay grows with the load.
+            time.sleep(SLOW_SECONDS * max(1.0, os.getloadavg()[0] / len(os.sched_getaffinity(0))))
         return fast_loss(model, batch)
 
     work = replace(work, loss=loss)
@@ -101,6 +103,9 @@ def late_for_a_collective() -> tuple[float, float]:
     """Rank 1 comes late. What each rank waited, and the whole."""
     tensor = torch.ones(1000)
     dist.all_reduce(tensor)
+    with profiled(CPU):  # the first start of the profiler takes long, and not equally long on all ranks
+        pass
+    dist.barrier()
     with profiled(CPU) as found:
         if dist.get_rank() == 1:
             time.sleep(10 * SLOW_SECONDS)

@@ -40,6 +40,7 @@ from foedus.server.app import Server, running
 from foedus.server.config import ServerConfig, ServerHome
 from foedus.server.init import initialise
 from foedus.server.operator import show, submit
+from load_clock import LoadCompensatedClock
 
 CODE = "ab" * 32
 TASK = "toy"
@@ -200,13 +201,13 @@ class Loopback:
 
 @asynccontextmanager
 async def loopback(folder: Path, clock: Clock | None = None, **settings: object) -> AsyncIterator[Loopback]:
-    """Serve from a new (or the same) home under ``folder``, by the machine's clock unless another is given."""
+    """Serve from a new (or the same) home under ``folder``, with a load-compensated clock unless another is given."""
     home = ServerHome(folder / "server")
     if not home.config.exists():
         initialise(home.folder, federation="hearts", address="127.0.0.1:8443", listen=None, clock=SystemClock())
     values = {"listen": "127.0.0.1:0", "web": "127.0.0.1:0", "drain_seconds": 1.0, **settings}
     config = ServerConfig.model_validate({**load(ServerConfig, home.config).model_dump(), **values})
-    async with running(home, config, clock or SystemClock()) as server:
+    async with running(home, config, clock or LoadCompensatedClock()) as server:
         found = Loopback(home, server, folder)
         (home.operator / "address").write_text(f"{found.address}\n")
         try:

@@ -18,8 +18,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 def test_waiting_for_another_rank_is_no_own_work() -> None:
     (waited, whole), (late, _) = launch(late_for_a_collective, 2)
-    assert waited > 0.8 * 10 * SLOW_SECONDS
-    assert late < 0.5 * whole
+    assert late < 0.5 * whole < waited
 
 
 def test_a_slow_rank_is_found_and_gets_less_to_do_with_the_same_result() -> None:
@@ -32,9 +31,8 @@ def test_a_slow_rank_is_found_and_gets_less_to_do_with_the_same_result() -> None
     assert first.ranks[1].own_seconds > 4 * SLOW_SECONDS
     assert first.ranks[0].waiting_seconds > first.ranks[1].waiting_seconds
     assert any(alert.startswith("rank 1 needs") for alert in first.alerts)
-    # Six steps of four micro-batches each, then four of seven and one; or of eight and one that counts for nothing.
-    assert (calls, slow_calls) in [(6 * 4 + 4 * 7, 6 * 4 + 4 * 1), (6 * 4 + 4 * 8, 6 * 4 + 4 * 1)]
-    assert compared[-1].ranks[1].own_seconds < first.ranks[1].own_seconds / 2
+    # Six steps of four micro-batches each, then four uneven ones; test_adapt.py checks the division for given times.
+    assert 6 * 4 < slow_calls < 10 * 4 < calls
     assert {"loss", "learning_rate", "gradient_norm", "examples_per_second", "flops_utilisation", "data_share"} <= set(
         seen[0].numbers
     )

@@ -21,7 +21,11 @@ TEN, NUM_VALUES = federation(10), 4
 
 
 def judged() -> ShareServer:
-    run = share_server(TEN, shared(TEN, num_coordinates=NUM_VALUES))
+    # The attack fails for the few sets of integer vectors that do not span the whole lattice. Updates on the
+    # quantisation grid keep stochastic rounding from producing such a set.
+    session = shared(TEN, num_coordinates=NUM_VALUES)
+    rows = np.random.default_rng(0).integers(-(2**16), 2**16, (10, NUM_VALUES)) / session.scale
+    run = share_server(TEN, session, updates=dict(zip(TEN.ids, rows.astype(np.float32), strict=True)))
     run.to(Phase.PRODUCTS)
     run.collection.close()
     return run

@@ -24,7 +24,7 @@ from foedus.privacy.secagg.sharing_opening import add_up_shares
 from foedus.privacy.secagg.signing import Kind, Signed, sign
 from foedus.privacy.secagg.state import Stage
 from foedus.privacy.sharing.field import add
-from hypothesis import given, settings
+from hypothesis import given, reject, settings
 from hypothesis import strategies as st
 from secure_sums import federation, local
 from shared_sums import GROUPED, ShareServer, grouped_server, share_server, shared_in_groups
@@ -356,7 +356,7 @@ def test_whatever_a_policy_agrees_to_leaves_honest_sites_in_every_group(
     try:
         policy.require(replace(described, threshold=described.share_threshold(17), min_survivors=17))
     except SecureSumFailed:
-        return
+        reject()
     assert c >= 17 * percent / 100
     for sites in (MADE.ids, MADE.ids[: max(3 * g, 9)]):
         for group in groups_of_selected(described, alike(sites)):

@@ -26,7 +26,7 @@ from foedus.privacy.secagg.sharing_opening import add_up_shares
 from foedus.privacy.secagg.signing import Kind
 from foedus.privacy.secagg.sketch_terms import bound_of
 from foedus.privacy.sharing.selection import hides_enough, integer_weights
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from secure_sums import federation, local
 from shared_sums import PHASES, POLICY, UNEQUAL, ShareServer, share_server, shared
@@ -190,8 +190,7 @@ def test_without_the_weights_of_colluders_the_others_hide_as_many_less(
     weights: list[int], least: int, data: st.DataObject
 ) -> None:
     colluders = data.draw(st.sets(st.integers(0, len(weights) - 1), max_size=least))
-    if not hides_enough(np.array(weights), least):
-        return
+    assume(hides_enough(np.array(weights), least))
     left = [weight for place, weight in enumerate(weights) if place not in colluders]
     assert sum(left) ** 2 >= (least - len(colluders)) * sum(weight**2 for weight in left)
 

@@ -11,13 +11,14 @@ from foedus.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.privacy.secagg.descriptor import Mode, Noise, SessionDescriptor
+from foedus.privacy.secagg.holders import answers_needed
 from foedus.privacy.secagg.policy import SumPolicy
 from foedus.privacy.secagg.protectable import require_protectable
 from foedus.privacy.secagg.roster import signed_roster
 from foedus.privacy.secagg.selected_groups import groups_of_selected
 from foedus.privacy.secagg.sharing_messages import Selection
 from foedus.privacy.secagg.terms import session_of
-from hypothesis import given
+from hypothesis import given, reject
 from hypothesis import strategies as st
 
 ROSTER = signed_roster(Ed25519PrivateKey.generate(), "hearts", 1, ())
@@ -94,7 +95,7 @@ def test_what_a_server_takes_the_usual_policy_agrees_to(
     try:
         require_protectable(plan)
     except ConfigError:
-        return
+        reject()
     policy = TRUSTING if "colluders" in secure else ANY  # how many may collude is the plan's word then
     policy.require(described(plan, num_coordinates=num_coordinates))
 
@@ -117,12 +118,14 @@ def test_every_cohort_that_a_plan_may_draw_makes_groups_enough_for_bulyan(
     try:
         require_protectable(plan)
     except ConfigError:
-        return
+        reject()
     asked = minimum if counted else min(64, minimum + more)
     session = described(plan, asked)
     (TRUSTING if "colluders" in secure else ANY).require(session)
     rule = Bulyan(f, selections)  # type: ignore[arg-type]
-    selected = rule.first_stage.num_selected(minimum - away)
+    # With fewer sites than it takes to decode the distances, the session ends before anything is selected.
+    decodable = answers_needed(session.privacy_threshold, session.wrong_holders, session.packing)
+    selected = rule.first_stage.num_selected(max(minimum - away, decodable))
     sites = session.participants[:selected]
     groups = groups_of_selected(session, Selection(dict.fromkeys(sites, 1)))
     assert min(map(len, groups)) >= max(5, session.colluders + 3)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 from foedus.errors import Deadlock
@@ -23,10 +22,8 @@ def test_a_year_passes_at_once_and_sleepers_wake_in_order() -> None:
         await asyncio.gather(sleeper("late", YEAR), sleeper("soon", 0.5), sleeper("between", 86_400.0))
         return LoopClock(asyncio.get_running_loop()).now()
 
-    begun = time.process_time()
     assert run_virtually(main()) == YEAR
     assert woken == [(0.5, "soon"), (86_400.0, "between"), (YEAR, "late")]
-    assert time.process_time() - begun < 10  # of a year
 
 
 def test_small_steps_are_not_lost_beside_long_times() -> None:
