@@ -22,6 +22,7 @@ async def trial(tmp_path):
         yield made
 
 
+@pytest.mark.slow
 async def test_two_mask_dealers_that_spoil_an_attempt_are_left_out_and_so_many_fewer_liars_expected(trial, monkeypatch):
     await trial.enrol(*HONEST, 0.7)
     trial.sign()

@@ -25,7 +25,7 @@ from query_federation import QueryTrial, ages_of, asked, query_trial
 from real_sites import serving
 from secure_sums import Site
 
-pytestmark = pytest.mark.adversarial
+pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 
 COUNT = asked({"kind": "count", "column": "age"}, deadline_seconds=5.0)
 
@@ -127,6 +127,7 @@ async def test_words_beside_another_message_are_not_kept(trial):
     assert honest(await trial.ended(id)) == ("refused", "SiteVeto")
 
 
+@pytest.mark.quick
 async def test_a_site_can_lie_about_its_own_records_and_no_others(trial):
     """Within what the query takes of a site. Nobody can see that it does."""
     eve = await eve_of(trial, trial.homes[5])

@@ -24,6 +24,7 @@ def another_kind(dealt: bytes) -> bytes:
     return bytes([Kind.AGREE]) + dealt[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "code", "reason"),
     [

@@ -15,7 +15,7 @@ from real_sites import serving
 from secure_trial import secure_trial
 from spoilers import masks_another_update_than_it_sketches
 
-pytestmark = pytest.mark.adversarial
+pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 
 HONEST = (0.5, 0.75, 1.0, 0.625, 0.875, 0.6875, 0.8125, 0.75, 0.5625)
 TRUSTING = "secure = { colluding_percent = 10, trainings_per_model = 2 }\n"
@@ -52,6 +52,7 @@ def summed_in(trial, run, round):
     return {part.site for part in parts if part.summed}
 
 
+@pytest.mark.quick
 async def test_after_a_sum_that_was_not_judged_the_model_stands_and_the_next_round_shares_its_updates(
     trial, monkeypatch
 ):

@@ -123,6 +123,7 @@ def draw(n: int, columns: int, seed: int = 0) -> tuple[Block, np.ndarray]:
     return list(rows_NC), rng.random(n) * (rng.random(n) < 0.8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 7, 8, 20, 51, 100])
 def test_the_same_bits_for_every_shape(compiled: CompiledKernel, n: int) -> None:
     for columns in (0, 1, 15, 1023, 1024, 1025, 5000 if n < 50 else 2100):

@@ -20,7 +20,7 @@ from foedus.server.aggregation import step_model
 from foedus.server.optimizers import FedAdam
 from foedus.server.update_file import UpdateFile
 
-pytestmark = [pytest.mark.parity, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.parity, pytest.mark.filterwarnings("ignore"), pytest.mark.slow]
 
 
 HEAD = """

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 EACH_ROW = {"name", "seconds", "limit_seconds", "ratio_to_limit", "peer", "ratio_to_peer", "peak_mb"}
 

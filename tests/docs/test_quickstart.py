@@ -47,6 +47,7 @@ def test_the_page_counts_its_commands_rightly() -> None:
         assert sum(line.startswith("foedus site") and site in line for line in commands()) == COMMANDS_PER_SITE
 
 
+@pytest.mark.slow
 def test_the_page_works(shell: tuple[Path, dict[str, str], list[subprocess.Popen[bytes]]]) -> None:
     folder, environment, running = shell
     (folder / "training.py").write_text(blocks("python")[0])

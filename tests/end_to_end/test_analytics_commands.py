@@ -67,6 +67,7 @@ async def test_asked_listed_and_shown(tmp_path):
         ]
 
 
+@pytest.mark.slow
 async def test_what_has_no_answer_says_why_and_exits_accordingly(tmp_path):
     (tmp_path / "ages.toml").write_text(QUERY)
     (tmp_path / "wrong.toml").write_text(QUERY.replace("edges", "edge"))

@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import numpy as np
+import pytest
 from foedus.privacy import certificates
 from foedus.privacy.certificates import expires
 from loopback import loopback, plan
@@ -29,6 +30,7 @@ async def test_work_goes_on_after_every_certificate_has_expired(tmp_path):
         np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.full(4, 2.0))
 
 
+@pytest.mark.slow
 async def test_a_site_that_was_enrolled_when_none_was_dialled_is_dialled_and_goes_on_so(tmp_path, monkeypatch):
     """Its certificate is renewed at once, for one that serves other sites, and later while it listens."""
     (tmp_path / "state").write_bytes(b"a model")

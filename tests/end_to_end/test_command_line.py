@@ -115,6 +115,7 @@ async def test_a_whole_run(tmp_path):
     store.close()
 
 
+@pytest.mark.slow
 async def test_failed_and_stopped_runs_exit_1(tmp_path):
     (tmp_path / "plan.toml").write_text(PLAN.format(count=1))
     write_model(tmp_path / "initial.safetensors", toy_model())
@@ -135,6 +136,7 @@ async def test_failed_and_stopped_runs_exit_1(tmp_path):
         assert "stopped by an operator" in err
 
 
+@pytest.mark.slow
 async def test_a_watch_that_the_server_ends_is_no_success(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)
@@ -147,6 +149,7 @@ async def test_a_watch_that_the_server_ends_is_no_success(tmp_path):
         assert f"the server ended the watch while run {id} was running" in err
 
 
+@pytest.mark.slow
 async def test_audit(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)
@@ -177,6 +180,7 @@ async def pending(local):
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_members(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)
@@ -250,6 +254,7 @@ async def test_members(tmp_path):
         await asyncio.wait_for(drained, 20)
 
 
+@pytest.mark.slow
 def test_mistakes_at_the_keyboard(tmp_path, monkeypatch, capsys):
     """In this process: none of them gets as far as a server."""
     home = initialise(tmp_path / "server", federation="hearts", address="127.0.0.1:1", listen=None, clock=SystemClock())

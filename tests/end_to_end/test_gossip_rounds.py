@@ -64,6 +64,7 @@ async def test_how_far_mixing_moves_models_is_known_though_nobody_measures_them(
         assert dict(shown.rounds[0].evaluation_metrics) == {"consensus_distance": 2.0}
 
 
+@pytest.mark.slow
 async def test_who_comes_later_begins_with_its_neighbours_models(tmp_path):
     """With the initial one it would pull all of them back."""
     async with loopback(tmp_path) as local, gossiping(local, dict.fromkeys("abc", 1)) as (homes, sites):
@@ -87,6 +88,7 @@ async def test_a_run_says_which_sites_exchange_no_models(tmp_path):
         assert "hermit would exchange models with nobody" in (await local.ended(run)).reason
 
 
+@pytest.mark.slow
 async def test_a_site_that_is_told_to_stop_leaves_what_it_has_learnt(tmp_path):
     async with (
         loopback(tmp_path) as local,
@@ -108,6 +110,7 @@ async def test_a_site_that_is_told_to_stop_leaves_what_it_has_learnt(tmp_path):
         np.testing.assert_allclose(mean, np.full(4, 8 + 2 * trained), rtol=1e-6)
 
 
+@pytest.mark.slow
 async def test_a_site_that_is_told_to_stop_waits_for_no_run_that_has_ended(tmp_path, monkeypatch):
     open_round = rounds.open_round
 

@@ -67,6 +67,7 @@ def told(shown: operations_pb2.Query) -> dict[str, tuple[str, str]]:
     return {site.site: (site.verdict, site.code) for site in shown.sites}
 
 
+@pytest.mark.slow
 async def test_a_site_that_does_not_answer_is_left_out(tmp_path):
     async with query_trial(tmp_path, 6) as trial, serving(trial.local, *trial.homes):
         (trial.homes[5].path / "hold").touch()
@@ -87,6 +88,7 @@ async def test_a_site_that_does_not_answer_is_left_out(tmp_path):
         assert noisy.state == "answered"
 
 
+@pytest.mark.slow
 async def test_who_was_asked_before_is_remembered_over_a_restart(tmp_path):
     async with query_trial(tmp_path, 6) as trial:
         async with serving(trial.local, *trial.homes[:5]):
@@ -97,6 +99,7 @@ async def test_who_was_asked_before_is_remembered_over_a_restart(tmp_path):
         assert "differ by 1" in refused.sites[0].reason
 
 
+@pytest.mark.slow
 async def test_those_who_differ_may_tell_the_server_what_they_sent(tmp_path):
     """Of three sites that are not in the second sum, one may be the server's: two are too few to hide in."""
     async with query_trial(tmp_path, 8) as trial:
@@ -120,6 +123,7 @@ REFUSING = {
 }
 
 
+@pytest.mark.quick("no policy")
 @pytest.mark.parametrize(("policy", "words"), REFUSING.values(), ids=REFUSING)
 async def test_a_site_whose_policy_forbids_it_is_left_out(tmp_path, policy, words):
     async with query_trial(tmp_path, 6, policies=[policy]) as trial, serving(trial.local, *trial.homes):
@@ -138,6 +142,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.quick("text")
 @pytest.mark.parametrize(("body", "code", "words"), FAULTS.values(), ids=FAULTS)
 async def test_records_that_cannot_be_read_do_not_end_a_site_and_are_told_to_nobody(tmp_path, body, code, words):
     async with query_trial(tmp_path, 6) as trial:
@@ -179,6 +184,7 @@ async def test_people_are_counted_once(tmp_path):
     assert values(shown) == [[sum(-(-len(ages_of(place)) // 2) for place in range(5))]]
 
 
+@pytest.mark.quick("skellam")
 @pytest.mark.parametrize("kind", ["skellam", "discrete-gaussian"])
 async def test_with_noise_the_answer_says_how_far_off_it_may_be_and_what_it_costs(tmp_path, kind):
     query = asked(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
 from foedus.client_sdk.home import SiteHome
 from foedus.privacy.secagg.roster import Roster
 from foedus.privacy.secagg.signing import site_id
@@ -108,6 +109,7 @@ async def test_from_the_key_to_a_roster_that_sites_believe(tmp_path):
         assert "as before" not in err
 
 
+@pytest.mark.slow
 async def test_an_operators_invitation_carries_no_roster_key(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)
@@ -123,6 +125,7 @@ async def test_an_operators_invitation_carries_no_roster_key(tmp_path):
         assert "b" not in names
 
 
+@pytest.mark.slow
 async def test_signing_twice_at_once_publishes_one_roster(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)

@@ -154,6 +154,7 @@ async def test_the_server_can_noise_a_sum_of_updates_that_it_does_not_see(tmp_pa
         assert json.loads(shown.rounds[0].account_json)["epsilon"] == pytest.approx(1.9931, rel=1e-3)
 
 
+@pytest.mark.slow
 async def test_one_survivor_too_few_opens_nothing_and_is_charged_to_those_whose_words_left(tmp_path, operator, spent):
     """A site cannot know whether a sum was opened that its words are in; one that sent none has spent nothing."""
     async with loopback(tmp_path) as local:

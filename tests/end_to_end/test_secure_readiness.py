@@ -165,6 +165,7 @@ async def test_who_is_ready_and_away_is_asked_again_before_a_sum_counts_on_it(tm
             assert (await eve.raw.hear("assignment")).work.phase == common_pb2.PHASE_TRAIN
 
 
+@pytest.mark.slow
 async def test_a_sum_does_not_wait_until_a_site_is_done_with_another_run(tmp_path):
     async with secure_trial(tmp_path) as trial:
         busy, *_, last = await trial.enrol(*VALUES, policy=MIXED)
@@ -188,6 +189,7 @@ async def test_a_sum_does_not_wait_until_a_site_is_done_with_another_run(tmp_pat
             await trial.is_the_mean_of(other, *VALUES, start=1.0)
 
 
+@pytest.mark.slow
 async def test_an_update_that_is_too_old_is_let_go_and_its_site_begins_anew(tmp_path):
     async with secure_trial(tmp_path) as trial:
         homes = await trial.enrol(*VALUES, SLOW, policy=MIXED)

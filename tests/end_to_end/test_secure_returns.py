@@ -14,6 +14,8 @@ from loopback import typed
 from real_sites import serving
 from secure_trial import VALUES, secure_plan, secure_trial
 
+pytestmark = pytest.mark.slow
+
 IMPATIENT = {"minimum": 6, "quorum": 5, "deadline_seconds": 1.0}
 
 
@@ -37,6 +39,7 @@ async def masked_by(member, value):
     assert (await member.upload(words, member.site.sent[-1])).accepted
 
 
+@pytest.mark.quick
 async def test_a_site_that_reconnects_before_each_answer_is_told_again_what_it_has_to_answer(trial):
     async with serving(trial.local, *trial.homes[:5]):
         eve = await trial.raw(trial.homes[5])
@@ -60,6 +63,7 @@ async def test_a_site_that_reconnects_before_each_answer_is_told_again_what_it_h
         await trial.is_the_mean_of(run, *VALUES, 1.25)
 
 
+@pytest.mark.quick
 async def test_a_site_that_was_let_go_while_it_was_away_is_told_when_it_is_back(trial):
     homes = trial.homes[:5]
     trial.hold(*homes)

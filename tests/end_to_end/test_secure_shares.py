@@ -74,6 +74,7 @@ async def test_the_geometric_median_over_shares_withstands_a_liar(tmp_path, oper
     assert np.abs(ROWS_ND.mean(axis=0) - HONEST_ND.mean(axis=0)).min() > 0.8  # which the mean would not withstand
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "aggregator", [{"name": "multi-krum", "f": 1}, {"name": "centered-clipping", "clip": 4.0, "f": 1}]
 )
@@ -87,6 +88,7 @@ async def test_other_rules_over_shares_withstand_a_liar(tmp_path, operator, aggr
     assert np.abs(model.trainable_D - HONEST_ND.mean(axis=0)).max() < 0.4
 
 
+@pytest.mark.slow
 async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_path, operator):
     async with loopback(tmp_path, ManualClock(time.time())) as local:
         homes = [await enrolled(local, operator, f"site-{n}", row_D.tolist()) for n, row_D in enumerate(ROWS_ND)]
@@ -110,6 +112,7 @@ async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_pat
     np.testing.assert_allclose(model.trainable_D, HONEST_ND[chosen].mean(axis=0), atol=1e-4)
 
 
+@pytest.mark.slow
 async def test_a_median_that_is_one_sites_update_is_not_shown(tmp_path, operator):
     """On a line the geometric median is one of the updates, with all the weight; blinds would lead off it."""
     async with loopback(tmp_path) as local:
@@ -138,6 +141,7 @@ async def test_a_site_that_does_not_allow_unequal_weights_says_so_before_it_send
 # boxes that are too long for messages
 
 
+@pytest.mark.slow
 async def test_a_box_is_fetched_by_whom_it_is_for_alone(tmp_path, operator, monkeypatch):
     """With a small limit, so that a small model will do."""
     monkeypatch.setattr(share_terms, "MESSAGE_BYTES", 0)

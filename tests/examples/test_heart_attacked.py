@@ -40,6 +40,7 @@ def cosine(a_D: Any, b_D: Any) -> float:
     return float(a_D @ b_D / np.linalg.norm(a_D) / np.linalg.norm(b_D))
 
 
+@pytest.mark.quick("alie", "ipm")
 @pytest.mark.parametrize("name", ATTACKS)
 def test_every_attack_is_a_site_like_the_others(name: str) -> None:
     task: Task = attacker_for(attack=name)
@@ -129,6 +130,7 @@ def honest_accuracy() -> float:
     return quality(federated(TASKS, heart_plan()), split=0).accuracy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["median", "geometric-median", "centered-clipping"])
 def test_other_rules_hold_as_well(name: str, honest_accuracy: float) -> None:
     tasks = {**TASKS, ATTACKER: attacker_for(attack="ipm")}
@@ -144,6 +146,7 @@ def demonstrated(folder: Path, *, rounds: int | None = None, **under: str) -> di
     return result
 
 
+@pytest.mark.slow
 def test_nobody_is_left_out_of_an_honest_federation(tmp_path: Path) -> None:
     result = demonstrated(tmp_path, rounds=2)
     assert (result["attack"], result["aggregator"], result["attacker"], result["left_out"]) == (None, "mean", None, {})

@@ -43,6 +43,7 @@ def test_an_unknown_coordinator_is_met_with_the_nearest() -> None:
     assert asked.exception.hint == "did you mean asynchronous?"
 
 
+@pytest.mark.slow
 def test_the_demonstration_goes_on_without_the_slowest(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "result.json"
     run(rounds=2, split=0, keep=None, json_file=path, coordinator="asynchronous")

@@ -9,6 +9,8 @@ from foedus.examples.heart.baseline import alone, centralised, heart_plan, quali
 from foedus.examples.heart.data import HOSPITALS, Patients, together, training_and_test
 from foedus.examples.heart.scaling import scaling_of
 
+pytestmark = pytest.mark.slow
+
 SPLITS = range(5)
 
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 from foedus.plan import AggregatorPlan, SecureAggregation
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SIX = {"a": 0.5, "b": -1.0, "c": 2.0, "d": 0.25, "e": 1.0, "x": 4.0}
 DEALS, PRODUCTS, SUMS = 1, 4, 6  # phases; each has a message of every site, and an end
@@ -61,8 +61,8 @@ def test_deals_and_sums_come_as_files(trial):
     assert len(renamed) == 2 * len(SIX)
 
 
-@pytest.mark.parametrize("side", ["before", pytest.param("after", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("which", ["first", pytest.param("last", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("side", ["before", "after"])
+@pytest.mark.parametrize("which", ["first", "last"])
 @pytest.mark.parametrize("phase", [DEALS, PRODUCTS, SUMS])
 def test_a_server_killed_around_a_message_goes_on(trial, phase, which, side):
     numbers = trial.secure.numbered(trial.steps, trial.secure.MESSAGE, side)

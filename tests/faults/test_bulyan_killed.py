@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 from foedus.plan import AggregatorPlan, Cohort, SecureAggregation
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 # Of 14 sites the first stage leaves out two where f = 0: the one that is far off, and of those that are alike whichever
 # comes last, for the last choice is one of two that are equally near to each other. Any groups give the same update.
@@ -73,14 +73,14 @@ def test_the_steps_are_those_of_such_a_round(trial):
     assert all(one < other for one, other in pairwise(trial.numbers["after"]))
 
 
-@pytest.mark.parametrize("side", ["before", pytest.param("after", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize(
     ("phase", "which"),
     [
         ("PRODUCTS", "end"),
-        pytest.param("ACKS", "first", marks=pytest.mark.slow),
+        ("ACKS", "first"),
         ("ACKS", "end"),
-        pytest.param("SUMS", "first", marks=pytest.mark.slow),
+        ("SUMS", "first"),
         ("SUMS", "last"),
     ],
 )
@@ -93,7 +93,7 @@ def test_a_server_killed_around_a_message_opens_the_same_groups(trial, phase, wh
     trial.end_in_the_update_of_most(run, start)
 
 
-@pytest.mark.parametrize("side", ["before", pytest.param("after", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize("stage", ["ANSWERED", "ACKED", "REVEALED"])
 def test_a_site_killed_around_a_state_answers_for_the_same_groups(trial, stage, side):
     trial.made.x_dies_at(f"{stage} {side}")

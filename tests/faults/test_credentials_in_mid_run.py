@@ -10,7 +10,7 @@ from foedus.plan import Cohort
 from foedus.privacy.certificates import new_authority
 from foedus.server.init import reissue_operator
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 CERTIFICATE_SECONDS = 9  # a third of it is left when it is renewed, and enough for a slow machine
 

@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 import pytest
 from foedus.plan import Cohort, FedAdam
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SIZE = 500_000
 MODEL_BYTES = 4 * SIZE

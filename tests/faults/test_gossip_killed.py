@@ -19,7 +19,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask
 from foedus.simulations.local import LocalFederation
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(300), pytest.mark.slow]
 
 SITES = {f"{hospital}-{part}": {"hospital": hospital, "part": part} for hospital in HOSPITALS for part in range(2)}
 COMER, KILLED = "hungary-2", ("cleveland-1", "va-long-beach-0")

@@ -6,7 +6,7 @@ import pytest
 from foedus.modelfile import model_sha256
 from foedus.plan import Cohort, Gossip
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 VALUES = {"a": 1.0, "b": 2.0, "c": 6.0}
 
@@ -25,6 +25,7 @@ def gossiping(module_trial, tmp_path_factory):
     return trial
 
 
+@pytest.mark.quick("train-2-server", "train-2-b")
 @pytest.mark.parametrize("killed", ["server", "b"])
 @pytest.mark.parametrize(("phase", "rounds"), [("train", 2), ("evaluate", 2), ("evaluate", 1)])
 def test_killed_and_back(gossiping, phase, rounds, killed):

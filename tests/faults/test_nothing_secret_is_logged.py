@@ -15,7 +15,7 @@ from foedus.plan import AggregatorPlan, Cohort, LocalTraining
 from query_federation import RECORDS, ages_of, asked, sexes_of
 from telling import forms
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 LAUNCHER = Path(__file__).with_name("telltale.py")
 # Updates whose whole numbers, and whose products, are long ones that nothing else is.
@@ -108,6 +108,7 @@ def require_silence(watched, least):
     return text, secrets, numbers
 
 
+@pytest.mark.quick("masks")
 @pytest.mark.parametrize("protection", RULES)
 def test_a_round_under(watched, protection):
     before, known = watched.noted()

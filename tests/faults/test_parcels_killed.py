@@ -9,7 +9,7 @@ from foedus.plan import Cohort, Evaluation, Gossip
 from foedus.server.config import ServerHome
 from foedus.simulations.local import free_port
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SIZE = 1 << 20  # values, of 4 bytes each
 PARCEL_BYTES = 4 * SIZE

@@ -16,7 +16,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask, show_query
 from query_federation import RECORDS, ages_of, asked, sexes_of
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 HERE = Path(__file__).parent
 SITES = [f"site-{place}" for place in range(5)]
@@ -112,6 +112,7 @@ def sweep(tmp_path_factory, module_trial):
     return Sweep(module_trial(tmp_path_factory.mktemp("queries")))
 
 
+@pytest.mark.quick("recording a message of-14-after")
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize(("name", "which"), CASES)
 def test_the_server_is_killed_around(sweep, name, which, side):

@@ -10,7 +10,7 @@ from foedus.plan import Buffer
 from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 X = 4.0
 PREPARED = "prepare"  # a site says that it is ready, which is recorded
@@ -66,6 +66,7 @@ def sweep(tmp_path_factory, module_trial, secure):
     return Sweep(secure.Mortal(module_trial(tmp_path_factory.mktemp("sweep"))), secure)
 
 
+@pytest.mark.quick("recording a message of-20-after")
 @pytest.mark.parametrize(("name", "which", "side"), SERVER)
 def test_the_server_is_killed_around(sweep, name, which, side):
     step = sweep.secure.numbered(sweep.steps, name, side)[which]

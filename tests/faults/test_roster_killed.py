@@ -13,7 +13,7 @@ from foedus.server.operator import ask
 from foedus.server.store import Store
 from foedus.simulations.local import LocalFederation
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 TASK = """
 import numpy as np

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from foedus.plan import AggregatorPlan
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 ROUNDS = 4
 VALUES = {"a": 1.0, "b": 2.0, "c": 2.5, "eve": -20.0}

@@ -9,7 +9,7 @@ from foedus.errors import FoedusError
 from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 MESSAGE = "recording a message of"
 # Five keys and a close, five shares and a close, and so on: the first, the last and the close of each phase.
@@ -71,6 +71,7 @@ def test_the_steps_are_those_of_a_masked_round(sweep):
     assert all(any(name in step for step in sweep.steps) for name in OTHERS)
 
 
+@pytest.mark.quick("recording a message of-16-after")
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize(("name", "which"), CASES)
 def test_killed_around(sweep, name, which, side):

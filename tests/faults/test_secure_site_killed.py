@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 X = 4.0
 STAGES = ("KEYS_SENT", "SHARES_SENT", "DELIVERED", "MASKED", "ACKED", "REVEALED")
@@ -44,6 +44,7 @@ def six(tmp_path_factory, module_trial, secure):
     return Six(secure.Mortal(module_trial(tmp_path_factory.mktemp("six"))), secure)
 
 
+@pytest.mark.quick("MASKED-after")
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_started_again_it_goes_on_where_it_was(six, stage, side):

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 from foedus.plan import Cohort, FedAdam
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SIZE = 500_000
 MODEL_BYTES = UPDATE_BYTES = 4 * SIZE
@@ -31,6 +31,7 @@ def two_sites(trial, **task):
     trial.add("b", 4.0, **task)
 
 
+@pytest.mark.quick
 def test_killed_in_mid_upload(trial, proxy):
     trial.add("a", 2.0, port=proxy.port, size=SIZE)
     trial.add("b", 4.0, size=SIZE)
@@ -149,6 +150,7 @@ def test_an_update_whose_file_was_damaged_is_sent_again_but_not_trained_again(tr
     assert trains(trial) == ["a train 1", "b train 1"]
 
 
+@pytest.mark.quick
 def test_sigterm_drains_and_the_run_goes_on_after_the_restart(trial):
     two_sites(trial, grow=0.25)
     plan = trial.plan(rounds=3, server_optimizer=FedAdam(name="fedadam"))

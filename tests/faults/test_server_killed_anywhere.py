@@ -14,7 +14,7 @@ from foedus.plan import AggregatorPlan, FedAdam
 from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 LAUNCHER = Path(__file__).with_name("killed_server.py")
 ROUNDS = 2
@@ -98,11 +98,13 @@ def sweep(tmp_path_factory, module_trial):
     return Sweep(module_trial(tmp_path_factory.mktemp("sweep")))
 
 
+@pytest.mark.quick
 def test_the_steps_are_all_tried(sweep):
     assert len(sweep.steps) <= MOST_STEPS
     assert sum("committing round" in step for step in sweep.steps) == 2 * ROUNDS
 
 
+@pytest.mark.quick("12", "35")
 @pytest.mark.parametrize("step", range(1, MOST_STEPS + 1))
 def test_killed_at_step(sweep, step):
     if step > len(sweep.steps):

@@ -7,7 +7,7 @@ import json
 import numpy as np
 import pytest
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SIZE = 500_000
 SMALL = 4096  # fits into the first window of a stream: nothing has to come back for it to be sent
@@ -29,6 +29,7 @@ def charged(trial, site):
     return [one for one in said if one != "evaluation"]
 
 
+@pytest.mark.quick
 def test_killed_while_training_it_goes_on_from_its_checkpoint(trial):
     trial.add("a", 2.0, steps=4)
     trial.add("b", 4.0)

@@ -13,7 +13,7 @@ from foedus.plan import AggregatorPlan, Cohort, SecureAggregation
 from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 VALUES = {f"site-{n}": n / 8 for n in range(9)} | {"eve": 7.0}
 # Around what is recorded between the two rounds.

@@ -7,7 +7,7 @@ import signal
 import pytest
 from foedus.plan import Cohort, Evaluation
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 NO_EVALUATION = Evaluation(every=0)
 SHORT_SECONDS, LONG_SECONDS = 2.0, 120.0
@@ -67,6 +67,7 @@ def test_a_run_whose_rounds_keep_failing_fails_and_says_who_was_silent(trial):
     assert failed.last_sha256 == failed.initial_sha256
 
 
+@pytest.mark.quick
 def test_with_over_selection_the_round_closes_at_its_target(trial):
     three_sites(trial)
     trial.hold("train", "c")
@@ -78,6 +79,7 @@ def test_with_over_selection_the_round_closes_at_its_target(trial):
     trial.until(lambda: not trial.sites()["c"].working_on, "c was told that it is too late")
 
 
+@pytest.mark.quick("keep-28.570226039551585")
 @pytest.mark.parametrize(("late", "expected"), [("drop", 6.0), ("keep", 3.0 + (2 + 4 + 100 * 2**-0.5) / 3)])
 def test_a_late_update_is_dropped_or_counts_in_the_next_round(trial, late, expected):
     three_sites(trial)

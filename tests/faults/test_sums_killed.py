@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 from foedus.plan import AggregatorPlan, SecureAggregation
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 # So many that two groups of five differ, whose means are whole steps of the scale.
 TEN = {**{site: 0.625 * place for place, site in enumerate("abcdefghi", -4)}, "x": 3.125}
@@ -56,7 +56,7 @@ PROTECTIONS = (
 def each_message():
     """Around the first and the last message of each phase and its end; the last phase has none."""
     return [
-        case(kind, phase, which, side, usual=(which, side) in (("last", "after"), ("end", "before")))
+        case(kind, phase, which, side)
         for kind in PROTECTIONS
         for phase in range(kind.phases)
         for which in ("first", "last", *(["end"] if phase < kind.phases - 1 else []))
@@ -65,18 +65,11 @@ def each_message():
 
 
 def each_state():
-    return [
-        case(kind, stage, side, usual=side == "before")
-        for kind in PROTECTIONS
-        for stage in kind.stages
-        for side in ("before", "after")
-    ]
+    return [case(kind, stage, side) for kind in PROTECTIONS for stage in kind.stages for side in ("before", "after")]
 
 
-def case(kind, *where, usual):
-    """What is not usual takes its time."""
-    marks = () if usual else pytest.mark.slow
-    return pytest.param(kind, *where, id="-".join(map(str, (kind.name, *where))), marks=marks)
+def case(kind, *where):
+    return pytest.param(kind, *where, id="-".join(map(str, (kind.name, *where))))
 
 
 class Trials:
@@ -129,6 +122,7 @@ def test_the_steps_are_those_of_such_a_round(trials, kind):
     assert len(found) == 2 * (kind.phases * (len(kind.values) + 1) - 1)
 
 
+@pytest.mark.quick("groups-2-last-after", "sketch-3-last-after", "shares-1-last-after")
 @pytest.mark.parametrize(("kind", "phase", "which", "side"), each_message())
 def test_a_server_killed_around_a_message_goes_on(trials, kind, phase, which, side):
     numbers = trials.secure.numbered(trials.steps(kind), trials.secure.MESSAGE, side)

@@ -62,6 +62,7 @@ def exact(name: str, variance: Fraction, reach: int) -> list[Fraction]:
     return [half[abs(k)] / scale for k in range(-reach, reach + 1)]
 
 
+@pytest.mark.quick("skellam-variance0", "discrete-gaussian-variance1")
 @pytest.mark.parametrize("variance", [Fraction(1, 7), Fraction(1), Fraction(10), Fraction(400, 3)])
 @pytest.mark.parametrize("name", MAKERS)
 def test_every_probability_is_that_of_the_definition(name: str, variance: Fraction) -> None:
@@ -81,6 +82,7 @@ def test_the_oracles_themselves_are_distributions(name: str) -> None:
     assert abs(sum(exact(name, Fraction(3), 60)) - 1) < Fraction(1, 2**200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deviation", [Fraction(1, 2), Fraction(12), Fraction(5000)])
 @pytest.mark.parametrize("name", MAKERS)
 def test_a_million_values_have_the_variance_asked_for(name: str, deviation: Fraction) -> None:
@@ -148,6 +150,7 @@ def test_the_least_noise_can_be_drawn(name: str) -> None:
     assert MAKERS[name](Fraction(1, 64)).largest >= 1
 
 
+@pytest.mark.slow
 def test_the_largest_noise_can_be_drawn() -> None:
     table = discrete_gaussian_table(Fraction(2**32))
     assert 13 * 2**16 < table.largest < 14 * 2**16

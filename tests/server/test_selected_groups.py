@@ -102,6 +102,7 @@ def test_who_has_lied_is_expected_in_no_group() -> None:
         combination_of_groups(plan, replace(judged, refused=dict.fromkeys(LIARS, ""), num_liars=2), decision, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_sites", "f"), [(20, 1), (31, 2)])
 def test_two_that_contradict_each_other_are_one_liar_less(
     monkeypatch: pytest.MonkeyPatch, num_sites: int, f: int

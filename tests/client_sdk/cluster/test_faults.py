@@ -11,7 +11,7 @@ import pytest
 from cluster_client import Round
 from foedus.client_sdk.job import Interrupted
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SECONDS = 150
 

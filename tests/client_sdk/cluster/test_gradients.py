@@ -63,6 +63,7 @@ def test_low_rank_gradients_go_on_after_one_that_is_not_finite(low_rank: list[di
         assert facts["after an overflow"] == [step != 6 for step in range(1, 11)]
 
 
+@pytest.mark.quick("dp-nan")
 @pytest.mark.parametrize("factor", ["inf", "nan"])
 @pytest.mark.parametrize("layout", ["dp", "shard", "tp", "pp"])
 def test_a_norm_that_is_not_finite_clips_nothing_and_ends_training_on_all_ranks(

@@ -69,6 +69,7 @@ def test_what_is_called_off_is_saved_and_goes_on_from_there(tmp_path: Path) -> N
     assert again.notes(1)[0]["from"] == done
 
 
+@pytest.mark.slow
 def test_ranks_that_a_scheduler_tells_to_go_save_first(tmp_path: Path) -> None:
     toy, told = Toy(tmp_path, steps=80, pause=0.05, save_every=1000, settings={"max_restarts": 1}), []
 
@@ -90,6 +91,7 @@ def test_who_stops_gets_what_is_done(tmp_path: Path) -> None:
     assert result == result_of(result.num_steps)
 
 
+@pytest.mark.slow
 def test_ranks_that_hang_say_where_and_are_started_again(tmp_path: Path) -> None:
     toy = Toy(tmp_path, faults=((1, 1, 7, "hang"),), settings={"collective_timeout_seconds": 3})
     assert toy.run() == result_of(20)

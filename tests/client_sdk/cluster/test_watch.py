@@ -13,6 +13,8 @@ from cluster_watch_cases import SLOW_SECONDS, late_for_a_collective, watched
 from foedus.client_sdk.cluster.monitor.comparison import RankStep
 from foedus.client_sdk.cluster.settings import ObserveSettings, ParallelLayout
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 
 
@@ -50,6 +52,7 @@ def test_without_adapt_the_work_stays_as_it_is() -> None:
     assert (calls, slow_calls) == (40, 40)
 
 
+@pytest.mark.quick
 def test_looking_closely_is_rare_where_it_costs_much() -> None:
     settings = ObserveSettings(every_steps=2, max_overhead=1e-9)
     (seen, *_), _ = launch(watched, 2, ParallelLayout(dp=2), None, settings)

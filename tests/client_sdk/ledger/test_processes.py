@@ -16,6 +16,7 @@ def printed(scenario, folder):
     return done.stdout.split()
 
 
+@pytest.mark.slow
 @pytest.mark.faults
 def test_a_kill_after_any_line_leaves_nothing_that_was_not_charged(tmp_path):
     assert printed("kills", tmp_path) == ["0/0", "0/1", "1/1", "1/2", "2/2"]

@@ -32,6 +32,7 @@ def test_noise_is_never_next_to_none() -> None:
     assert noise_multiplier_for(50.0, 1e-5, 1e-6, 1) == 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "q", "steps", "before"),
     [

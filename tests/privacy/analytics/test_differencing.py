@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import combinations
 
 import numpy as np
+import pytest
 from foedus.privacy.analytics.differencing import differencing_fault, isolates
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -65,6 +66,7 @@ def test_isolation_is_what_ranks_say(chosen: list[set[int]]) -> None:
     assert isolates(cohorts) == by_ranks(cohorts, 9)
 
 
+@pytest.mark.slow
 def test_many_sites_and_answers_can_be_compared() -> None:
     random = np.random.default_rng(0)
     sites = [number.to_bytes(16, "big") for number in range(1000)]

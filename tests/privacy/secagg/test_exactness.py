@@ -35,6 +35,7 @@ def loose_session(n: int, **changes: Any) -> Any:
     return made, session(made, **(LOOSE | {"min_survivors": max(2, -(-n // 2)), "num_coordinates": 7} | changes))
 
 
+@pytest.mark.quick("2", "3")
 @pytest.mark.parametrize("n", [2, 3, 4, pytest.param(5, marks=pytest.mark.slow)])
 def test_every_pattern_of_leaving_that_the_thresholds_allow(n: int) -> None:
     made, described = loose_session(n)
@@ -55,6 +56,7 @@ def test_sums_of_more_sites(n: int) -> None:
     assert run.require_exact().survivors == made.ids
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(data=st.data())
 def test_drawn_patterns_are_exact_or_fail_for_want_of_sites(data: st.DataObject) -> None:
@@ -108,6 +110,7 @@ def test_sixty_four_sites_of_whom_some_leave(n: int) -> None:
     run.require_exact()
 
 
+@pytest.mark.slow
 def test_a_ring_of_neighbours_sums_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
     """The sparse graph, in small: from 17 sites instead of 257."""
     monkeypatch.setattr(graph, "COMPLETE_UP_TO", 16)
@@ -121,6 +124,7 @@ def test_a_ring_of_neighbours_sums_exactly(monkeypatch: pytest.MonkeyPatch) -> N
     assert len(run.require_exact().survivors) == 28
 
 
+@pytest.mark.slow
 def test_two_hundred_rounds_are_all_exact() -> None:
     """Others broke after some seventy."""
     made, described = loose_session(3, num_coordinates=5)

@@ -211,18 +211,21 @@ def check_cut_arc(run: Server, arc: list[bytes], gap: list[bytes]) -> None:
     assert len(holders) < run.collection.threshold
 
 
+@pytest.mark.slow
 def test_lists_for_two_distant_arcs_are_acknowledged_by_too_few(monkeypatch: pytest.MonkeyPatch) -> None:
     run = ring(monkeypatch)
     arc, _, rest = arcs(run)
     check_distant_arcs(run, arc, rest)
 
 
+@pytest.mark.slow
 def test_an_arc_cannot_be_cut_out(monkeypatch: pytest.MonkeyPatch) -> None:
     run = ring(monkeypatch)
     arc, gap, _ = arcs(run)
     check_cut_arc(run, arc, gap)
 
 
+@pytest.mark.slow
 def test_control_with_a_lower_threshold_the_arc_is_cut_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """t = k/2 + 1: those left beside the gap answer for each other, and the sum comes out."""
     for module in (thresholds, descriptor_module):

@@ -106,6 +106,7 @@ def rank(vectors) -> int:
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(st.integers(0, 4), min_size=7, max_size=7), st.lists(st.integers(1, 9), min_size=20, max_size=20))
 def test_no_combination_of_sums_that_pass_is_of_fewer_than_three_honest_sites(sizes, weights) -> None:

@@ -27,6 +27,8 @@ from secure_sums import Site, federation
 from shared_sums import PHASES, share_server, shared
 from sketched_sums import SECRET
 
+pytestmark = pytest.mark.slow
+
 TEN = federation(10)
 ONE = 4 * 8 + 16  # a chunk of four elements, sealed
 LIAR = TEN.ids[4]
@@ -43,6 +45,7 @@ def at(phase: Phase) -> ApartServer:
     return run
 
 
+@pytest.mark.quick
 def test_the_sum_is_that_of_boxes_in_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     run = at(Phase.SUMS)
     monkeypatch.undo()
@@ -65,6 +68,7 @@ def test_sites_may_leave_at_any_step() -> None:
         run.require_exact()
 
 
+@pytest.mark.quick
 def test_what_travels_apart_follows_from_what_a_message_may_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     assert MESSAGE_BYTES == SECURE_BYTES

@@ -31,6 +31,8 @@ from shared_sums import GROUPED, ShareServer, grouped_server, share_server, shar
 from sketch_attacks import fails
 from sketched_sums import choosing
 
+pytestmark = pytest.mark.slow
+
 MADE = federation(17)
 DESCRIBED = shared_in_groups(MADE)
 LIAR, OTHER, ONE = MADE.ids[3], MADE.ids[7], MADE.ids[5]
@@ -62,6 +64,7 @@ def alike(sites: Collection[bytes]) -> Selection:
 # what comes of it
 
 
+@pytest.mark.quick
 def test_each_groups_sum_is_exact_and_the_groups_are_of_those_that_bulyan_selects() -> None:
     run = grouped()
     run.run()
@@ -151,6 +154,7 @@ def test_two_that_lie_where_one_may_leave_no_sum() -> None:
 # the groups
 
 
+@pytest.mark.quick
 @settings(max_examples=60)
 @given(st.integers(12, 17), st.randoms(use_true_random=False), st.integers(0, 3))
 def test_whoever_is_selected_is_in_one_group_of_enough(count: int, random: Any, round: int) -> None:
@@ -311,6 +315,7 @@ def found_with(described: SessionDescriptor, victim: bytes, colluding: Collectio
 # what a session must be like
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("changes", "policy", "code", "reason"),
     [

@@ -35,6 +35,7 @@ def selecting(run: ShareServer, weights: dict[bytes, int]) -> bytes:
     return frame(Kind.SELECT, run.described.sid, Selection(weights).to_bytes())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("weights", "code"),
     [

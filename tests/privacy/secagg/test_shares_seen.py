@@ -22,6 +22,8 @@ from shared_sums import PHASES, ShareServer, share_server, shared
 from sketched_sums import SECRET
 from telling import forms
 
+pytestmark = pytest.mark.slow
+
 # What a server and a colluding site see: 23 of the adversarial tests.
 
 RUNS, LENGTH, WIDTH = 300, 4, 5
@@ -179,6 +181,7 @@ def seen() -> tuple[ShareServer, set[bytes], str]:
     return run, {secret for secret in secrets if secret}, log.getvalue()
 
 
+@pytest.mark.quick
 def test_nothing_that_prints_shows_a_secret_an_update_or_a_product(seen: tuple[ShareServer, set[bytes], str]) -> None:
     run, secrets, text = seen
     assert len(secrets) > 10 * (4 + 3) + 9 * 10

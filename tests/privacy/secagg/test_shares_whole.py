@@ -65,6 +65,7 @@ def test_the_sum_is_exact_and_so_is_every_distance() -> None:
     assert run.collection.revealing
 
 
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(st.integers(1, 60), st.integers(0, 2), st.integers(1, 40), st.integers(0, 1000))
 def test_multi_krum_selects_exactly_what_it_selects_in_the_clear(d: int, f: int, steps: int, seed: int) -> None:
@@ -97,6 +98,7 @@ def test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_
     assert len(set(run.collection.weights.values())) > 2
 
 
+@pytest.mark.quick("14")
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Phase) -> None:
     run = share_server(TEN, shared(TEN))
@@ -111,6 +113,7 @@ def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Pha
         assert gone not in found.survivors
 
 
+@pytest.mark.quick("14")
 @pytest.mark.parametrize("phase", PHASES)
 def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: Phase) -> None:
     run = share_server(TEN, shared(TEN))
@@ -126,6 +129,7 @@ def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase:
         assert not any(message[0] == Kind.SUM for site in run.sites.values() for message in site.sent)
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(
     st.dictionaries(st.integers(0, 9), st.sampled_from(PHASES[1:]), max_size=2), st.sets(st.integers(0, 9), max_size=2)
@@ -158,6 +162,7 @@ def lying(place: int) -> Callable[[bytes], bytes]:
     return lambda body: (int.from_bytes(body[:8], "little") ^ (1 << place)).to_bytes(8, "little") + body[8:]
 
 
+@pytest.mark.quick("10-2")
 @pytest.mark.parametrize(("n", "packing"), [(7, 1), (10, 2), (20, 4), pytest.param(64, 11, marks=pytest.mark.slow)])
 def test_as_many_blocks_as_there_can_be(n: int, packing: int) -> None:
     made = federation(n)

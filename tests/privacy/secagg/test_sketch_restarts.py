@@ -30,6 +30,7 @@ def at(phase: Phase, *, strict: bool = False) -> SketchServer:
     return run
 
 
+@pytest.mark.quick("14-True")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
 def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(phase: Phase, strict: bool) -> None:
     for site in at(phase, strict=strict).sites.values():
@@ -120,6 +121,7 @@ def test_a_site_keeps_no_longer_than_it_needs() -> None:
     assert not revealed.held
 
 
+@pytest.mark.quick("14-False")
 @pytest.mark.parametrize(("killed_in", "strict"), EVERY_PHASE)
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: Phase, strict: bool) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))

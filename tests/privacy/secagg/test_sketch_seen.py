@@ -11,6 +11,8 @@ from foedus.privacy.sharing.field import Elements, P, interpolation, matrix_prod
 from foedus.privacy.sharing.packing import Packing
 from looks_alike import CRITICAL, chi_squared
 
+pytestmark = pytest.mark.slow
+
 RUNS, LENGTH = 600, 4
 MEMBERS = tuple(bytes([place]) * 16 for place in range(5))
 COLLUDER, HONEST = MEMBERS[0], MEMBERS[1:]

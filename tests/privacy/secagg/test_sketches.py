@@ -46,6 +46,7 @@ def test_the_sum_of_the_selected_is_exact_and_everybody_is_judged(strict: bool) 
 EVERY_PHASE = [(phase, False) for phase in PHASES] + [(phase, True) for phase in PROVED_PHASES[3:]]
 
 
+@pytest.mark.quick("14-False")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
 def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Phase, strict: bool) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
@@ -65,6 +66,7 @@ def finish(run: SketchServer, leaves: dict[bytes, Phase]) -> SecureSum:
     return run.result()
 
 
+@pytest.mark.quick("14-True")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
 def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: Phase, strict: bool) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
@@ -85,6 +87,7 @@ def test_drop_outs_are_those_of_all_phases_together() -> None:
     assert len(found.survivors) >= described.needed_survivors
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(
     st.dictionaries(st.integers(0, 9), st.sampled_from(PHASES[1:]), max_size=2),
@@ -139,6 +142,7 @@ def opposing(rows_ND: Rows, f: int) -> Rows:
     return -0.5 * rows_ND[f:].mean(axis=0)
 
 
+@pytest.mark.quick("0-scaled")
 @pytest.mark.parametrize("attack", [None, scaled, little_is_enough, opposing])
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_multi_krum_selects_as_by_the_updates_themselves(attack: Callable[[Rows, int], Rows] | None, seed: int) -> None:

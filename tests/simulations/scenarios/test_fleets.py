@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from foedus.simulations.scenarios.outcome import outcome_of
 from foedus.simulations.scenarios.settings import read_scenario
 
@@ -41,6 +42,7 @@ plan.aggregator = { name = "mean" }
 """
 
 
+@pytest.mark.slow
 def test_every_coordinator_learns_on_one_fleet_and_says_what_that_took(tmp_path: Path) -> None:
     (tmp_path / "fleet.toml").write_text(FILE)
     scenario = read_scenario(str(tmp_path / "fleet.toml"))

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from foedus.simulations.scenarios.outcome import outcome_of
 from foedus.simulations.scenarios.settings import read_scenario, shipped
+
+pytestmark = pytest.mark.slow
 
 DIGITS = 'parameters = { source = "digits", hidden = [32] }'
 
@@ -58,6 +61,7 @@ def test_nobody_waits_for_the_slow_in_an_asynchronous_run() -> None:
     assert synchronous > figures("fedbuff-time", ("asynchronous",), *changes, "plan.buffer.size = 3")
 
 
+@pytest.mark.quick
 def test_each_is_tried() -> None:
     assert shipped() == [
         "fed-heart",

@@ -12,6 +12,8 @@ from foedus.errors import ConfigError
 from foedus.simulations.scenarios import settings
 from foedus.simulations.scenarios.cli import simulate
 
+pytestmark = pytest.mark.slow
+
 FILE = """
 title = "Rounds until <half> are known"
 task = "foedus.simulations.datasets.classifier:classifier"
@@ -75,6 +77,7 @@ def test_what_lacks_its_data_is_told_and_the_rest_simulated(tmp_path: Path, monk
         CliRunner().invoke(simulate, ["b"], catch_exceptions=False)
 
 
+@pytest.mark.quick
 def test_a_case_that_fails_takes_no_other_with_it(tmp_path: Path) -> None:
     (tmp_path / "half.toml").write_text(
         FILE.replace("plan.evaluation.target = 1.0", "plan.training.learning_rate = 1e30")
@@ -88,6 +91,7 @@ def test_a_case_that_fails_takes_no_other_with_it(tmp_path: Path) -> None:
     assert "half.toml &#39;--set=plan.rounds = 1&#39; &#39;--set=repeats = 1&#39;</code>" in page.read_text()
 
 
+@pytest.mark.quick
 def test_a_metric_that_no_site_measures_is_told_as_such(tmp_path: Path) -> None:
     (tmp_path / "half.toml").write_text(FILE)
     options = ["--case", "hopeless", "--set", 'measure = "acuracy"']
@@ -95,6 +99,7 @@ def test_a_metric_that_no_site_measures_is_told_as_such(tmp_path: Path) -> None:
     assert ran.stdout.splitlines()[1].split() == ["half", "hopeless", "acuracy", "not", "measured"]
 
 
+@pytest.mark.quick
 def test_without_a_name_it_lists_them() -> None:
     ran = CliRunner().invoke(simulate, [])
     assert "fed-heart " in ran.stdout

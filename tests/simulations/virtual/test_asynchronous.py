@@ -29,6 +29,7 @@ def test_with_equal_delays_and_a_buffer_for_all_it_is_synchronous(size: int) -> 
     assert buffered.seconds == synchronous.seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", HOSPITALS)
 def test_one_slow_hospital_costs_little_time(slow: str) -> None:
     """Each model is measured on the test patients of all, and the first one has learnt nonsense."""
@@ -66,6 +67,7 @@ def run_beside(machine: Machine) -> TimedRun:
     return run_in_time(plan, pulls(5), fleet)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "machine",
     [

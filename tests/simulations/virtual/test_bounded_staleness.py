@@ -39,6 +39,7 @@ def trained(history: TimedRun, site: str) -> int:
     return sum(stint.site == site and stint.doing == "train" for stint in history.stints)
 
 
+@pytest.mark.slow
 def test_the_more_lead_the_more_is_trained_beside_a_slow_site() -> None:
     fleet = Fleet(Machine(1.0), named=SLOW)
     seconds = {lead: run_in_time(one_by_one(60, lead), pulls(5), fleet).seconds for lead in (0, 1, 2, None)}

@@ -34,6 +34,7 @@ def history(plan: Plan, crashes: list[float], down_seconds: float = 0.0) -> Time
     return run_virtually(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS.values(), ids=PLANS)
 def test_a_killed_server_comes_to_the_same_model(plan: Plan) -> None:
     whole = history(plan, [])

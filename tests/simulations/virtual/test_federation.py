@@ -54,6 +54,7 @@ def test_it_is_told_when_a_run_was_good_enough_and_what_that_took() -> None:
     assert history.reached(0.0) is None
 
 
+@pytest.mark.slow
 def test_hundreds_of_sites_take_part_in_one_process() -> None:
     history = run_in_time(pulling(2, evaluated=0), pulls(300), MIXED)
     assert (history.run.state, len(history.rounds)) == (RunState.FINISHED, 2)
@@ -71,6 +72,7 @@ for plan in (pulling(4), pulling(12, coordinator="asynchronous", buffer=Buffer(s
 """
 
 
+@pytest.mark.slow
 def test_a_run_is_the_same_in_another_process() -> None:
     here = Path(__file__).parent
     path = os.pathsep.join([str(here), str(here.parents[1] / "support")])

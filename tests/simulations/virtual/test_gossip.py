@@ -64,12 +64,14 @@ def test_a_lone_site_goes_on_alone() -> None:
     np.testing.assert_allclose(history.model.trainable_D, np.full(SIZE, 1 - 0.9**3), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_hundreds_of_sites_go_on_through_losses_delays_and_drop_outs() -> None:
     history = run_in_time(gossiping(2, "one-peer-exponential", minimum=150), pulls(200), Fleet(SLOW, spread=0.5))
     assert (history.run.state, len(history.rounds)) == (RunState.FINISHED, 2)
     assert 0 < history.model.trainable_D[0] < 0.2 * 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "mixing"), [("ring", "average"), ("random-peer", "push-sum"), ("full", "choco")])
 def test_the_same_seed_gives_the_same_run(topology: str, mixing: str) -> None:
     """Names and times in any order: nobody waits for anybody who waits for it."""
@@ -79,6 +81,7 @@ def test_the_same_seed_gives_the_same_run(topology: str, mixing: str) -> None:
     assert (one.model_sha256, one.seconds) == (other.model_sha256, other.seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "leader"])
 def test_a_killed_server_comes_to_the_same_model_and_no_deadline_passes(topology: str) -> None:
     def history(*moments: float) -> TimedRun:
