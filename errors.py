@@ -181,7 +181,7 @@ class TooFewUpdates(RoundFailed):
 
 
 class SecureSumFailed(RoundFailed):
-    """A secure sum was given up; no sum was learnt.
+    """Secure aggregation was aborted; the server may already have learnt the sum.
 
     Attributes:
         reason: the abort code, such as "too-few"; "" where it was not passed on.
