@@ -399,17 +399,63 @@ class FedAdagrad(Settings):
 ServerOptimizerPlan = Annotated[FedAvg | FedAvgM | FedAdam | FedYogi | FedAdagrad, Field(discriminator="name")]
 
 
+MetricName = Annotated[str, Field(min_length=1, max_length=128)]
+MetricBound = Annotated[float, Field(ge=-1e30, le=1e30)]
+
+
+class EvaluationPrivacy(Settings):
+    """Differentially private evaluation: each site clips its per-example metrics and adds Gaussian noise to their sums.
+
+    Attributes:
+        bounds: the metrics to release, each with the range to which one example's value is clipped.
+        target_epsilon: for all evaluations of the run together, at ``delta``.
+        noise_multiplier: instead of a target, the noise of each evaluation in units of the L2 sensitivity.
+    """
+
+    bounds: Annotated[dict[MetricName, tuple[MetricBound, MetricBound]], Field(min_length=1, max_length=64)]
+    target_epsilon: Positive | None = None
+    noise_multiplier: Annotated[float, Field(ge=1e-3, le=1e6)] | None = None
+    delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
+
+    @model_validator(mode="after")
+    def _validate(self) -> EvaluationPrivacy:
+        if (self.noise_multiplier is None) == (self.target_epsilon is None):
+            raise ValueError("give exactly one of noise_multiplier and target_epsilon")
+        for name, (low, high) in self.bounds.items():
+            if low >= high:
+                raise ValueError(f"the bounds of {name} are [{low:g}, {high:g}], expected [low, high] with low < high")
+        return self
+
+
 class Evaluation(Settings):
     """Federated evaluation: how often, which metric is watched, and when it is good enough.
 
     A round's metrics are means over all examples of all sites, or medians over the sites where the
     aggregator withstands liars, since the sites' word chooses the best model and ends the run.
+
+    With ``protection = "masks"`` the server learns only the pooled means of "loss", ``metric`` and ``metrics``.
+    With ``privacy`` sites release only noisy means of the metrics that it bounds. The two can be combined.
     """
 
     every: Annotated[int, Field(ge=0)] = 1
     metric: str = "loss"
     goal: Literal["min", "max"] | None = None
     target: float | None = None
+    protection: Literal["none", "masks"] = "none"
+    metrics: Annotated[tuple[MetricName, ...], Field(max_length=62)] = ()
+    privacy: EvaluationPrivacy | None = None
+
+    @property
+    def protected(self) -> bool:
+        """Whether a site's exact metrics must not reach the server."""
+        return self.protection != "none" or self.privacy is not None
+
+    @property
+    def pooled_metrics(self) -> list[str]:
+        """The metrics that go through secure aggregation, sorted."""
+        if self.protection == "none":
+            return []
+        return sorted(self.privacy.bounds if self.privacy else {"loss", self.metric, *self.metrics})
 
     @property
     def larger_is_better(self) -> bool:
@@ -434,6 +480,10 @@ class Evaluation(Settings):
     def _reachable(self) -> Evaluation:
         if self.target is not None and not self.every:
             raise ValueError("a target needs evaluation: set every to 1 or more")
+        if self.metrics and (self.protection == "none" or self.privacy is not None):
+            raise ValueError('metrics is only for protection = "masks" without privacy, whose bounds name the metrics')
+        if self.privacy is not None and self.metric not in self.privacy.bounds:
+            raise ValueError(f"metric {self.metric!r} has no privacy.bounds: add them, or choose a metric that has")
         return self
 
 
@@ -491,7 +541,7 @@ class Plan(Settings):
     def resolve_secure_defaults(self) -> SecureAggregation:
         """Return ``secure`` with its unset limits lowered to fit masked rounds of three or four sites."""
         secure, cohort = self.secure, self.cohort
-        if self.protection != "masks":
+        if (self.evaluation.protection if self.protection == "none" else self.protection) != "masks":
             return secure
         selected, quorum = cohort.sites_needed, cohort.fewest_updates
         if self.buffer is not None:

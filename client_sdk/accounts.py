@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 
 from ..clock import SystemClock
 from ..configuration import load
 from ..errors import BudgetExhausted, SiteVeto
-from ..plan import Protection
+from ..logs import log_event
+from ..plan import Evaluation, Protection
 from ..privacy.accounting.prices import Price
+from ..privacy.evaluation import calibrate
 from ..privacy.events import Event, NoiselessRelease
 from ..privacy.secagg.charges import release_of_example
 from ..privacy.secagg.descriptor import SessionDescriptor
 from ..protos.messages import Phase, Work
 from .config import LedgerPlace
+from .evaluation import SplitTask, require_per_example
 from .home import SiteHome
+from .job import Interrupted
 from .ledger.chain import Chain
-from .ledger.entries import Purpose, Use
+from .ledger.entries import Charge, Purpose, Use
 from .ledger.ledger import Ledger
+from .ledger.statement import RunStatement, group_private_runs, summarise_run
 from .loading import InstalledTask
 from .policy import Policy
 from .task import TrainingJob, terms
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,13 +49,22 @@ class Accounts:
     home: SiteHome
     federation: str
     ledger: Ledger
+    _splits: dict[tuple[str, str], str] = field(default_factory=dict, init=False, compare=False)
 
-    def ask(self, task: InstalledTask, job: TrainingJob, phase: Phase, protection: Protection) -> Use:
+    def ask(
+        self,
+        task: InstalledTask,
+        job: TrainingJob,
+        phase: Phase,
+        protection: Protection,
+        evaluation: Evaluation | None = None,
+    ) -> Use:
         """What work is for the site's data, if it may be done now; nothing is charged.
 
         Args:
             job: a training, or the round whose model is evaluated.
             protection: of the update.
+            evaluation: the plan's settings, if they protect metrics.
 
         Raises:
             ConfigError: the task, its data or the target allow no DP-SGD, which the job asks for.
@@ -58,7 +76,7 @@ class Accounts:
             federation=self.federation,
             run=job.run,
             round=job.round,
-            events=_events(task, job, protection) if phase.trains else (NoiselessRelease(),),
+            events=_events(task, job, protection) if phase.trains else (_plan_evaluation(task, job, evaluation),),
             code_sha256=task.code_sha256,
         )
         if not use.events and policy.limits_of(use.dataset).limited and not policy.secure.min_noise_multiplier:
@@ -68,6 +86,31 @@ class Accounts:
             )
         self.require(use)
         return use
+
+    def attach_split(self, use: Use, task: InstalledTask, check: Callable[[], None]) -> Use:
+        """Return the use with the digest of the task's held-out set, if that is disjoint from its training set.
+
+        The examples are compared once per run and process.
+        """
+        limits, key = load(Policy, self.home.policy).limits_of(use.dataset), (use.run, task.task.name)
+        if limits.split != "check" or not isinstance(task.task, SplitTask):
+            return use
+        if key not in self._splits:
+            try:
+                self._splits[key] = task.task.fingerprint_split(check)
+            except Interrupted:
+                raise
+            except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+                log_event(log, "split_not_checked", logging.WARNING, error, dataset=use.dataset)
+                self._splits[key] = ""
+        return replace(use, split=self._splits[key])
+
+    def summarise_runs(self, run: str | None, limit: int) -> list[RunStatement]:
+        """Return the statement of one run of this federation, or of its last ``limit`` runs that used noise."""
+        policy = load(Policy, self.home.policy)
+        uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
+        runs = group_private_runs(use for use in uses if use.federation == self.federation and run in (None, use.run))
+        return [summarise_run(one, policy.limits_of(one[-1].dataset)) for one in runs[-limit:]]
 
     def in_sum(self, task: str, session: SessionDescriptor) -> Use:
         """What a secure sum is for the examples behind an update that has no noise of its own."""
@@ -127,6 +170,13 @@ class Accounts:
 def ledger_of(home: SiteHome, place: LedgerPlace) -> Ledger:
     """A site's ledger; its folder is made once something is charged."""
     return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
+
+
+def _plan_evaluation(task: InstalledTask, job: TrainingJob, evaluation: Evaluation | None) -> Event:
+    if evaluation is None or evaluation.privacy is None:
+        return NoiselessRelease()
+    require_per_example(task.task)
+    return calibrate(evaluation, job.rounds)
 
 
 def _events(task: InstalledTask, job: TrainingJob, protection: Protection) -> tuple[Event, ...]:

@@ -15,6 +15,7 @@ from .job import Interrupted, Job
 from .outbox import Outbox
 from .parcel import Parcel
 from .prepared import update_for
+from .privacy_reporter import PrivacyReporter
 from .sum_steps import Update
 from .sums import Sums, read_update, weight_of
 from .transfer import Connect, Moved, upload, worth_retrying
@@ -32,6 +33,7 @@ class Delivery:
         accounts: lets nothing leave that was not charged.
         connect: the channel of the moment.
         moved: told how many bytes have gone.
+        reporter: sends the ledger's figures after secure aggregation is charged.
     """
 
     outbox: Outbox
@@ -39,6 +41,7 @@ class Delivery:
     accounts: Accounts
     connect: Connect
     moved: Moved
+    reporter: PrivacyReporter
 
     async def deliver(self, job: Job) -> None:
         """Bring a job's update to the server, however often the connection breaks; nothing, if none lies there.
@@ -102,6 +105,8 @@ class Delivery:
             called_off.cancel()
         if step.reply is None:
             raise Interrupted  # the refusal has been said, or the server has it
+        if job.assignment.privacy is None:
+            await self.reporter.report(job.work.run)
         # It enters the sum of this round, whenever it was prepared.
         header = replace(parcel.header, round=job.work.round, model_sha256=job.assignment.model_sha256)
         summed = replace(parcel, header=header)

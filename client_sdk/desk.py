@@ -16,11 +16,12 @@ from ..errors import NotFound, StaleRound
 from ..logs import log_event
 from ..modelfile import Model
 from ..protos.bounds import printable
-from ..protos.config_digest import training_sha256
+from ..protos.config_digest import evaluation_sha256, training_sha256
 from ..protos.messages import Assignment, Evaluation, Outcome, Phase, Ready, Refusal, Release, SiteMessage, Work
 from .accounts import Accounts
 from .delivery import Delivery
 from .doing import Doing
+from .evaluation_store import EvaluationStore, StoredEvaluation
 from .fetching import fetch_model
 from .home import SiteHome
 from .job import Interrupted, Job, failure, training_job
@@ -33,9 +34,10 @@ from .peers.site_hands import SiteHands
 from .permission import refusal_of
 from .policy import Policy
 from .prepared import prepared_for, update_for
+from .privacy_reporter import PrivacyReporter
 from .spent import log_spent
 from .sums import Sums, local_of
-from .task import LocalResult
+from .task import LocalResult, Measurement
 from .task_code import run_task_code
 from .transfer import Connect
 
@@ -82,7 +84,8 @@ class Desk:
         self._accounts = accounts
         self._beside: set[asyncio.Task[None]] = set()
         self._connect = connect
-        self._delivery = Delivery(outbox, sums, accounts, connect, self._moved)
+        self._reporter = PrivacyReporter(accounts, say)
+        self._delivery = Delivery(outbox, sums, accounts, connect, self._moved, self._reporter)
         self._say = say
         self._peer = peer
         self._queue: asyncio.Queue[Job] = asyncio.Queue()
@@ -124,6 +127,11 @@ class Desk:
             self._do_beside(self._join_sum(job, assignment, new=new))
         elif new:
             self._queue.put_nowait(job)
+
+    def resume_reports(self, *, enabled: bool) -> None:
+        """Repeat the recent privacy reports on a new session, if its server accepts them."""
+        self._reporter.enabled = enabled
+        self._do_beside(self._reporter.report())
 
     def call_off(self, work: Work) -> None:
         """Stop a piece of work, which has been refused."""
@@ -281,15 +289,30 @@ class Desk:
         task = self._permitted(order)
         if task is None:
             return
-        doing = self._doing(job, task)
-        use = await doing.ask()
-        model = await fetch_model(job, task, self._home, self._connect, self._moved)
-        measured = await doing.measure(use, model)
+        measured = await (self._measure if order.evaluation is None else self._measure_once)(job, task)
         answer = Evaluation(job.work, order.model_sha256, measured.num_examples, dict(measured.metrics))
         while len(self._answers) >= MAX_REMEMBERED:
             del self._answers[next(iter(self._answers))]
         self._answers[job.work] = answer
         self._say(answer)
+
+    async def _measure(self, job: Job, task: InstalledTask) -> Measurement:
+        doing = self._doing(job, task)
+        use = await doing.ask()
+        return await doing.measure(use, await fetch_model(job, task, self._home, self._connect, self._moved))
+
+    async def _measure_once(self, job: Job, task: InstalledTask) -> Measurement:
+        """Return the part of a protected evaluation that may leave unmasked; the same after a restart."""
+        order, store = job.assignment, EvaluationStore(self._home)
+        key, pooled = evaluation_sha256(order), order.evaluation.pooled_metrics if order.evaluation else []
+        stored = await asyncio.to_thread(store.find, key)
+        if stored is None:
+            result = await self._measure(job, task)
+            stored = StoredEvaluation(job.work.run, job.work.round, result.num_examples, dict(result.metrics), pooled)
+            await asyncio.to_thread(store.put, key, stored)
+        if pooled:
+            return Measurement(num_examples=0, metrics={})
+        return Measurement(num_examples=stored.num_examples, metrics=stored.metrics)
 
     def _permitted(self, order: Assignment) -> InstalledTask | None:
         """The task, if it is here and the policy allows the work; a refusal has been said otherwise."""
@@ -332,7 +355,8 @@ class Desk:
             await (peer.train if job.work.phase is Phase.TRAIN else peer.mix)(order, hands)
 
     def _doing(self, job: Job, task: InstalledTask) -> Doing:
-        return Doing(job, task, training_job(job, self._site, self._home.checkpoints, self._moved), self._accounts)
+        training = training_job(job, self._site, self._home.checkpoints, self._moved)
+        return Doing(job, task, training, self._accounts, self._reporter, self._moved)
 
     def _moved(self, amount: int) -> None:
         self.progress += amount

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from ..modelfile import Model
 from ..plan import Protection
 from .accounts import Accounts
-from .claims import checked_measurement, checked_result
+from .claims import checked_result
+from .evaluation import evaluate_task
 from .job import Interrupted, Job
 from .ledger.entries import Use
 from .loading import InstalledTask
-from .task import LocalResult, Measurement, TrainingJob, evaluated, trained
+from .privacy_reporter import PrivacyReporter
+from .task import LocalResult, Measurement, TrainingJob, trained
 from .task_code import run_task_code
 
 
@@ -25,12 +28,16 @@ class Doing:
         task: installed here.
         training: what the task is told.
         accounts: what work costs this site's datasets.
+        reporter: sends the ledger's figures after each charge.
+        moved: reports progress, which keeps the round open.
     """
 
     job: Job
     task: InstalledTask
     training: TrainingJob
     accounts: Accounts
+    reporter: PrivacyReporter
+    moved: Callable[[int], None]
 
     async def ask(self) -> Use:
         """What it is for the site's data.
@@ -38,7 +45,8 @@ class Doing:
         Raises:
             BudgetExhausted, ConfigError, StoreError: it may not, or cannot, be done (``Accounts.ask``).
         """
-        return await run_task_code(self.accounts.ask, self.task, self.training, self.job.work.phase, self._protection)
+        phase, evaluation = self.job.work.phase, self.job.assignment.evaluation
+        return await run_task_code(self.accounts.ask, self.task, self.training, phase, self._protection, evaluation)
 
     async def train(self, use: Use, received: Model) -> LocalResult:
         """Train from a model, for which the use is charged first.
@@ -47,7 +55,9 @@ class Doing:
             Interrupted: the job was called off.
             BudgetExhausted, InvalidUpdate, FoedusError: it may not be done, or came to nothing that could be sent.
         """
+        use = await self._attach_split(use)
         await run_task_code(self.accounts.charge_training, use, self.task, self.training, self._protection)
+        await self.reporter.report(use.run)
         result = await run_task_code(trained, self.task.task, received, self.training)
         if self.job.stop.is_set():
             raise Interrupted
@@ -61,13 +71,35 @@ class Doing:
             SiteVeto: the metrics rest on too few examples to leave.
             BudgetExhausted, TaskFailed, FoedusError: it may not be done, or came to nothing that could be sent.
         """
-        await asyncio.to_thread(self.accounts.charge, use)
-        measured = await run_task_code(evaluated, self.task.task, model, self.job.check)
+        order = self.job.assignment
+        await asyncio.to_thread(self.accounts.charge, await self._attach_split(use))
+        await self.reporter.report(use.run)
+        check = self._make_check()
+        measured = await run_task_code(evaluate_task, self.task.task, model, order.evaluation, order.rounds, check)
         if self.job.stop.is_set():
             raise Interrupted
-        measured = checked_measurement(measured)
         self.accounts.require_examples(use, measured.num_examples)
         return measured
+
+    async def _attach_split(self, use: Use) -> Use:
+        order = self.job.assignment
+        if order.privacy is None and (order.evaluation is None or order.evaluation.privacy is None):
+            return use
+        return await run_task_code(self.accounts.attach_split, use, self.task, self._make_check())
+
+    def _make_check(self) -> Callable[[], None]:
+        """Return a callback for a pass over the data. Progress counts seconds, since the example count is private."""
+        clock = self.training.clock
+        last = clock.monotonic()
+
+        def check() -> None:
+            nonlocal last
+            self.job.check()
+            if (now := clock.monotonic()) - last >= 1:
+                last = now
+                self.moved(1)
+
+        return check
 
     @property
     def _protection(self) -> Protection:

@@ -42,7 +42,9 @@ def show(home: Path, as_json: bool) -> None:
     used = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
     found = [statement(entries, name, policy.limits_of(name)) for name in sorted(used | set(policy.datasets))]
     data = [asdict(one) for one in found]
-    for one in data:
+    for one, source in zip(data, found, strict=True):
+        one["guarantee"] = source.guarantee.to_json()
+        one["runs"] = [asdict(run) | {"guarantee": run.guarantee.to_json()} for run in source.runs]
         if math.isinf(one["price"]["epsilon"]):
             one["price"]["epsilon"] = None
     emit(data, "\n".join(map(str, found)) or "nothing was charged yet", as_json=as_json)

@@ -226,6 +226,7 @@ class Line:
             server_version=welcome.version,
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
+        self.desk.resume_reports(enabled=welcome.accepts_privacy_reports)
         self.backoff.reset()
         self.connected.set()
 

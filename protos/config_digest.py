@@ -25,9 +25,17 @@ def config_sha256(assignment: Assignment) -> bytes:
     return hashlib.sha256(_canonical(_fields(assignment))).digest()
 
 
+def evaluation_sha256(assignment: Assignment) -> str:
+    """Return the hex SHA-256 of everything that the result of a protected evaluation depends on."""
+    settings = assignment.evaluation and assignment.evaluation.model_dump(mode="json", exclude_defaults=True)
+    fields = {name: getattr(assignment, name) for name in ("task", "model_sha256", "rounds")}
+    return hashlib.sha256(_canonical(fields | asdict(assignment.work) | {"evaluation": settings})).hexdigest()
+
+
 def _fields(assignment: Assignment) -> dict[str, Any]:
     plans = {name: plan and plan.model_dump(mode="json") for name, plan in _plans(assignment).items()}
     fields = asdict(replace(assignment, peers=None)) | plans
+    del fields["evaluation"]  # it does not affect training, and older sites do not know it
     del fields["peers"]  # no secure sum has any, and with whom a site exchanges models changes nothing in its training
     return fields
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 from ..plan import AggregatorPlan, ExamplePrivacy, Gossip, LocalTraining, Protection
+from ..plan import Evaluation as EvaluationPlan
 
 
 class Phase(StrEnum):
@@ -50,6 +52,17 @@ class Work:
 
     def __str__(self) -> str:
         return f"run {self.run}, round {self.round}, {self.phase}"
+
+    @property
+    def pooling(self) -> Work:
+        """The query that pools this round's evaluation metrics through secure aggregation."""
+        return Work(f"{self.run}.evaluation.{self.round}", 1, Phase.QUERY)
+
+    @property
+    def pooled_evaluation(self) -> Work | None:
+        """The evaluation whose ``pooling`` this is, if any."""
+        match = re.fullmatch(r"(.+)\.evaluation\.([0-9]{1,7})", self.run)
+        return Work(match[1], int(match[2]), Phase.EVALUATE) if match and self.phase is Phase.QUERY else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +161,19 @@ class Welcome:
     federation: str
     unix_seconds: float
     heartbeat_seconds: float
+    accepts_privacy_reports: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PrivacyReport:
+    """What a run has cost a site's records through ``round``; the figures are a ``privacy.guarantee.Guarantee``."""
+
+    run: str
+    round: int
+    training_epsilon: float
+    held_out_epsilon: float | None
+    delta: float
+    disjoint: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +206,7 @@ class Assignment:
     """A piece of work for a site, with all that the site needs to decide whether to do it.
 
     ``staleness`` is there where the update is one that was prepared: what it weighs in the secure sum if its model is
-    0, 1, 2 … models old, in 1024ths.
+    0, 1, 2 … models old, in 1024ths. ``evaluation`` is set if the plan asks for noisy or masked metrics.
     """
 
     work: Work
@@ -200,6 +226,7 @@ class Assignment:
     privacy: ExamplePrivacy | None = None
     peers: Peers | None = None
     staleness: tuple[int, ...] = ()
+    evaluation: EvaluationPlan | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +275,7 @@ class PublishedRoster:
     signed: bytes = field(repr=False)
 
 
-SiteMessage = Hello | Heartbeat | Refusal | Evaluation | SecureMessage | Delivery | ParcelTaken | Ready
+SiteMessage = Hello | Heartbeat | Refusal | Evaluation | SecureMessage | Delivery | ParcelTaken | Ready | PrivacyReport
 ServerMessage = Welcome | Assignment | Release | SecureMessage | Question | ParcelWaits | PublishedRoster | Delivery
 
 

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 
 from ..configuration import validate_json
 from ..errors import ConfigError, ProtocolError
-from ..plan import PROTECTIONS, AggregatorPlan, ExamplePrivacy, Gossip, LocalTraining, Protection
+from ..plan import PROTECTIONS, AggregatorPlan, Evaluation, ExamplePrivacy, Gossip, LocalTraining, Protection
 from .bounds import (
     MAX_CARD_BYTES,
     MAX_GOSSIP_BYTES,
+    MAX_QUERY_BYTES,
     MAX_STALENESS,
     bounded,
     digest,
@@ -28,6 +29,8 @@ PHASES = {
     Phase.UNITE: common_pb2.PHASE_UNITE,
     Phase.PREPARE: common_pb2.PHASE_PREPARE,
 }
+# Task names are lowercase, so a site that predates protected evaluation refuses this one and shows it as the reason.
+UPGRADE_TASK = "UPGRADE-foedus-for-private-or-masked-evaluation"
 _PHASES_BACK = {number: phase for phase, number in PHASES.items()}
 
 
@@ -46,10 +49,14 @@ def work_from_pb(message: common_pb2.Work) -> Work:
 
 def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
     """An assignment as its message."""
+    evaluation = assignment.evaluation
+    protected = evaluation is not None and not assignment.work.phase.trains
     return session_pb2.Assignment(
         work=work_to_pb(assignment.work),
         run_name=assignment.run_name,
-        task=assignment.task,
+        task=UPGRADE_TASK if protected else assignment.task,
+        protected_task=assignment.task if protected else "",
+        evaluation_json=evaluation.model_dump_json(exclude_defaults=True) if evaluation else "",
         model_sha256=assignment.model_sha256,
         model_bytes=assignment.model_bytes,
         layout_sha256=assignment.layout_sha256,
@@ -81,7 +88,8 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
     return Assignment(
         work=work,
         run_name=printable(message.run_name),
-        task=identifier(message.task, "task"),
+        task=identifier(message.protected_task or message.task, "task"),
+        evaluation=_parse_evaluation(message.evaluation_json) if message.evaluation_json else None,
         model_sha256=digest(message.model_sha256, "model_sha256"),
         model_bytes=message.model_bytes,
         layout_sha256=digest(message.layout_sha256, "layout_sha256"),
@@ -97,6 +105,15 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
         peers=_peers(message.peers) if message.HasField("peers") else None,
         staleness=_staleness(message.staleness),
     )
+
+
+def _parse_evaluation(text: str) -> Evaluation:
+    what = "the assignment's table evaluation"
+    bounded(text.encode(), MAX_QUERY_BYTES, what)
+    try:
+        return validate_json(Evaluation, text, what)
+    except ConfigError as error:
+        raise ProtocolError(str(error)) from None
 
 
 def _peers_to_pb(peers: Peers) -> session_pb2.Peers:

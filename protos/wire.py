@@ -6,6 +6,7 @@ Decoding raises ProtocolError and nothing else, whatever the bytes.
 from __future__ import annotations
 
 import math
+from dataclasses import asdict
 
 from ..errors import ProtocolError
 from .bounds import (
@@ -37,6 +38,7 @@ from .messages import (
     ParcelTaken,
     ParcelWaits,
     Phase,
+    PrivacyReport,
     PublishedRoster,
     Question,
     Ready,
@@ -51,7 +53,7 @@ from .messages import (
     Welcome,
 )
 from .orders import assignment_from_pb, assignment_to_pb, work_from_pb, work_to_pb
-from .v1 import session_pb2, transfer_pb2
+from .v1 import common_pb2, session_pb2, transfer_pb2
 
 _OUTCOMES = {
     Outcome.COUNTED: session_pb2.OUTCOME_COUNTED,
@@ -105,6 +107,8 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
         case Ready():
             ready = session_pb2.Ready(work=work_to_pb(message.work), model_sha256=message.model_sha256)
             return session_pb2.SiteMessage(ready=ready)
+        case PrivacyReport():
+            return session_pb2.SiteMessage(privacy_report=common_pb2.PrivacyReport(**asdict(message)))
 
 
 def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
@@ -142,6 +146,8 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             taken = message.parcel_taken
             code = identifier(taken.code, "refusal code") if taken.code else ""
             return ParcelTaken(digest(taken.sealed_sha256, "sealed_sha256"), code, printable(taken.reason))
+        case "privacy_report":
+            return _parse_privacy_report(message.privacy_report)
         case "ready":
             return Ready(work_from_pb(message.ready.work), digest(message.ready.model_sha256, "model_sha256"))
         case _:
@@ -157,6 +163,7 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
                 federation=message.federation,
                 unix_seconds=message.unix_seconds,
                 heartbeat_seconds=message.heartbeat_seconds,
+                accepts_privacy_reports=message.accepts_privacy_reports,
             )
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
@@ -193,7 +200,13 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
             beat = welcome.heartbeat_seconds
             if not 0 < beat <= 3600:
                 raise ProtocolError(f"the server asks for a heartbeat every {beat} s, expected 0 to 3600")
-            return Welcome(printable(welcome.version), printable(welcome.federation), welcome.unix_seconds, beat)
+            return Welcome(
+                printable(welcome.version),
+                printable(welcome.federation),
+                welcome.unix_seconds,
+                beat,
+                welcome.accepts_privacy_reports,
+            )
         case "assignment":
             return assignment_from_pb(message.assignment)
         case "release":
@@ -274,6 +287,19 @@ def _hello(message: session_pb2.Hello) -> Hello:
     seconds = message.unix_seconds if math.isfinite(message.unix_seconds) else 0.0
     card = bounded(message.peer_card, MAX_CARD_BYTES, "the site's card")
     return Hello(identifier(message.version, "version"), offers, seconds, card)
+
+
+def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
+    if not (message.training_epsilon >= 0 and message.held_out_epsilon >= 0 and 0 < message.delta < 1):
+        raise ProtocolError("a privacy report is out of range, expected ε ≥ 0 and 0 < δ < 1")
+    return PrivacyReport(
+        identifier(message.run, "run"),
+        round_number(message.round),
+        message.training_epsilon,
+        message.held_out_epsilon if message.HasField("held_out_epsilon") else None,
+        message.delta,
+        message.disjoint,
+    )
 
 
 def _delivery_to_pb(message: Delivery) -> session_pb2.Delivery:

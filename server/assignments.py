@@ -49,6 +49,7 @@ def assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> Assignm
         protection=round.protection,
         examples_per_weight=plan.secure.examples_per_weight if weighs_examples(plan) else 0,
         privacy=run.plan.example_privacy,
+        evaluation=run.plan.evaluation if run.plan.evaluation.protected else None,
         peers=peers(fed, run, round, phase),
         staleness=weights_by_age(run.plan.buffer) if run.plan.buffer and phase.trains and phase is not asked else (),
     )

@@ -16,6 +16,7 @@ from ..protos.messages import (
     Hello,
     ParcelTaken,
     Phase,
+    PrivacyReport,
     PublishedRoster,
     Ready,
     Refusal,
@@ -25,9 +26,11 @@ from ..protos.messages import (
     Work,
 )
 from .assignments import outstanding, settled
+from .coordinators.secure_evaluation import list_open_requests
 from .federation import Federation
 from .history import Verdict
 from .peers import hear_member
+from .privacy_reports import save_report
 from .queries import Queries
 from .questions import outstanding_questions, settled_questions
 from .relay import Relay
@@ -54,12 +57,14 @@ class Conversation:
         session = LiveSession(site, hello, since=now, last_seen=now)
         if hello.peer_card and (roster := fed.rosters.latest()) is not None:
             session.send(PublishedRoster(roster.to_bytes()))  # first: who is welcome knows whom to believe
-        session.send(Welcome(__version__, fed.config.federation, now, fed.config.heartbeat_seconds))
+        session.send(
+            Welcome(__version__, fed.config.federation, now, fed.config.heartbeat_seconds, accepts_privacy_reports=True)
+        )
         for release in (*settled(fed, site), *settled_questions(fed, site)):
             session.send(release)
         for assignment in outstanding(fed, site):
             session.send(assignment)
-        for asks in outstanding_questions(fed, site):
+        for asks in (*outstanding_questions(fed, site), *list_open_requests(fed, site)):
             session.send(asks)
         for unanswered in fed.sums.unanswered(site):
             session.send(unanswered)
@@ -91,6 +96,11 @@ class Conversation:
             case Heartbeat(work, progress):
                 session.working_on = work
                 fed.collector.moved(site, progress)  # of a gossip run parcels are on their way beside any work
+            case PrivacyReport():
+                if fed.participations.took_part(message.run, site):
+                    save_report(fed.runs.store, site, message)
+            case Refusal() if (evaluation := message.work.pooled_evaluation) is not None:
+                self._leave_pooling(site, evaluation, message)
             case Refusal() if message.work.phase is Phase.QUERY:
                 self._require_asked(site, message.work)
                 self.queries.refused(site, message)
@@ -138,6 +148,13 @@ class Conversation:
             fed.feed.publish("work_refused", run=work.run, round=work.round, site=site, detail=detail)
         fed.collector.settle(site, work, accepted=False)
 
+    def _leave_pooling(self, site: str, evaluation: Work, message: Refusal) -> None:
+        fed = self.fed
+        self._require_asked(site, evaluation)
+        if (session := fed.sums.find(message.work)) is not None and site not in session.masked:
+            fed.participations.settle(evaluation, site, Verdict.REFUSED, code=message.code, reason=message.reason)
+        fed.collector.settle(site, message.work, accepted=False)
+
     def _evaluated(self, site: str, message: Evaluation) -> None:
         fed, work = self.fed, message.work
         part = fed.participations.find(work, site)
@@ -177,5 +194,5 @@ class Conversation:
     def _require_asked(self, site: str, work: Work) -> None:
         fed = self.fed
         asked = fed.queries.asked_site(work.run, site) if work.phase is Phase.QUERY else None
-        if asked is None and fed.participations.find(work, site) is None:
+        if asked is None and fed.participations.find(work.pooled_evaluation or work, site) is None:
             raise StaleRound(f"{site} was not asked for {work}")

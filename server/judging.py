@@ -21,6 +21,7 @@ from ..privacy.site_privacy_checks import require_site_privacy
 from .aggregation import trainable_rows
 from .aggregator_state import LAST_AGGREGATE, StoredRows, add_to_histories
 from .asynchronous_checks import require_bufferable
+from .evaluation_checks import validate_evaluation
 from .gossip_checks import require_gossipable
 from .hashed_file import WrittenFile
 from .history import Judgement, Participation
@@ -52,6 +53,7 @@ def require_coherent(plan: Plan) -> None:
     """
     require_bufferable(plan)
     require_gossipable(plan)
+    validate_evaluation(plan)
     require_site_privacy(plan)
     wanted, aggregator = plan.aggregator, aggregator_for(plan.aggregator)
     if (aggregator.rule.reference == "required") != (wanted.reference is not None):

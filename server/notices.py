@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from ..plan import Plan
+from .evaluation_checks import describe_evaluation
 from .federation import Federation
 from .history import Notice, RoundState, Run, RunState
 from .metric_notices import check_reported, describe_direction
 
 # Each source derives notices from the plan alone. Sources run whenever a run is shown, so they must be cheap.
-PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (describe_direction,)
+PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
+    describe_evaluation,
+    describe_direction,
+)
 
 
 def list_notices(fed: Federation, run: Run) -> list[Notice]:

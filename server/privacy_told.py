@@ -1,4 +1,4 @@
-"""What a run promises to whom its models are of, in a sentence for operators."""
+"""A run's privacy statement, as ``run show`` and the report print it."""
 
 from __future__ import annotations
 
@@ -6,29 +6,93 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..privacy.account import read_account
+from ..privacy.guarantee import Guarantee, find_weakest
+
+MAX_NAMED = 10
 
 
-def privacy_told(plan: Mapping[str, Any], accounts: Sequence[str]) -> str:
-    """The sentence; "" where nothing is promised.
+def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
+    """Return each site's guarantee from a ``Run`` message with rounds.
+
+    A site maps to None if the server accepted work from it that its latest report does not cover.
+    """
+    from ..protos.v1.common_pb2 import PHASE_EVALUATE, PHASE_PREPARE, PHASE_TRAIN
+
+    reports = run.privacy_reports
+    guarantees: dict[str, Guarantee | None] = {
+        site: Guarantee(
+            training_epsilon=report.training_epsilon,
+            held_out_epsilon=report.held_out_epsilon if report.HasField("held_out_epsilon") else None,
+            delta=report.delta,
+            disjoint=report.disjoint,
+        )
+        for site, report in reports.items()
+    }
+    parts = [(round.number, part) for round in run.rounds for part in round.participations] if reports else []
+    # A prepared update is charged in the round of its training, not in the later one that aggregates it.
+    training = PHASE_PREPARE if any(part.phase == PHASE_PREPARE for _, part in parts) else PHASE_TRAIN
+    for number, part in parts:
+        if part.verdict == "accepted" and part.phase in (training, PHASE_EVALUATE):
+            report = reports.get(part.site)
+            current = report is not None and report.round >= number
+            if not current or (part.phase == PHASE_EVALUATE and not report.HasField("held_out_epsilon")):
+                guarantees[part.site] = None
+    return dict(sorted(guarantees.items()))
+
+
+def privacy_told(
+    plan: Mapping[str, Any], accounts: Sequence[str], guarantees: Mapping[str, Guarantee | None] | None = None
+) -> str:
+    """Return the statement, or "" if the run uses no differential privacy.
 
     Args:
-        plan: the run's, as JSON has it.
-        accounts: what was recorded with each round, "" where its model has no noise.
+        plan: the run's plan as JSON.
+        accounts: the site-level account of each round, "" where the model has no noise.
+        guarantees: the result of ``read_guarantees``.
     """
+    records = _describe_ledgers(guarantees or {}) or _describe_targets(plan)
+    return ". ".join(filter(None, (_describe_site_level(plan, accounts), records)))
+
+
+def _describe_site_level(plan: Mapping[str, Any], accounts: Sequence[str]) -> str:
     if any(accounts):
-        return str(read_account([account for account in accounts if account][-1]))
-    privacy = plan.get("privacy")
-    if privacy is None:
-        return ""
-    if privacy["unit"] == "site":
+        exact = "training metrics and example counts" if plan["protection"] == "none" else ""
+        outside = " or ".join(filter(None, ("evaluation" if plan["evaluation"]["every"] else "", exact)))
+        account = read_account([account for account in accounts if account][-1])
+        return f"{account}; this covers the models, not {outside}" if outside else str(account)
+    if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
         return "each site is protected; no round has cost anything yet"
-    if privacy["target_epsilon"] is None:
-        promise = (
-            f"DP-SGD with noise_multiplier {privacy['noise_multiplier']:g} at clip_norm {privacy['clip_norm']:g} "
-            "in every round; what it costs hangs on how many examples a site has"
-        )
-    else:
-        promise = (
-            f"ε = {privacy['target_epsilon']:g} at δ = {privacy['delta']:g} for all {plan['rounds']} rounds together"
-        )
-    return f"each example of a site is protected by that site: {promise}; each site's ledger has its own account"
+    return ""
+
+
+def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
+    known = [one for one in guarantees.values() if one is not None]
+    if not known:
+        return ""
+    missing = [site for site, one in guarantees.items() if one is None]
+    names = ", ".join(missing[:MAX_NAMED]) + (", …" if len(missing) > MAX_NAMED else "")
+    return (
+        f"{find_weakest(known)} (this run alone, the weakest of {len(known)} sites' ledgers; "
+        "neighbours: add or remove one record; training set sizes are public)"
+        + (f"; unknown for {names}, whose ledgers have not reported" if missing else "")
+    )
+
+
+def _describe_targets(plan: Mapping[str, Any]) -> str:
+    """Describe the plan until a ledger reports. It claims no ε that exact evaluation could void."""
+    training = plan["privacy"] if plan["privacy"] and plan["privacy"]["unit"] == "example" else None
+    evaluates, held_out = plan["evaluation"]["every"], plan["evaluation"].get("privacy")
+    targets = []
+    if training and evaluates and not held_out:
+        targets.append("DP-SGD with exact evaluation, which leaves every evaluated record unprotected")
+    elif training and training["target_epsilon"] is None:
+        noise = f"noise_multiplier {training['noise_multiplier']:g} at clip_norm {training['clip_norm']:g}"
+        targets.append(f"DP-SGD with {noise} in every round")
+    elif training:
+        target = f"ε = {training['target_epsilon']:g} at δ = {training['delta']:g}"
+        targets.append(f"DP-SGD with {target} for all {plan['rounds']} rounds together")
+    if evaluates and held_out:
+        targets.append("private evaluation")
+    if not targets:
+        return ""
+    return f"planned: {', and '.join(targets)}; no site has reported its ledger ('foedus ledger show' at the site)"

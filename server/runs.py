@@ -23,6 +23,7 @@ from .assignments import open_work
 from .best_model_upgrade import upgrade_best_models
 from .buffer import at_work, order_in, waiting
 from .coordinators.rounds import run_round
+from .coordinators.secure_evaluation import close_session
 from .ending import is_over, spent_budget
 from .federation import Federation
 from .history import ALIVE, RoundState, Run, RunState, Verdict
@@ -220,6 +221,7 @@ class Runs:
         if run.plan.gossip is not None and round is not None:  # who has mixed keeps its part for the next round
             works.add(Work(run.id, round.number, Phase.MIX))
         for work in works:
+            close_session(self._fed, work)
             for part in self._fed.participations.in_phase(run.id, work.round, work.phase):
                 if part.verdict in (Verdict.ASKED, Verdict.ACCEPTED):
                     self._fed.sessions.send(part.site, Release(work, outcome, reason))

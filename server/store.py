@@ -195,6 +195,18 @@ MIGRATIONS: tuple[str, ...] = (
         WHERE json_extract(plan_json, '$.evaluation.goal') IS NULL
         AND json_extract(plan_json, '$.evaluation.metric') <> 'loss';
     """,
+    """
+    CREATE TABLE privacy_reports (
+        run TEXT NOT NULL REFERENCES runs,
+        site TEXT NOT NULL,
+        round INTEGER NOT NULL,
+        training_epsilon REAL NOT NULL,
+        held_out_epsilon REAL,
+        delta REAL NOT NULL,
+        disjoint INTEGER NOT NULL,
+        PRIMARY KEY (run, site)
+    ) STRICT;
+    """,
 )
 
 

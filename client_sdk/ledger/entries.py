@@ -25,6 +25,7 @@ class Use:
         events: what happens to the data; none where that hangs on the secure sum, which is a use of its own.
         code_sha256: the task's.
         session: of the secure sum, in hex: it is one use, however often its words are sent.
+        split: the digest of the held-out set, if it was found to share no record with the training set.
     """
 
     dataset: str
@@ -35,6 +36,7 @@ class Use:
     events: tuple[Event, ...]
     code_sha256: str = ""
     session: str = ""
+    split: str = ""
 
     @property
     def work(self) -> tuple[str, str, int]:
@@ -48,7 +50,7 @@ class Charge:
 
     Attributes:
         delta: with which ``epsilon`` was found.
-        epsilon: the ε of all uses of the dataset up to this one; None if none holds.
+        epsilon: the ε of the records that this use reads, over all uses up to it; None if none holds.
         accountant: by which.
         software: that has found it, with versions.
     """
@@ -90,6 +92,8 @@ def entry_fields(entry: Entry) -> dict[str, Any]:
     found: dict[str, Any] = {"entry": type(entry).__name__, **asdict(entry)}
     if isinstance(entry, Charge):
         found["use"]["events"] = [fields(event) for event in entry.use.events]
+        if not entry.use.split:  # entries without the field must keep their bytes, which are hashed
+            del found["use"]["split"]
     return found
 
 

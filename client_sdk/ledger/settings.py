@@ -9,6 +9,7 @@ from pydantic import Field, NonNegativeInt
 
 from ...configuration import Settings
 from ...errors import BudgetExhausted
+from ...privacy.events import NoiselessRelease
 from .entries import Use
 
 Limit = Annotated[float, Field(gt=0)]
@@ -22,9 +23,11 @@ class DatasetSettings(Settings):
             without noise.
         max_epsilon_per_round: the most that one round may cost by itself; None is no limit.
         delta: δ, with which each ε is found: well below one over the number of examples.
-        metrics: those that leave are "charged" like everything else, which without noise no budget allows; or are
+        metrics: exact ones are "charged" like everything else, which without noise no budget allows; or are
             declared "non-private", and leave.
         min_examples: metrics over fewer examples do not leave.
+        split: whether training and held-out records have a budget each. With "check" they do if the task shows that
+            they are disjoint, with "disjoint" the administrator declares it, and with "shared" they never do.
     """
 
     max_epsilon: Limit | None = None
@@ -32,6 +35,7 @@ class DatasetSettings(Settings):
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     metrics: Literal["charged", "non-private"] = "charged"
     min_examples: NonNegativeInt = 0
+    split: Literal["check", "disjoint", "shared"] = "check"
 
     @property
     def limited(self) -> bool:
@@ -40,7 +44,7 @@ class DatasetSettings(Settings):
 
     def counts(self, use: Use) -> bool:
         """Whether a use has a price."""
-        return use.purpose != "evaluation" or self.metrics == "charged"
+        return use.purpose != "evaluation" or self.metrics == "charged" or NoiselessRelease() not in use.events
 
     def require(self, use: Use, *, alone: float, before: float, after: float) -> None:
         """Check what a use costs: by itself, and with all before it.
@@ -67,7 +71,7 @@ class DatasetSettings(Settings):
 
 _UNNOISED = {
     "training": 'the update would have no noise: the plan needs [privacy] with unit = "example"',
-    "evaluation": 'metrics have no noise: they leave only if the site\'s policy says metrics = "non-private"',
+    "evaluation": 'metrics have no noise: the plan needs [evaluation.privacy], or the policy metrics = "non-private"',
     "answer": "the answer would be exact: the query needs [noise]",
     "sum": "the secure sum would have no noise: the plan needs some, in [privacy] or [secure]",
 }

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Any
 
 from ..accounting.renyi import epsilon
+from ..evaluation import LAYOUT_DIGEST
 from ..events import Event
 from ..secagg.charges import released
 from ..secagg.codes import AbortCode, Refusal, abort
@@ -96,7 +97,7 @@ def guarded(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:
     only then, since sites drop out. With enough noise the same may be asked of anybody.
     """
     state = step.state
-    if state.stage is not Stage.ACKED or not state.descriptor.whole or state.descriptor.noise is not Noise.NONE:
+    if state.stage is not Stage.ACKED or not _is_exact_query(state.descriptor):
         return step
     fault = differencing_fault(frozenset(state.survivors), answered, fewest)
     if not fault:
@@ -107,5 +108,10 @@ def guarded(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:
 
 def may_be_answered(state: SiteState) -> Cohort | None:
     """The cohort to remember with this state, once it has acknowledged a sum without noise: it may be opened."""
-    exact = state.descriptor.whole and state.descriptor.noise is Noise.NONE
+    exact = _is_exact_query(state.descriptor)
     return frozenset(state.survivors) if exact and state.stage in (Stage.ACKED, Stage.REVEALED) else None
+
+
+def _is_exact_query(session: SessionDescriptor) -> bool:
+    # Pooled evaluation is exempt: each round evaluates another model, and its cohort changes with every dropout.
+    return session.whole and session.noise is Noise.NONE and session.layout_digest != LAYOUT_DIGEST

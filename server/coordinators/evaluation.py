@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ...errors import FoedusError
+from ...privacy.evaluation import clamp_metrics
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..buffer import busy, combined
 from ..collection import Collection
@@ -15,6 +16,7 @@ from ..federation import Federation
 from ..history import Round, RoundState, Run, Verdict
 from ..planner import over_sites
 from .answers import ask
+from .secure_evaluation import close_session, pool_metrics
 
 
 async def evaluate_model(fed: Federation, run: Run, round: Round) -> Round:
@@ -41,7 +43,7 @@ async def evaluated_beside(fed: Federation, run: Run) -> AsyncIterator[None]:
     # They hear of it before they are asked to train: what comes first at a site is done first.
     first, newest = unmeasured[0], unmeasured[-1]
     asked = [(first, _everyone(fed, run, first))]
-    if newest != first:
+    if newest != first and not run.plan.evaluation.protected:  # a few idle sites are too few to pool
         asked.append((newest, _everyone(fed, run, newest) - busy(fed, run)))
     collections = [(round, _ask_to_measure(fed, run, round, sites)) for round, sites in asked]
     tasks = [
@@ -78,27 +80,37 @@ async def _or_hold(fed: Federation, run: Run, round: Round, collection: Collecti
 
 
 async def _answered(fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool = True) -> Round:
-    await fed.collector.collect(Work(run.id, round.number, Phase.EVALUATE), collection)
-    return _conclude(fed, run, round, by_all=by_all)
+    work = Work(run.id, round.number, Phase.EVALUATE)
+    if fed.sums.find(work.pooling) is None:  # an open session has its participants already
+        await fed.collector.collect(work, collection)
+    pooled = await pool_metrics(fed, run, round) if run.plan.evaluation.protection != "none" else None
+    return _conclude(fed, run, round, by_all=by_all, pooled=pooled)
 
 
 def _conclude(
-    fed: Federation, run: Run, round: Round, late: str = "no answer in time", *, by_all: bool = True
+    fed: Federation,
+    run: Run,
+    round: Round,
+    late: str = "no answer in time",
+    *,
+    by_all: bool = True,
+    pooled: dict[str, float] | None = None,
 ) -> Round:
     """Take a round's model for measured, with the answers there are; ``late`` says why no other is waited for.
 
     Only one that was measured ``by_all`` can be the best or reach the target: the figures of a few idle sites are no
-    match for those of others.
+    match for those of others. ``pooled`` are the metrics from secure aggregation, if the plan uses it.
     """
     plan, work = run.plan.evaluation, Work(run.id, round.number, Phase.EVALUATE)
     parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
     answers = [(p.num_examples, p.metrics) for p in parts if p.verdict is Verdict.ACCEPTED]
-    metrics = over_sites(run.plan, answers)
+    metrics = clamp_metrics(over_sites(run.plan, answers) if pooled is None else pooled, plan)
     value = metrics.get(plan.metric) if by_all else None
     improved = value is not None and plan.improves(value, fed.runs.find(run.id).best_value)
     best = (round.model_sha256, value) if improved and round.model_sha256 and value is not None else None
     absent = {p.site: late for p in parts if p.verdict is Verdict.ASKED}
     round = fed.rounds.finish_evaluation(run.id, round.number, metrics=metrics, absent=absent, best=best)
+    close_session(fed, work)
     for site in absent:
         fed.sessions.send(site, Release(work, Outcome.LATE, late))
     fed.feed.publish("round_evaluated", run=run.id, round=round.number, metrics=metrics)

@@ -20,6 +20,7 @@ from ..federation import Federation
 from ..history import Run, RunState
 from ..members import MemberState
 from ..notices import check_metric
+from ..privacy_reports import load_reports
 from ..queries import Queries
 from ..runs import Runs
 from .submission import take_submission
@@ -64,8 +65,10 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         return operations_pb2.ListRunsReply(runs=runs)
 
     async def ShowRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.Run:
-        """One run."""
-        return views.run(self._fed, self._fed.runs.find(request.run))
+        """One run, with the privacy reports of its sites."""
+        run = views.run(self._fed, self._fed.runs.find(request.run))
+        run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
+        return run
 
     async def ListRounds(
         self, request: operations_pb2.RunRequest, context: Context

@@ -45,7 +45,7 @@ def use(purpose="training", event=ROUND, dataset="patients"):
 
 
 def test_what_was_spent_and_how_long_the_rest_lasts(home):
-    assert "patients: ε = 0 at δ = 1e-05" in said(home, "show")
+    assert "patients: training records: ε = 0 at δ = 1e-05" in said(home, "show")
     assert not (home / "ledger").exists()  # whoever looks, makes nothing that the site could not write to
     ledger = Ledger(Chain(home / "ledger" / "ledger", home / "ledger-counter.json"), ManualClock())
     for one in (use(), use("evaluation", NoiselessRelease()), use(), use(event=NoiselessRelease(), dataset="old")):
@@ -57,8 +57,9 @@ def test_what_was_spent_and_how_long_the_rest_lasts(home):
     assert (patients["num_charges"], patients["num_not_counted"]) == (3, 1)
     left = patients["rounds_left"]
     assert epsilon([repeated(ROUND, 2 + left)], 1e-5) <= 8 < epsilon([repeated(ROUND, 3 + left)], 1e-5)
-    first, second = said(home, "show").splitlines()
-    assert first == "old: something left without noise: no ε holds; no limit"
+    first, _, guarantee, second, _ = said(home, "show").splitlines()
+    assert first.startswith("old: training records: not protected")
+    assert guarantee.startswith("patients: training records: not protected")  # exact metrics, and the split is unknown
     assert f"neighbours: add or remove one; nothing rests on sampling; 8 allowed, which lasts {left} more" in second
     assert "metrics left 1 times, declared non-private" in second
 

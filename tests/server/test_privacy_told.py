@@ -11,7 +11,7 @@ from loopback import plan
 
 
 def told(privacy: PrivacyPlan | None, *accounts: str) -> str:
-    return privacy_told(plan(rounds=3, privacy=privacy).model_dump(mode="json"), accounts)
+    return privacy_told(plan(rounds=3, privacy=privacy, evaluation={"every": 0}).model_dump(mode="json"), accounts)
 
 
 def test_the_latest_account_with_what_is_left_and_what_it_counts_on() -> None:
@@ -19,7 +19,7 @@ def test_the_latest_account_with_what_is_left_and_what_it_counts_on() -> None:
     second = within_budget(account_after([first], (Gaussian(noise_multiplier=1.0),), 1e-5), 8.0, 14)
     assert told(None, first.written(), second.written(), "") == (
         "ε = 6.573 of 8 at δ = 1e-05 for each site; the budget lasts 14 more rounds; neighbours: add or remove one "
-        "site's updates; nothing rests on sampling"
+        "site's updates; nothing rests on sampling; this covers the models, not training metrics and example counts"
     )
 
 

@@ -1,0 +1,69 @@
+"""Evaluate a task as a plan specifies: exactly, or with differential privacy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Protocol, runtime_checkable
+
+from ..errors import ConfigError
+from ..modelfile import Model
+from ..plan import Evaluation
+from ..privacy.evaluation import calibrate, release_means
+from .claims import checked_measurement
+from .task import Measurement, Task, evaluated, no_check
+
+
+@runtime_checkable
+class PerExampleTask(Protocol):
+    """A task that supports private evaluation."""
+
+    def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:
+        """Return the metrics of each held-out example. They must not depend on any other example."""
+        ...
+
+
+@runtime_checkable
+class SplitTask(Protocol):
+    """A task that can show that it evaluates on other records than it trains on."""
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """Return a digest of the held-out set, or "" if it overlaps the training set. Call ``check`` regularly."""
+        ...
+
+
+def require_per_example(task: Task) -> PerExampleTask:
+    """Return the task if it supports private evaluation.
+
+    Raises:
+        ConfigError: it does not.
+    """
+    if not isinstance(task, PerExampleTask):
+        raise ConfigError(
+            f"task {task.name!r} has no evaluate_examples, which the plan's [evaluation.privacy] needs",
+            hint="give the task an evaluate_examples that returns the metrics of each held-out example",
+        )
+    return task
+
+
+def evaluate_task(
+    task: Task, model: Model, evaluation: Evaluation | None, rounds: int, check: Callable[[], None] = no_check
+) -> Measurement:
+    """Evaluate ``model``. Under ``evaluation.privacy`` every call draws new noise and must be charged.
+
+    Args:
+        rounds: the length of the run, over which a target ε is spread.
+        check: called regularly; what it raises ends the evaluation.
+
+    Raises:
+        ConfigError, TaskFailed: the task cannot provide the metrics.
+    """
+    if evaluation is None or evaluation.privacy is None:
+        return checked_measurement(evaluated(task, model, check))
+
+    def examples() -> Iterator[Mapping[str, float]]:
+        for example in require_per_example(task).evaluate_examples(model):
+            check()
+            yield example
+
+    count, means = release_means(examples(), evaluation.privacy, calibrate(evaluation, rounds))
+    return checked_measurement(Measurement(num_examples=count, metrics=means))

@@ -1,0 +1,149 @@
+"""Protected evaluation: the Gaussian mechanism for per-example metrics, and their encoding for secure aggregation.
+
+Shape suffixes: M metrics, K counters.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from ..errors import TaskFailed
+from ..plan import Evaluation, EvaluationPrivacy
+from . import gaussian_noise
+from .accounting.budget import noise_multiplier_for
+from .events import Gaussian
+from .secagg.descriptor import WHOLE_NUMBERS, Mode, Noise
+from .secagg.prg import Ring
+
+LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a session that aggregates metrics
+
+_STEPS = 1 << 30  # per unit of a normalised value; integer sums have no rounding error
+_SIGNIFICANT = 5  # standard deviations
+_SCALE = 1 << 40  # fixed-point steps per unit of a metric's total
+_WORD = 1 << 48  # a total takes two words of this size, and 10,000 sites' words fit 64 bits
+_COUNTERS_PER_METRIC = 3
+
+
+def calibrate(evaluation: Evaluation, rounds: int) -> Gaussian:
+    """Return the privacy event of one private evaluation in a run of ``rounds`` rounds."""
+    privacy = evaluation.privacy
+    assert privacy is not None  # noqa: S101  (exact evaluation has nothing to calibrate)
+    releases = max(1, math.ceil(rounds / max(1, evaluation.every)))
+    multiplier = privacy.noise_multiplier or noise_multiplier_for(
+        privacy.target_epsilon or 0.0, privacy.delta, 1.0, releases
+    )
+    return Gaussian(noise_multiplier=multiplier)
+
+
+def sensitivity(privacy: EvaluationPrivacy) -> float:
+    """Return the largest L2 norm of one example's contribution to ``sum_clipped``."""
+    return math.sqrt(len(privacy.bounds) + 1)
+
+
+def sum_clipped(examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy) -> npt.NDArray[np.float64]:
+    """Sum per-example metrics to (skipped, counted, *metrics), with the metrics sorted by name.
+
+    An example adds 1 to the count and its values, clipped to their bounds and mapped to [-1, 1]. If a value is
+    missing or NaN, it adds ``sensitivity`` to the first coordinate instead. Raising an error would reveal the example.
+    """
+    bounds = sorted(privacy.bounds.items())
+    skipped, counted, totals_M = 0, 0, [0] * len(bounds)
+    for example in examples:
+        try:
+            steps_M = [_quantise(float(example[name]), low, high) for name, (low, high) in bounds]
+        except (KeyError, TypeError, ValueError, OverflowError):
+            skipped += 1
+            continue
+        counted += 1
+        totals_M = [total + steps for total, steps in zip(totals_M, steps_M, strict=True)]
+    return np.array([skipped * sensitivity(privacy), counted, *(total / _STEPS for total in totals_M)])
+
+
+def release_means(
+    examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy, event: Gaussian
+) -> tuple[int, dict[str, float]]:
+    """Return the noisy number of examples and the noisy means, at the cost of ``event``.
+
+    The means may lie outside their bounds. Clamping them before they are pooled would bias the pooled mean.
+
+    Raises:
+        TaskFailed: the noisy counts show that most examples lack a metric.
+    """
+    sums_K = sum_clipped(examples, privacy)
+    deviation = gaussian_noise.deviation(event.noise_multiplier, sensitivity(privacy), len(sums_K))
+    gaussian_noise.to_grid(sums_K, deviation)
+    gaussian_noise.add_noise(sums_K, gaussian_noise.fresh_secret(), "evaluation")
+    gaussian_noise.from_grid(sums_K, deviation)
+    skipped, counted, *totals_M = sums_K.tolist()
+    if skipped > max(_SIGNIFICANT * deviation, counted * sensitivity(privacy)):
+        raise TaskFailed(
+            f"most held-out examples have no value for one of {', '.join(sorted(privacy.bounds))}",
+            hint="evaluation.privacy.bounds may name only metrics that the task computes for a single example",
+        )
+    count = max(1, round(counted))
+    return count, {
+        name: low + (high - low) * (1 + total / count) / 2
+        for (name, (low, high)), total in zip(sorted(privacy.bounds.items()), totals_M, strict=True)
+    }
+
+
+def clamp_metrics(metrics: Mapping[str, float], evaluation: Evaluation) -> dict[str, float]:
+    """Clamp pooled noisy metrics to their bounds. Exact metrics are returned unchanged."""
+    if evaluation.privacy is None:
+        return dict(metrics)
+    bounds = evaluation.privacy.bounds
+    return {name: min(max(metrics[name], low), high) for name, (low, high) in bounds.items() if name in metrics}
+
+
+def encode_metrics(num_examples: int, metrics: Mapping[str, float], names: Sequence[str]) -> npt.NDArray[np.int64]:
+    """Encode each named metric as its number of examples and its fixed-point total; zeros where it is missing.
+
+    Raises:
+        TaskFailed: a total is too large.
+    """
+    counters: list[int] = []
+    for name in names:
+        count = num_examples if name in metrics else 0
+        total = count * metrics.get(name, 0.0)
+        if not abs(total) < (limit := _WORD**2 / _SCALE):
+            raise TaskFailed(
+                f"metric {name!r} sums to more than {limit:.0e} over the examples, the limit of secure aggregation",
+                hint="report it in a larger unit",
+            )
+        counters += [count, *divmod(round(total * _SCALE), _WORD)]
+    return np.array(counters, np.int64)
+
+
+def decode_metrics(sum_K: npt.NDArray[Any], names: Sequence[str]) -> dict[str, float]:
+    """Return the pooled means from the sum of the sites' ``encode_metrics``."""
+    rows = zip(names, sum_K.reshape(-1, _COUNTERS_PER_METRIC).tolist(), strict=True)
+    return {name: (high * _WORD + low) / (_SCALE * count) for name, (count, high, low) in rows if count > 0}
+
+
+def session_fields(names: Sequence[str], request_sha256: str) -> dict[str, Any]:
+    """Return the ``SessionDescriptor`` fields that follow from an evaluation request."""
+    return {
+        "mode": Mode.MASKS,
+        "num_coordinates": _COUNTERS_PER_METRIC * len(names),
+        "layout_digest": LAYOUT_DIGEST,
+        "model_digest": bytes.fromhex(request_sha256),
+        "config_digest": bytes.fromhex(request_sha256),
+        "ring": Ring.W64,
+        "clip_norm": float(_WORD),
+        "scale": 1.0,
+        "weighted": False,
+        "rule": WHOLE_NUMBERS,
+        "noise": Noise.NONE,
+    }
+
+
+def _quantise(value: float, low: float, high: float) -> int:
+    if math.isnan(value):
+        raise ValueError("the value is NaN")
+    return round((2 * (min(max(value, low), high) - low) / (high - low) - 1) * _STEPS)

@@ -1,0 +1,53 @@
+"""The privacy guarantee for a site's records, in the one wording that ledgers, runs and reports share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import asdict, dataclass
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Guarantee:
+    """The (ε, δ) guarantee for adding or removing one record. ε is infinite after a release without noise.
+
+    Attributes:
+        training_epsilon: for a record that was trained on.
+        held_out_epsilon: for a record that was evaluated on; None if nothing was evaluated.
+        disjoint: whether the two sets are known to share no record. If not, every release counts for both.
+    """
+
+    training_epsilon: float
+    held_out_epsilon: float | None
+    delta: float
+    disjoint: bool
+
+    def __str__(self) -> str:
+        training, held_out = self._format(self.training_epsilon), self._format(self.held_out_epsilon)
+        overlap = not self.disjoint and self.held_out_epsilon is not None
+        note = "; the two sets may overlap, so every release counts for both" if overlap else ""
+        return f"training records: {training}; held-out records: {held_out}{note}"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields as JSON values: ε is null where no guarantee holds, and 0 where nothing was evaluated."""
+        fields = asdict(self) | {"held_out_epsilon": self.held_out_epsilon or 0.0}
+        return {name: None if value == math.inf else value for name, value in fields.items()}
+
+    def _format(self, epsilon: float | None) -> str:
+        if epsilon is None:
+            return "not evaluated"
+        if math.isinf(epsilon):
+            return "not protected (exact results left the site)"
+        return f"ε = {epsilon:.4g} at δ = {self.delta:g}"
+
+
+def find_weakest(guarantees: Collection[Guarantee]) -> Guarantee:
+    """Return the guarantee that holds at each of several sites."""
+    evaluated = [one for one in guarantees if one.held_out_epsilon is not None]
+    return Guarantee(
+        training_epsilon=max(one.training_epsilon for one in guarantees),
+        held_out_epsilon=max((one.held_out_epsilon or 0.0 for one in evaluated), default=None),
+        delta=max(one.delta for one in guarantees),
+        disjoint=all(one.disjoint for one in evaluated or guarantees),
+    )
