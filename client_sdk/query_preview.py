@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
@@ -13,7 +13,8 @@ from ..configuration import load
 from ..errors import SiteVeto, TaskFailed
 from ..files import private_folder, write_private
 from ..privacy.analytics.answer import Integers
-from ..privacy.analytics.counters import num_records
+from ..privacy.analytics.counters import decode, num_records
+from ..privacy.analytics.quality import inspect_column
 from ..privacy.analytics.query import Query
 from ..privacy.analytics.sessions import session_fields
 from ..privacy.secagg.descriptor import SessionDescriptor
@@ -34,11 +35,12 @@ RUN = "preview"  # stands for the query's id, which only a server can give
 REASON = "which condition of the policy does not hold, or that the records could not be read; never a value of one"
 
 
-def preview_query(home: Path, path: Path, folder: Path) -> dict[str, Any]:
+def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str], None] | None = None) -> dict[str, Any]:
     """Count this site's records for a query and write ``query.bin`` and ``query.json`` to ``folder``.
 
     The masked words and messages are those of a real secure sum with sites that are not there. Returns what
     ``query.json`` holds: ``counters``, which do not leave the site, of each question, and what leaves.
+    ``warn`` receives a line for each question with clipped or unmatched values. It quotes them; the files do not.
 
     Raises:
         ConfigError: the query or the site's settings cannot be read, or a column is not as it must be.
@@ -52,7 +54,13 @@ def preview_query(home: Path, path: Path, folder: Path) -> dict[str, Any]:
     require_allowed(policy, query, num_sites, datetime.now().time())
     if config.records is None:
         raise SiteVeto("this site has no records to be asked about", hint="name them in site.toml under [records]")
-    counters_K = read_records(config.records, place.path).counted(query)
+    records = read_records(config.records, place.path)
+    counters_K = records.counted(query)
+    qualities = [inspect_column(question, records.columns) for question in query.questions]
+    for quality in qualities:
+        if warn and quality.warning:
+            warn(quality.warning)
+    answers = decode(query.model_copy(update={"withhold_below": 0}), counters_K)
     numbers = num_records(query, counters_K)
     policy.analytics.require_records(query, numbers)
     rehearsal = _rehearsed(counters_K, query, sums, num_sites)
@@ -67,8 +75,12 @@ def preview_query(home: Path, path: Path, folder: Path) -> dict[str, Any]:
                 "column": part.question.column,
                 "num_records": number,
                 "counters": counters_K[part.start : part.stop].tolist(),
+                "local_answer": {one.label: one.value for one in answer.estimates},
+                "num_missing": quality.num_missing,
+                "num_clipped": quality.num_clipped,
+                "num_unmatched": quality.num_unmatched,
             }
-            for part, number in zip(query.parts, numbers, strict=True)
+            for part, number, answer, quality in zip(query.parts, numbers, answers, qualities, strict=True)
         ],
         "words": {"file": "query.bin", "num_bytes": len(words), "holds": words_hold(rehearsal.session)},
         "secure": list(rehearsal.messages),

@@ -82,7 +82,7 @@ class Questions:
             step = await self.sums.masked(question, lambda session: self._charged(session, query, counters_K))
             if step.reply is not None and step.words is not None:
                 self.say(SecureMessage(work, step.reply, step.words.tobytes()))
-        except FoedusError as error:
+        except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
             self._refuse(work, error.code, str(error), error.__cause__)
         except Exception as error:  # noqa: BLE001  (the site's own code may raise anything)
             self._refuse(work, TaskFailed.__name__, f"{type(error).__name__}; this site's log says why", error)

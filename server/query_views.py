@@ -11,11 +11,13 @@ MAX_LISTED = 500
 MAX_SITES = 500  # of one message: with reasons of the greatest size they are a quarter of what it may hold
 
 
-def query(stored: StoredQuery, asked: Sequence[AskedSite]) -> Iterator[operations_pb2.Query]:
+def query(
+    stored: StoredQuery, asked: Sequence[AskedSite], *, with_unmatched: bool = False
+) -> Iterator[operations_pb2.Query]:
     """A query with its answer and who was asked; very many sites come in several messages."""
     first = in_list(stored)
     first.query_json = stored.query.model_dump_json()
-    first.answer_json = stored.answers.to_json() if stored.answers else ""
+    first.answer_json = stored.answers.to_json(with_unmatched=with_unmatched) if stored.answers else ""
     yield first
     for start in range(0, len(asked), MAX_SITES):
         yield operations_pb2.Query(sites=map(_asked, asked[start : start + MAX_SITES]))

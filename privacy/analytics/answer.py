@@ -39,12 +39,14 @@ class Answer:
         kind, column: the question.
         estimates: one, or one for each bin, category or share.
         num_records: how many records it rests on; None where that is withheld.
+        unmatched: for ``top``, how many records matched no category; None if the answer does not record it.
     """
 
     kind: str
     column: str
     estimates: tuple[Estimate, ...]
     num_records: float | None
+    unmatched: Estimate | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,19 +64,23 @@ class Answers:
     epsilon: float | None = None
     delta: float | None = None
 
-    def to_json(self) -> str:
-        """The same as JSON."""
-        return json.dumps(asdict(self), ensure_ascii=False)
+    def to_json(self, *, with_unmatched: bool = True) -> str:
+        """Return the answers as JSON. Clients that predate the key ``unmatched`` need it left out."""
+        found = asdict(self)
+        for answer in found["answers"]:
+            if answer["unmatched"] is None or not with_unmatched:
+                del answer["unmatched"]
+        return json.dumps(found, ensure_ascii=False)
 
     @staticmethod
     def from_json(text: str) -> Answers:
         """What ``to_json`` wrote."""
         found = json.loads(text)
-        answers = (
-            Answer(**(answer | {"estimates": tuple(Estimate(**one) for one in answer["estimates"])}))
-            for answer in found["answers"]
-        )
-        return Answers(**(found | {"answers": tuple(answers)}))
+        for answer in found["answers"]:
+            answer["estimates"] = tuple(Estimate(**one) for one in answer["estimates"])
+            if answer.get("unmatched"):
+                answer["unmatched"] = Estimate(**answer["unmatched"])
+        return Answers(**(found | {"answers": tuple(Answer(**answer) for answer in found["answers"])}))
 
 
 def estimate(

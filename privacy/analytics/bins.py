@@ -5,12 +5,14 @@ Shape suffixes: R records, K counters.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
 import numpy.typing as npt
 
-from .answer import Estimate, Integers, estimate, too_few, withheld
+from .answer import TWO_SIDED_95_PERCENT, Estimate, Integers, estimate, too_few, withheld
+from .cells import match_categories
 from .query import Histogram, Top
 
 OTHER = "other"
@@ -19,9 +21,8 @@ OTHER = "other"
 def encode(question: Histogram | Top, values_R: npt.NDArray[np.float64] | Sequence[str]) -> Integers:
     """How many records lie in each bin, int64; those in none are counted last."""
     if isinstance(question, Top):
-        places = {category: place for place, category in enumerate(question.categories)}
-        bins_R = np.array([places.get(str(value), len(places)) for value in values_R], np.int64)
-        return np.bincount(bins_R, minlength=len(places) + 1).astype(np.int64)
+        bins_R = match_categories(question.categories, values_R)
+        return np.bincount(bins_R, minlength=len(question.categories) + 1).astype(np.int64)
     edges_K, numbers_R = np.array(question.edges), np.asarray(values_R, np.float64)
     bins_R = np.searchsorted(edges_K, numbers_R, side="right") - 1
     bins_R[numbers_R == edges_K[-1]] = len(edges_K) - 2
@@ -33,10 +34,13 @@ def labels(question: Histogram | Top) -> tuple[str, ...]:
     """What each counter is of."""
     if isinstance(question, Top):
         return (*question.categories, OTHER)
-    edges = question.edges
+    edges = [
+        f"{edge:g}" if math.isclose(float(f"{edge:g}"), edge, rel_tol=1e-14) else f"{edge:.14g}"
+        for edge in question.edges
+    ]
     ends = [")"] * (len(edges) - 2) + ["]"]
     bins = zip(edges, edges[1:], ends, strict=False)
-    return (*(f"[{low:g}, {high:g}{end}" for low, high, end in bins), OTHER)
+    return (*(f"[{low}, {high}{end}" for low, high, end in bins), OTHER)
 
 
 def num_records(counters_K: Integers) -> float:
@@ -67,3 +71,18 @@ def decode(question: Histogram | Top, counters_K: Integers, deviation: float, wi
         return [bin_of(place) for place in shown]
     hidden = set(np.flatnonzero(counters_K > 0).tolist()) - set(shown)
     return [bin_of(place) for place in range(len(names))]
+
+
+def decode_unmatched(
+    counters_K: Integers, shown: Sequence[Estimate], deviation: float, withhold_below: int
+) -> Estimate:
+    """Return how many records matched no category.
+
+    The count is withheld if it is small, or if subtracting it and the ``shown`` categories from the total would reveal
+    a small count. A count that cannot be told from zero is always shown.
+    """
+    count = float(counters_K[-1])
+    rest = num_records(counters_K) - count - sum(one.value or 0.0 for one in shown)
+    if count > TWO_SIDED_95_PERCENT * deviation and (too_few(count, withhold_below) or too_few(rest, withhold_below)):
+        return withheld(OTHER)
+    return estimate(OTHER, count, deviation=deviation, least=0.0)

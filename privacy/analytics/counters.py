@@ -6,7 +6,7 @@ Shape suffixes: R records, K counters.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, assert_never
 
 import numpy as np
@@ -15,15 +15,14 @@ import numpy.typing as npt
 from ...errors import ConfigError, InvalidUpdate
 from . import bins, moments, tree
 from .answer import Answer, Integers, too_few
+from .cells import Values, find_column, find_present, normalise, parse_numbers, to_array
 from .query import Count, Histogram, Mean, Part, Quantile, Query, Question, Sum, Top, Variance
-
-Values = npt.NDArray[Any] | Sequence[Any]
 
 
 def encode(query: Query, records: Mapping[str, Values], people_R: Values | None = None) -> Integers:
     """What this site adds to the sum: K counters, int64.
 
-    A record without a value (None, NaN, "") is left out.
+    A record without a value (None, NaN, ``pandas.NA``, blank text) is left out.
 
     Args:
         records: the columns that the query asks about, by name.
@@ -35,8 +34,9 @@ def encode(query: Query, records: Mapping[str, Values], people_R: Values | None 
         InvalidUpdate: there are more records than the query takes from a site.
     """
     counters_K = np.zeros(query.shape.num_counters, np.int64)
+    person_R = None if people_R is None else _index_people(to_array(people_R))
     for part in query.parts:
-        counters_K[part.start : part.stop] = part.stretch * _encoded(query, part.question, records, people_R)
+        counters_K[part.start : part.stop] = part.stretch * _encoded(query, part.question, records, person_R)
     return counters_K
 
 
@@ -55,18 +55,24 @@ def num_records(query: Query, counters_K: Integers) -> tuple[float, ...]:
     return tuple(_num_records(part.question, _own(part, counters_K)) for part in query.parts)
 
 
-def _encoded(query: Query, question: Question, records: Mapping[str, Values], people_R: Values | None) -> Integers:
-    if question.column not in records:
-        raise ConfigError(f"there is no column {question.column!r}")
-    column_R = _column(question, records[question.column])
-    if people_R is not None and len(people_R) != len(column_R):
+def read_column(question: Question, records: Mapping[str, Values]) -> npt.NDArray[Any]:
+    """Return a question's column, as float64 if the question is about numbers.
+
+    Raises:
+        ConfigError: the column is missing, or holds text where numbers are needed.
+    """
+    column_R = to_array(find_column(records, question.column))
+    return column_R if isinstance(question, Count | Top) else parse_numbers(column_R, question.column)
+
+
+def _encoded(query: Query, question: Question, records: Mapping[str, Values], person_R: Integers | None) -> Integers:
+    column_R = read_column(question, records)
+    if person_R is not None and len(person_R) != len(column_R):
         raise ConfigError(f"column {question.column!r} has not one value for each value of the column of people")
-    if people_R is not None and not _present(np.asarray(people_R)).all():
-        raise ConfigError("a record is of nobody", hint="name a person for every record, or leave those out")
-    present_R = _present(column_R)
+    present_R = find_present(column_R)
     kept_R = column_R[present_R]
-    if people_R is not None:
-        kept_R = kept_R[_first_of_each(np.asarray(people_R)[present_R], query.records_per_person)]
+    if person_R is not None:
+        kept_R = kept_R[_first_of_each(person_R[present_R], query.records_per_person)]
     if len(kept_R) > query.max_records_per_site:
         raise InvalidUpdate(
             f"query {query.name!r} takes at most {query.max_records_per_site} records of a site, this one has more",
@@ -98,7 +104,8 @@ def _decoded(query: Query, part: Part, counters_K: Integers, deviation: float) -
             assert_never(question)
     num = _num_records(question, own_K)
     shown = None if too_few(num, least) else max(num, 0.0)
-    return Answer(question.kind, question.column, tuple(estimates), shown)
+    unmatched = bins.decode_unmatched(own_K, estimates, deviation, least) if isinstance(question, Top) else None
+    return Answer(question.kind, question.column, tuple(estimates), shown, unmatched)
 
 
 def _own(part: Part, counters_K: Integers) -> Integers:
@@ -119,31 +126,20 @@ def _num_records(question: Question, counters_K: Integers) -> float:
             assert_never(question)
 
 
-def _column(question: Question, values_R: Values) -> npt.NDArray[Any]:
-    """The values as numbers where the question is about numbers."""
-    if isinstance(question, Count | Top):
-        return np.array([*values_R, None], object)[:-1]
-    if isinstance(values_R, np.ndarray) and values_R.dtype.kind in "biuf":
-        return values_R.astype(np.float64)
-    try:
-        return np.array([np.nan if value is None else value for value in values_R], np.float64)
-    except (ValueError, TypeError):
+def _index_people(people_R: npt.NDArray[Any]) -> Integers:
+    """Give each person a number. 7, 7.0 and " 7" are the same person."""
+    if not (present_R := find_present(people_R)).all():
         raise ConfigError(
-            f"column {question.column!r} holds something that is no number",
-            hint='ask for kind = "top" of a column of categories',
-        ) from None
+            "a record is of nobody",
+            hint=f"row {present_R.argmin() + 1} names no person: name one for every record, or leave those out",
+        )
+    indices: dict[str, int] = {}
+    names = (normalise(int(p) if isinstance(p, float) and p.is_integer() else p) for p in people_R.tolist())
+    return np.array([indices.setdefault(name, len(indices)) for name in names], np.int64)
 
 
-def _present(column_R: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
-    if column_R.dtype == np.float64:
-        return np.asarray(~np.isnan(column_R))
-    # NaN is not equal to itself.
-    return np.array([value is not None and value != "" and value == value for value in column_R], np.bool_)
-
-
-def _first_of_each(people: npt.NDArray[Any], at_most: int) -> npt.NDArray[np.intp]:
+def _first_of_each(person_R: Integers, at_most: int) -> npt.NDArray[np.intp]:
     """Places of the first records of each person. Which these are hangs on no other person."""
-    _, person_R = np.unique(people, return_inverse=True)
     order = np.argsort(person_R, kind="stable")
     starts = np.searchsorted(person_R[order], person_R[order], side="left")
     return order[np.arange(len(order)) - starts < at_most]

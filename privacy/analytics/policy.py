@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ...errors import SiteVeto
-from .query import KINDS, Query, Question, shape_of
+from .query import KINDS, Quantile, Query, Question, shape_of
 
 LEAST_NOISE = 1.0  # with less, what is asked of exact answers would be got around
+_COUNTER_LIMIT = re.compile(r"without noise there are \d+ counters of .*, this site expects at most (\d{1,9})$")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,3 +88,16 @@ class QueryPolicy:
                 "ask for fewer bins or a lower tree, or add [noise]",
             ),
         )
+
+
+def fit_quantiles(query: Query, refusals: Iterable[str]) -> Query:
+    """Lower the quantile trees that set no ``height`` to the smallest ``max_counters`` that the refusals name."""
+    limits = [int(found[1]) for reason in refusals if (found := _COUNTER_LIMIT.search(reason))]
+    height = (min(limits, default=0) + 1).bit_length() - 2
+    questions = tuple(
+        one.model_copy(update={"height": height})
+        if isinstance(one, Quantile) and "height" not in one.model_fields_set and 1 <= height < one.height
+        else one
+        for one in query.questions
+    )
+    return query.model_copy(update={"questions": questions})

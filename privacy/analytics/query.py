@@ -4,19 +4,30 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal, Self, get_args
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from ...configuration import Settings
+from ..inverse import MAX_DEVIATION
+from ..secagg.terms import HONEST_BESIDE_COLLUDERS
 
 MAX_COUNTERS = 1 << 17  # of 64 bits: a mebibyte, which is what one message holds
 MAX_QUESTIONS = 1000
 MAX_ESTIMATES = 2000
 MAX_STEPS = 1 << 50  # in one counter of one site: a double holds it, and 2^13 sites' sum fits 64 bits
+MAX_NOISY_STEPS = 1 << 13  # of a sum or mean by default; finer steps enlarge the noise table for little gain
 
+
+def _spell_category(value: object) -> object:
+    """Accept numbers and booleans as categories. Queries are stored and sent with text categories only."""
+    return str(value) if isinstance(value, int | float) else value
+
+
+Category = Annotated[str, BeforeValidator(_spell_category)]
 Column = Annotated[str, Field(min_length=1, max_length=200)]
 
 
@@ -45,7 +56,10 @@ class Count(Settings):
 
 
 class _Numbers(Settings):
-    """A column of numbers, clipped to low..high and counted in whole steps of 1/scale."""
+    """A column of numbers, clipped to low..high and counted in whole steps of 1/scale.
+
+    If ``scale`` is not given, the query chooses the finest that fits. Its JSON always holds the scale that is used.
+    """
 
     column: Column
     low: float
@@ -56,6 +70,8 @@ class _Numbers(Settings):
     def _in_order(self) -> _Numbers:
         if not self.low < self.high:
             raise ValueError(f"low {self.low:g} is not below high {self.high:g}")
+        if "scale" not in self.model_fields_set:
+            return self
         if self.scale * max(abs(self.low), abs(self.high)) > MAX_STEPS:
             raise ValueError(f"low and high are more than 2^50 steps of 1/{self.scale:g} from 0; lower the scale")
         if self.largest < 1:
@@ -71,6 +87,25 @@ class _Numbers(Settings):
     def largest(self) -> int:
         """X: the most steps that a value can be away from the middle."""
         return max(self.centre - self._steps(self.low), self._steps(self.high) - self.centre)
+
+    def fit_scale(self, max_steps: int) -> Self:
+        """Return the question with at most ``max_steps`` steps on each side of the centre, unless it sets a scale."""
+        if "scale" in self.model_fields_set:
+            return self
+        fitted = self.model_copy()
+        fitted.__dict__["scale"] = self._choose_scale(max_steps)  # stays unset, so another query can fit it again
+        return fitted
+
+    def _choose_scale(self, max_steps: int) -> float:
+        """Return the largest 1, 2 or 5 times a power of ten that fits, so that short decimals are counted exactly."""
+        width, magnitude = self.high - self.low, max(abs(self.low), abs(self.high))
+        if not 1e-100 <= width <= 1e100 or width < magnitude * 1e-14:
+            raise ValueError("the range from low to high is too narrow or too wide; use another unit or origin")
+        # Rounding the two ends can add one step.
+        limit = min((2 * max(max_steps, 2) - 1) / width, MAX_STEPS / magnitude)
+        exponent = math.floor(math.log10(limit))
+        scales = (float(f"{digit}e{power}") for power in (exponent, exponent - 1) for digit in (5, 2, 1))
+        return next(scale for scale in scales if scale <= limit)
 
     def _steps(self, value: float) -> int:
         return round(self.scale * value)
@@ -113,7 +148,7 @@ class Top(Settings):
 
     kind: Literal["top"]
     column: Column
-    categories: tuple[str, ...] = Field(min_length=1, max_length=MAX_COUNTERS)
+    categories: tuple[Category, ...] = Field(min_length=1, max_length=MAX_COUNTERS)
     k: int = Field(default=10, ge=1)
 
     @model_validator(mode="after")
@@ -213,12 +248,12 @@ class Query(Settings):
             return values
         if "questions" in values:
             raise ValueError("give question or questions, not both")
-        return {name: value for name, value in values.items() if name != "question"} | {
-            "questions": (values["question"],)
-        }
+        others, given = {name: value for name, value in values.items() if name != "question"}, values["question"]
+        return others | {"questions": given if isinstance(given, list) else (given,)}
 
     @model_validator(mode="after")
     def _fits(self) -> Query:
+        self._fit_scales()
         if (num := self.shape.num_counters) > MAX_COUNTERS:
             raise ValueError(
                 f"the answer is {num} counters, at most {MAX_COUNTERS} are summed at once; ask for fewer bins, a lower "
@@ -233,6 +268,28 @@ class Query(Settings):
                 f"counter; lower the scale, or max_records_per_site to {most}"
             )
         return self
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Copy the query and choose the default scales again, since they depend on the noise."""
+        copy = super().model_copy(update=update, deep=deep)
+        copy._fit_scales()
+        return copy
+
+    def _fit_scales(self) -> None:
+        """Choose the default scales, from the query alone, so that the counters fit and the noise can be sampled."""
+        largest = linear = MAX_STEPS // self.max_records_per_site
+        if self.noise:
+            # With stretching, a record adds at most `largest` to each counter that it touches.
+            norm = self.records_per_person * math.sqrt(sum(map(_count_touched, self.questions)))
+            deviation = MAX_DEVIATION * math.sqrt(HONEST_BESIDE_COLLUDERS)  # so many sites at least share the noise
+            largest = int(min(largest, deviation / (self.noise.multiplier * norm) * (1 - 1e-9)))
+            linear = min(largest, MAX_NOISY_STEPS)
+        self.__dict__["questions"] = tuple(
+            one.fit_scale(math.isqrt(largest) if isinstance(one, Variance) else linear)
+            if isinstance(one, _Numbers)
+            else one
+            for one in self.questions
+        )
 
     @property
     def parts(self) -> tuple[Part, ...]:
@@ -297,6 +354,13 @@ def shape_of(question: Question) -> Shape:
         case Quantile():
             levels = question.height + 1
             return Shape(2**levels - 1, 1, float(levels), math.sqrt(levels))
+
+
+def _count_touched(question: Question) -> int:
+    """Return how many counters one record adds to."""
+    if isinstance(question, Quantile):
+        return question.height + 1
+    return shape_of(question).num_counters if isinstance(question, _Numbers) else 1
 
 
 def _num_estimates(question: Question) -> int:

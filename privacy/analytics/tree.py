@@ -49,7 +49,8 @@ def decode(question: Quantile, counters_K: Integers, deviation: float, withhold_
         if min(share, 1 - share) * num < max(withhold_below, 1):
             found.append(withheld(label))
             continue
-        first, leaf, last = (_leaf(question.height, counters_K, share * num + off) for off in (-reach, 0.0, reach))
+        rank = round(share * num, 6)  # 0.07 * 100 is slightly above 7 in floating point
+        first, leaf, last = (_leaf(question.height, counters_K, rank + off) for off in (-reach, 0.0, reach))
         low, high = question.low + first * width, question.low + (last + 1) * width
         found.append(Estimate(label, question.low + (leaf + 0.5) * width, low, high))
     return found

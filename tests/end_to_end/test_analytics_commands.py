@@ -40,7 +40,7 @@ async def test_asked_listed_and_shown(tmp_path):
         assert lines[3].split()[:2] == ["mean", "age"]
         assert float(lines[3].split()[2]) == pytest.approx(ages.mean(), rel=1e-6)
         assert lines[4].split()[:5] == ["histogram", "[0,", "60)", "age", str((ages < 60).sum())]
-        assert lines[-1] == "from 5 sites, without noise; the true value lies between FROM and TO"
+        assert "from 5 sites, without noise; the true value lies between FROM and TO" in lines
 
         data = await shell.json("analytics", "run", "noisy.toml")
         assert (data["state"], data["query"]["noise"]["multiplier"]) == ("answered", 2.0)
@@ -74,7 +74,8 @@ async def test_what_has_no_answer_says_why_and_exits_accordingly(tmp_path):
     async with query_trial(tmp_path, 5, policies=[""]) as trial:
         shell = Shell(tmp_path, trial.local.home.operator)
         error = await shell.refused(2, "ConfigError", "analytics", "run", "wrong.toml")
-        assert "questions.1.histogram.edges is missing" in error["message"]
+        assert "questions.1.histogram.edge is not a known key" in error["message"]
+        assert error["hint"] == "did you mean edges?"
         await shell.refused(2, "ConfigError", "analytics", "run", "nothing.toml")
         async with serving(trial.local, *trial.homes):
             error = await shell.refused(5, "PolicyRefused", "analytics", "run", "ages.toml")
@@ -101,7 +102,8 @@ async def test_a_site_sees_what_it_would_count_and_what_would_leave(tmp_path):
         mean, bins = data["counters"]
         ages = np.array(ages_of(0))
         assert (mean["kind"], mean["column"], mean["num_records"]) == ("mean", "age", len(ages))
-        assert mean["counters"] == [60 * len(ages), int((ages - 60).sum())]
+        assert mean["counters"] == [60e7 * len(ages), 1e7 * (ages - 60).sum()]
+        assert mean["local_answer"] == {"mean": pytest.approx(ages.mean())}
         assert bins["counters"] == [int((ages < 60).sum()), int((ages >= 60).sum()), 0]
         assert json.loads((tmp_path / "out" / "query.json").read_text()) == data
         masked = (tmp_path / "out" / "query.bin").read_bytes()
@@ -119,6 +121,6 @@ async def test_a_site_sees_what_it_would_count_and_what_would_leave(tmp_path):
         (home.path / "records.py").write_text("def records(**_):\n    raise OSError('no such clinic')\n")
         out, _ = await shell.run("site", "doctor", "--home", home.path, code=1)
         assert "FAIL records: records.py:records failed with OSError" in out
-        assert "run the function by itself" in out
+        assert "OSError: no such clinic" in out
         _, err = await shell.run("site", "preview", "--home", home.path, code=2)
         assert "name a TASK, or a --query" in err

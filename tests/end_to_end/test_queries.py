@@ -138,6 +138,8 @@ FAULTS = {
     "no column": ("return {'sex': sexes}", "ConfigError", "there is no column 'age'"),
     "text": ("return {'age': ['Zarathustra'] * 30}", "ConfigError", "something that is no number"),
     "an error": ("raise ValueError('Zarathustra is 40')", "TaskFailed", "failed with ValueError"),
+    "on import": ("pass\nfloat('Zarathustra')", "ConfigError", "could not be imported"),
+    "no header": ("return {'Zarathustra': ages}", "ConfigError", "there is no column 'age'"),
     "no columns": ("return 7", "ConfigError", "returned a int, expected columns by name"),
 }
 

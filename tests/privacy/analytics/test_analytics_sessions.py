@@ -163,7 +163,7 @@ def test_noise_is_a_multiple_of_what_one_person_can_add(kind: str) -> None:
     mean = Query.model_validate(
         {
             "name": "mean",
-            "question": {"kind": "mean", "column": "age", "low": 0, "high": 120},
+            "question": {"kind": "mean", "column": "age", "low": 0, "high": 120, "scale": 1},
             "records_per_person": 3,
             "noise": {"multiplier": 4.0},
         }

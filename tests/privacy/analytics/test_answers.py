@@ -61,8 +61,8 @@ def test_what_eight_and_one_people_come_to() -> None:
 
 def test_the_counters_of_one_site() -> None:
     """From 0 to 120 the middle is 60, the most 60: (60 n, Σ(v - 60)), for a variance (3600 n, 60 Σx, Σx²)."""
-    assert counted(query("mean", low=0, high=120), AGES[0]).tolist() == [180, -54]
-    assert counted(query("variance", low=0, high=120), AGES[0]).tolist() == [10800, -60 * 54, 900 + 361 + 25]
+    assert counted(query("mean", low=0, high=120, scale=1), AGES[0]).tolist() == [180, -54]
+    assert counted(query("variance", low=0, high=120, scale=1), AGES[0]).tolist() == [10800, -60 * 54, 900 + 361 + 25]
     assert counted(query("sum", low=0, high=120, scale=10), [30.04]).tolist() == [600, -300]
     assert counted(query("quantile", low=0, high=4, height=2), [0.5, 3.5, 9.0, -1]).tolist() == [4, 2, 2, 2, 0, 0, 2]
     assert counted(query("count"), ["x", None, "", "y"]).tolist() == [2]
@@ -148,7 +148,7 @@ def test_the_truth_lies_in_the_interval(sites: list[list[float]], scale: float, 
 
 
 def test_roundings_that_all_go_inwards_are_within_the_interval() -> None:
-    (found,) = answered(query("variance", low=-20, high=20), [[10.49, -10.49]]).estimates
+    (found,) = answered(query("variance", low=-20, high=20, scale=1), [[10.49, -10.49]]).estimates
     assert (found.value, found.low, found.high) == (100, 100 - 10.25, 100 + 10.25)  # h (2σ + h), h = 1/2
     assert found.high is not None
     assert found.high > 10.49**2
@@ -232,7 +232,7 @@ def test_with_noise_the_interval_is_right_about_nineteen_times_in_twenty(kind: s
 
 
 def test_a_quotient_of_noise_is_withheld() -> None:
-    asked = query("mean", low=0, high=10)
+    asked = query("mean", low=0, high=10, scale=1)
     assert noisy(asked, counted(asked, [1.0, 2.0]), 50.0, 1).estimates[0].value is None
 
 
@@ -256,8 +256,8 @@ def test_a_site_with_too_many_records_does_not_answer() -> None:
 
 SEVERAL = [
     {"kind": "count", "column": "sex"},
-    {"kind": "mean", "column": "age", "low": 0, "high": 120},
-    {"kind": "variance", "column": "age", "low": 0, "high": 120},
+    {"kind": "mean", "column": "age", "low": 0, "high": 120, "scale": 1},
+    {"kind": "variance", "column": "age", "low": 0, "high": 120, "scale": 1},
     {"kind": "histogram", "column": "age", "edges": [0, 40, 92]},
     {"kind": "quantile", "column": "age", "low": 0, "high": 128, "height": 7},
     {"kind": "top", "column": "sex", "categories": ["f", "m"]},

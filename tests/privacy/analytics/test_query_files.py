@@ -67,7 +67,8 @@ def table(kind: str = "mean", **changes: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("kind", ["count", "sum", "mean", "variance", "histogram", "top", "quantile"])
 def test_sensitivities_in_steps(kind: str) -> None:
-    found = validate(Query, table(kind, records_per_person=3), "q.toml")
+    scale = {"scale": 1} if kind in ("sum", "mean", "variance") else {}
+    found = validate(Query, table(kind, records_per_person=3, **scale), "q.toml")
     alike = {"sum": (2, 60), "mean": (2, 60), "variance": (3, 3600)}
     if kind in alike:
         number, largest = alike[kind]
@@ -122,7 +123,7 @@ def test_the_most_that_fits_a_counter() -> None:
 
 def test_queries_alike_have_one_digest_and_others_another() -> None:
     first = validate(Query, table(), "a")
-    assert first.digest == validate(Query, table(scale=1.0, min_sites=5), "b").digest
+    assert first.digest == validate(Query, table(scale=1e7, min_sites=5), "b").digest
     others = [table("sum"), table(high=121), table(min_sites=6), table(noise={"multiplier": 1.0}), table(name="r")]
     digests = {first.digest, *(validate(Query, other, "c").digest for other in others)}
     assert len(digests) == 1 + len(others)

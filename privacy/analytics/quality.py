@@ -1,0 +1,64 @@
+"""Report how well a site's records fit a question. The report is for the site's preview and is never sent.
+
+Shape suffixes: R records.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from .cells import Values, find_present, match_categories
+from .counters import read_column
+from .query import Count, Histogram, Question, Top
+
+MAX_EXAMPLES = 5
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnQuality:
+    """The cells that a question does not count as they are.
+
+    Attributes:
+        num_missing: cells without a value.
+        num_clipped: values outside ``low``..``high``.
+        num_unmatched: values in no category or bin.
+        warning: names the most frequent clipped or unmatched values; "" if there are none.
+    """
+
+    num_missing: int
+    num_clipped: int = 0
+    num_unmatched: int = 0
+    warning: str = ""
+
+
+def inspect_column(question: Question, records: Mapping[str, Values]) -> ColumnQuality:
+    """Count the missing, clipped and unmatched cells in all rows of a question's column."""
+    column_R = read_column(question, records)
+    present_R = find_present(column_R)
+    num_missing = int((~present_R).sum())
+    if isinstance(question, Count):
+        return ColumnQuality(num_missing)
+    if isinstance(question, Top):
+        outside_R = match_categories(question.categories, column_R) == len(question.categories)
+        effect = "match no category"
+    elif isinstance(question, Histogram):
+        outside_R = (column_R < question.edges[0]) | (column_R > question.edges[-1])
+        effect = "lie in no bin"
+    else:
+        outside_R = (column_R < question.low) | (column_R > question.high)
+        effect = f"are clipped to {question.low:g}..{question.high:g}"
+    rows = np.flatnonzero(outside_R & present_R)
+    if not len(rows):
+        return ColumnQuality(num_missing)
+    examples = ", ".join(repr(value[:80]) for value, _ in Counter(map(str, column_R[rows])).most_common(MAX_EXAMPLES))
+    warning = (
+        f"{question.kind} of {question.column!r}: {len(rows)} of {present_R.sum()} values {effect}, "
+        f"first in row {rows[0] + 1}; most frequent: {examples}"
+    )
+    if isinstance(question, Top | Histogram):
+        return ColumnQuality(num_missing, num_unmatched=len(rows), warning=warning)
+    return ColumnQuality(num_missing, num_clipped=len(rows), warning=warning)
