@@ -9,6 +9,7 @@ import click
 
 from . import __version__
 from .errors import EXIT_BUG, FoedusError
+from .output import echo, escape
 
 NOUNS = {
     "server": ("foedus.server.cli:server", "Run the aggregation server and admit sites."),
@@ -60,10 +61,11 @@ def main() -> None:
     try:
         root.main(standalone_mode=False)
     except click.ClickException as error:
+        error.message = "\n".join(map(escape, error.message.split("\n")))
         error.show()
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt):
-        click.echo("stopped", err=True)
+        echo("stopped", err=True)
         sys.exit(130)
     except FoedusError as error:
         _fail(error)
@@ -72,8 +74,8 @@ def main() -> None:
     except Exception as error:  # noqa: BLE001  (the last resort of a command)
         from .bugs import write_bug_report
 
-        click.echo(f"foedus: a bug: {type(error).__name__}: {error}", err=True)
-        click.echo(f"the details are in {write_bug_report(error)}; please report them", err=True)
+        echo(f"foedus: a bug: {type(error).__name__}: {escape(str(error))}", err=True)
+        echo(f"the details are in {write_bug_report(error)}; please report them", err=True)
         sys.exit(EXIT_BUG)
 
 
@@ -82,8 +84,7 @@ def _fail(error: FoedusError) -> None:
         import json
 
         fault = {"code": error.code, "message": str(error), "hint": error.hint}
-        click.echo(json.dumps({"schema": 1, "status": "error", "error": fault}))
-    click.echo(f"foedus: {error}", err=True)
-    if error.hint:
-        click.echo(f"        {error.hint}", err=True)
+        echo(json.dumps({"schema": 1, "status": "error", "error": fault}))
+    # Further lines are indented, so that no text inside a message can pass for other output.
+    echo(f"foedus: {error}\n{error.hint}".rstrip("\n").replace("\n", "\n        "), err=True)
     sys.exit(error.exit_status)

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..errors import ConfigError
 from ..files import private_folder, write
+from ..inputs import read_pem, read_text
 from ..privacy.signing_keys import public_key, read_signing_key
 from ..protos.channel import SERVER_NAME, secure_channel
 
@@ -151,7 +152,11 @@ class SiteHome:
         Raises:
             ConfigError: this home has not been enrolled, or a file cannot be read.
         """
-        return Credentials(self._read(self.authority), self._read(self.certificate), self._read(self.key))
+        return Credentials(
+            self._read(self.authority, "CERTIFICATE"),
+            self._read(self.certificate, "CERTIFICATE"),
+            self._read(self.key, "PRIVATE KEY"),
+        )
 
     def signer(self) -> Ed25519PrivateKey | None:
         """The key with which this site signs; None in a home that has joined without one.
@@ -188,13 +193,11 @@ class SiteHome:
             )
         write(self.roster_key, f"{new.hex()}\n")
 
-    def _read(self, path: Path) -> bytes:
-        try:
-            return path.read_bytes()
-        except FileNotFoundError:
-            raise ConfigError(
-                f"{self.path} is not enrolled in a federation: there is no {path.name}",
-                hint="join with 'foedus site join INVITATION'",
-            ) from None
-        except OSError as error:
-            raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    def _read(self, path: Path, pem_label: str = "") -> bytes:
+        missing = ConfigError(
+            f"{self.path} is not enrolled in a federation: there is no {path.name}",
+            hint="join with 'foedus site join INVITATION'",
+        )
+        if pem_label:
+            return read_pem(path, pem_label, missing=missing)
+        return read_text(path, missing=missing, lossy=True).encode()

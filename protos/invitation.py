@@ -117,7 +117,7 @@ def find_invitation(text: str, source: str) -> Invitation:
     """
     found = set()
     for message in (text, quopri.decodestring(text.encode("ascii", "ignore")).decode("ascii", "ignore")):
-        for rest in re.sub(r"</?\w[^<>]*>|&\w+;", "", message).split(PREFIX)[1 : _MAX_CANDIDATES + 1]:
+        for rest in re.sub(r"</?\w+([\s/][^<>]*)?>|&\w+;", "", message).split(PREFIX)[1 : _MAX_CANDIDATES + 1]:
             with suppress(zlib.error):
                 found.add(Invitation.decode(PREFIX + _extract_payload(rest)))
     if len(found) > 1:

@@ -11,6 +11,7 @@ from typing import cast
 import grpc
 
 from ..clock import Clock
+from ..inputs import read_pem
 from ..privacy.anonymous import anonymous_authority_pem
 from ..privacy.certificates import (
     expires,
@@ -42,8 +43,8 @@ class Authority:
     _key_pem: bytes = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        self.certificate_pem = self.home.authority.read_bytes()
-        self._key_pem = self.home.authority_key.read_bytes()
+        self.certificate_pem = read_pem(self.home.authority, "CERTIFICATE")
+        self._key_pem = read_pem(self.home.authority_key, "PRIVATE KEY")
 
     def certify(self, role: Role, name: str, request_pem: bytes) -> bytes:
         """A certificate for a member's request.

@@ -10,6 +10,7 @@ from ..clock import Clock
 from ..configuration import load, validate
 from ..errors import ConfigError
 from ..files import private_folder, storing, write, write_private
+from ..inputs import read_pem
 from ..privacy.certificates import (
     certificate_key_sha256,
     expires,
@@ -69,7 +70,9 @@ def reissue_operator(folder: Path, clock: Clock) -> OperatorHome:
     config = load(ServerConfig, home.config)
     guard = home.lock()
     try:
-        _first_operator(home, config, home.authority_key.read_bytes(), home.authority.read_bytes(), clock)
+        _first_operator(
+            home, config, read_pem(home.authority_key, "PRIVATE KEY"), read_pem(home.authority, "CERTIFICATE"), clock
+        )
     finally:
         os.close(guard)
     return OperatorHome(home.operator)

@@ -207,9 +207,9 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
 
 
 async def _renew_if_due(home: OperatorHome, channel: grpc.aio.Channel) -> None:
-    if renew_at(home.certificate.read_bytes()) > time.time():
+    if renew_at(home.read_certificate()) > time.time():
         return
-    request = new_request(home.key.read_bytes(), "operator")
+    request = new_request(home.read_key(), "operator")
     stub = enrolment_pb2_grpc.EnrolmentStub(channel)
     reply = await stub.Renew(enrolment_pb2.RenewRequest(request_pem=request.decode()))
     write(home.certificate, reply.certificate_pem)

@@ -84,7 +84,7 @@ async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, op
     Raises:
         ProtocolError: the server's list cannot be signed.
     """
-    federation = read_identity(home.certificate.read_bytes()).federation
+    federation = read_identity(home.read_certificate()).federation
     published = await show(stub)
     reply = await stub.ListSites(operations_pb2.ListSitesRequest())
     return compare(federation, operator_key, reply.sites, published)

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from ..errors import ConnectionFailed, RoundFailed
-from ..output import emit, json_option, moment, table
+from ..output import echo, emit, json_option, moment, table
 from .cli import ask_server, operator_option
 from .run_told import describe_notices, details, event_details, event_line, format_notice, in_words, summary
 
@@ -48,7 +48,7 @@ def submit(plan: Path, model: Path | None, watching: bool, operator: Path, as_js
         text = f"run {created.id} ({created.name}) is {created.state}"
         _emit_with_notices(summary(created), text, created.notices, as_json)
         return
-    click.echo(f"run {created.id} ({created.name})", err=True)
+    echo(f"run {created.id} ({created.name})", err=True)
     _follow(operator, created.id, as_json)
 
 
@@ -137,7 +137,7 @@ def report(id: str, path: Path, operator: Path) -> None:
     from .report import render
 
     write(path, render(details(_show(operator, id))))
-    click.echo(str(path))
+    echo(str(path))
 
 
 def _emit_with_notices(data: dict[str, Any], text: str, notices: Iterable[Any], as_json: bool) -> None:
@@ -145,7 +145,7 @@ def _emit_with_notices(data: dict[str, Any], text: str, notices: Iterable[Any], 
     emit(data | {"notices": described}, text, as_json=as_json)
     if not as_json:
         for notice in described:
-            click.echo(format_notice(notice), err=True)
+            echo(format_notice(notice), err=True)
 
 
 def _show(operator: Path, id: str) -> Any:
@@ -165,12 +165,12 @@ def _follow(operator: Path, id: str, as_json: bool) -> None:
             notices = describe_notices(notice for notice in last.notices if notice.code not in shown)
             shown.update(notice.code for notice in last.notices)
             if as_json:
-                click.echo(json.dumps(event_details(event) | {"notices": notices}))
+                echo(json.dumps(event_details(event) | {"notices": notices}))
                 continue
             if event.name != "notice_recorded":
-                click.echo(event_line(event))
+                echo(event_line(event))
             for notice in notices:
-                click.echo(format_notice(notice))
+                echo(format_notice(notice))
         return last
 
     last = ask_server(operator, following)

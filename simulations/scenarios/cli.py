@@ -13,7 +13,7 @@ import click
 
 from ...errors import EXIT_FAILED, ConfigError, FoedusError
 from ...files import write
-from ...output import emit, json_option, table
+from ...output import echo, emit, escape, json_option, table
 from .figures import figures_of
 from .outcome import Engine, Outcome, outcome_of
 from .settings import Scenario, read_scenario, shipped
@@ -67,18 +67,18 @@ def simulate(
     if partition:
         tables, missing = _of_cases(chosen, _held)
         held = dict(tables) | missing
-        emit(held, "\n\n".join(f"{name}\n{text}" for name, text in held.items()), as_json=as_json)
+        emit(held, "\n\n".join(f"{escape(name)}\n{text}" for name, text in held.items()), as_json=as_json)
         return
 
     def simulated(scenario: Scenario, name: str) -> Outcome:
         outcome = outcome_of(scenario, name, engine)
         figure, *_ = figures_of([outcome])
-        click.echo(f"{_named(scenario, name)}: {figure.measure} {figure.measured}", err=True)
+        echo(escape(f"{_named(scenario, name)}: {figure.measure} {figure.measured}"), err=True)
         return outcome
 
     found, missing = _of_cases(chosen, simulated)
     for text in dict.fromkeys(n.text for outcome in found for n in outcome.notices if n.level == "info"):
-        click.echo(f"note: {text}", err=True)  # warnings have been logged
+        echo(f"note: {text}", err=True)  # warnings have been logged
     if report:
         from .report import render
 
@@ -87,7 +87,7 @@ def simulate(
     figures = [figure for _, of_it in by_scenario for figure in figures_of(of_it)]
     rows = [(figure.scenario, *figure.row) for figure in figures]
     lines = [table(("SCENARIO", "CASE", "MEASURE", "PUBLISHED", "MEASURED"), rows)]
-    lines += [f"{name} was not simulated: {reason}" for name, reason in missing.items()]
+    lines += [escape(f"{name} was not simulated: {reason}") for name, reason in missing.items()]
     data = {
         "figures": [asdict(figure) for figure in figures],
         "runs": [outcome.as_json() for outcome in found],
