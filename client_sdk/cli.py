@@ -186,9 +186,26 @@ def status(home: Path, as_json: bool) -> None:
         f"certificate until: {moment(ends)}",
         f"questions answered: {data['answers']}, {_cost(data)}",
         f"signing key: {signing[0] or 'none'}",
-        f"roster key: {signing[1] or 'none pinned, so this site takes no part in secure sums and gossip runs'}",
+        f"roster key: {signing[1] or 'none pinned, so rosters are not verified (foedus site pin-roster-key)'}",
     ]
     emit(data, "\n".join(lines), as_json=as_json)
+
+
+@site.command("pin-roster-key")
+@click.argument("key")
+@home_option
+@json_option
+def pin_roster_key(key: str, home: Path, as_json: bool) -> None:
+    """Accept only rosters signed by KEY, the output of 'foedus roster key'.
+
+    Get KEY from the operator through a channel that the server does not control.
+    """
+    from .home import SiteHome
+
+    place = SiteHome(home)
+    place.pin_roster_key(key)
+    id, pinned = _signing(place)
+    emit({"roster_key": pinned, "signing_key_id": id}, f"pinned {pinned}\n{_secure_sums(place)}", as_json=as_json)
 
 
 @site.command()
@@ -258,7 +275,7 @@ def _cost(status: dict[str, Any]) -> str:
 def _secure_sums(home: SiteHome) -> str:
     id, roster_key = _signing(home)
     if not roster_key:
-        return "this site takes no part in secure sums and gossip runs: the invitation names no roster key"
+        return f"it signs as {id}; the invitation names no roster key: 'foedus site pin-roster-key' adds one later"
     return f"in secure sums it signs as {id}; tell the operator by telephone, who compares it"
 
 

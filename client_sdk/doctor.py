@@ -26,7 +26,7 @@ from .accounts import ledger_of
 from .calls import calling
 from .config import LedgerPlace, RecordsEntry, SiteConfig, TaskEntry
 from .findings import Finding, bad
-from .home import Credentials, SiteHome
+from .home import PIN_ROSTER_KEY, Credentials, SiteHome
 from .loading import load_tasks
 from .peers.examining import examine_peers
 from .policy import ANY_CODE, Policy
@@ -180,15 +180,15 @@ def check_signing(home: SiteHome, *, required: bool) -> Finding:
         return Finding(name, False, f"signing key: {private.detail}", private.mend)
     signs = f"this site signs as {site_id(signer.public_key().public_bytes_raw()).hex()}"
     if roster_key is None:
-        detail = f"none for this site: no roster key is pinned, so it can tell no site's key; {signs}"
-        return Finding(name, not required, detail, joins * required)
+        detail = f"no roster key is pinned, so rosters are not verified; {signs}"
+        return Finding(name, not required, detail, PIN_ROSTER_KEY * required)
     return Finding(name, True, f"{signs}, rosters are signed by {roster_key.hex()}")
 
 
 def _needs_a_roster(policy: Path) -> bool:
     try:
         allowed = load(Policy, policy)
-        return "none" not in allowed.protections or bool(allowed.peers)
+        return (not allowed.relaxed and allowed.protections != ("none",)) or bool(allowed.peers)
     except FoedusError:
         return False  # another finding says so
 

@@ -10,6 +10,7 @@ import click
 
 from ..output import emit, json_option, moment, table
 from .cli import ask_server, operator_option
+from .refusals import group_sites
 
 DIGITS = 8
 
@@ -72,7 +73,8 @@ def _emit(shown: Any, as_json: bool) -> None:
     lines = [f"query {shown.id} ({shown.name}) is {shown.state}" + (f": {shown.reason}" if shown.reason else "")]
     if answer is not None:
         lines += ["", _numbers(answer), "", _terms(answer)]
-    if others := [(s.site, s.verdict, s.code, s.reason) for s in shown.sites if s.verdict != "accepted"]:
+    groups = group_sites((s.site, (s.verdict, s.code, s.reason)) for s in shown.sites if s.verdict != "accepted")
+    if others := [(names, *reason) for names, reason in groups]:
         lines += ["", table(("SITE", "VERDICT", "CODE", "REASON"), others)]
     emit(data, "\n".join(lines), as_json=as_json)
 

@@ -143,7 +143,7 @@ def invite(
     click.echo(f"valid once, until {moment(ends)}; {name} runs: {command}", err=True)
     if not as_operator and not public:
         click.echo(
-            f"there is no roster key, so {name} will take part in no secure sum and no gossip run: foedus roster key",
+            f"there is no roster key, so {name} cannot verify rosters until it pins one: see 'foedus roster key'",
             err=True,
         )
 

@@ -99,6 +99,20 @@ class ParticipationRecords:
         )
         return {row["site"] for row in rows}
 
+    def find_masked_cohorts(self, base_sha256: str, *, except_run: str) -> dict[str, set[str]]:
+        """Return the sites whose updates of a model entered secure aggregation, by run, oldest first."""
+        rows = self.store.query(
+            "SELECT r.run, p.site FROM rounds r JOIN participations p ON p.run = r.run AND p.round = r.number "
+            "WHERE r.base_sha256 = ? AND r.run != ? AND r.protection != 'none' AND p.phase = 'train' "
+            "AND p.verdict = 'accepted' ORDER BY r.started",
+            base_sha256,
+            except_run,
+        )
+        cohorts: dict[str, set[str]] = {}
+        for row in rows:
+            cohorts.setdefault(row["run"], set()).add(row["site"])
+        return cohorts
+
     def settle(
         self,
         work: Work,

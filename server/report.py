@@ -9,6 +9,7 @@ import jinja2
 
 from .. import __version__
 from ..output import moment
+from .refusals import group_sites
 from .run_told import format_notice
 from .score_map import score_map
 
@@ -36,12 +37,7 @@ def render(run: Mapping[str, Any]) -> str:
         run=run,
         curves=curves,
         sites=_sites(run["rounds"]),
-        refusals=[
-            (r["number"], p)
-            for r in run["rounds"]
-            for p in r["participations"]
-            if p["verdict"] not in ("accepted", "asked")
-        ],
+        refusals=_group_refusals(run["rounds"]),
         scores=score_map(run["rounds"]),
         across=min(CELL, CELLS_WIDTH / max(1, len(run["rounds"]))),
         cell=CELL,
@@ -49,6 +45,20 @@ def render(run: Mapping[str, Any]) -> str:
         width=WIDTH,
         height=HEIGHT,
     )
+
+
+def _group_refusals(rounds: Sequence[Mapping[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
+    """Return (round numbers, row) for what was not counted, with one row for equal reasons."""
+    keys = ("phase", "verdict", "code", "reason", "score")
+    numbers: dict[tuple[str, tuple[Any, ...]], list[str]] = {}
+    for round in rounds:
+        parts = (p for p in round["participations"] if p["verdict"] not in ("accepted", "asked"))
+        for group in group_sites((p["site"], tuple(p[key] for key in keys)) for p in parts):
+            numbers.setdefault(group, []).append(str(round["number"]))
+    return [
+        (", ".join(found), dict(zip(keys, values, strict=True), site=sites))
+        for (sites, values), found in numbers.items()
+    ]
 
 
 def _curve(points: Sequence[tuple[int, float]]) -> tuple[str, float, float, float]:

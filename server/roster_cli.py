@@ -53,6 +53,7 @@ def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool
     public = read_roster_key(path).public_key().public_bytes_raw().hex()
     emit({"file": str(path), "public_key": public, "made": made}, public, as_json=as_json)
     click.echo(f"{path} is {'new; keep a copy of it apart' if made else 'the key that was there'}", err=True)
+    click.echo(f"sites that joined without it can run: foedus site pin-roster-key {public}", err=True)
 
 
 @roster.command()

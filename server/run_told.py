@@ -8,12 +8,14 @@ from typing import Any
 
 from ..output import moment, numbers, table
 from .privacy_told import privacy_told
+from .refusals import REPEATED, group_sites
 
 
 def in_words(found: Any) -> str:
     """A run with its rounds, as ``foedus run show`` prints it."""
     shown = details(found)
     gossip = shown["plan"]["gossip"] is not None
+    printed: set[str] = set()
     lines = [
         f"run {found.id} ({found.name}) is {found.state}" + (f": {found.reason}" if found.reason else ""),
         *_models_told(found, gossip=gossip),
@@ -38,7 +40,7 @@ def in_words(found: Any) -> str:
                     *((r.num_deliveries, r.num_models) if gossip else ()),
                     numbers(dict(r.training_metrics)),
                     numbers(dict(r.evaluation_metrics)),
-                    _not_counted(r),
+                    _not_counted(r, found.reason, printed),
                 )
                 for r in found.rounds
             ],
@@ -70,13 +72,14 @@ def _models_told(found: Any, *, gossip: bool) -> list[str]:
     return [f"last model {last}; there 'foedus site model {found.id}' writes it"]
 
 
-def _not_counted(round: Any) -> str:
+def _not_counted(round: Any, run_reason: str, printed: set[str]) -> str:
     """Who of a round was not counted and why, with the score that the rule gave it beside the worst that counted.
 
-    Of a round that is spent, also whose updates are in its sum and cannot be told apart.
+    Of a round that is spent, also whose updates are in its sum and cannot be told apart. A refusal that is part of
+    ``run_reason`` or in ``printed`` is not spelled out again; new ones are added to ``printed``.
     """
     counted = [p.score for p in round.participations if p.verdict == "accepted" and p.HasField("score")]
-    told = []
+    told, excluded = [], []
     if round.state == "spent":
         summed = [p.site for p in round.participations if p.verdict == "accepted" and p.code]
         told.append(f"{round.reason}; in its sum: {', '.join(summed)}")
@@ -86,7 +89,12 @@ def _not_counted(round: Any) -> str:
         why = [": ".join(filter(None, (p.code, p.reason)))] if p.reason else []
         if p.HasField("score"):
             why.append(f"score {p.score:.3g}" + (f", counted up to {max(counted):.3g}" if counted else ""))
-        told.append(f"{p.site} {p.verdict}" + (f" ({'; '.join(why)})" if why else ""))
+        excluded.append((p.site, (p.verdict, "; ".join(why))))
+    for sites, (verdict, reason) in group_sites(excluded):
+        repeated = verdict == "refused" and (reason in printed or reason in run_reason)
+        printed.add(reason)
+        shown = f"{reason.partition(':')[0]}: {REPEATED}" if repeated else reason
+        told.append(f"{sites} {verdict}" + (f" ({shown})" if reason else ""))
     return "; ".join(told)
 
 

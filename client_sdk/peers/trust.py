@@ -12,7 +12,7 @@ from ...logs import log_event
 from ...privacy.certificates import read_identity
 from ...privacy.peer_cards import PeerCard
 from ...privacy.secagg.roster import Roster
-from ..home import SiteHome
+from ..home import PIN_ROSTER_KEY, SiteHome
 from ..policy import Policy, check_peer
 from ..sum_store import SumStore
 
@@ -49,7 +49,7 @@ class Trust:
         if pinned is None:
             raise ConfigError(
                 f"{self.home.path} has pinned no roster key, so this site cannot tell who other sites are",
-                hint="ask the operator to run 'foedus roster key', and join again with a new invitation",
+                hint=PIN_ROSTER_KEY,
             )
         return pinned
 

@@ -31,6 +31,7 @@ from ..history import Judgement, NoisedRelease, Round, Run, Verdict
 from ..noised_step import Protected, new_noise_secret
 from ..noised_sums import release_of_sum
 from ..optimizers import optimizer_for
+from ..repeated_starts import require_no_repeat_refused, warn_of_changed_cohort
 from ..secure_sum import open_means, require_openable
 from ..sum_descriptor import describe
 from ..sum_state import SumState, as_it_is, shares_updates, summed_in
@@ -52,6 +53,7 @@ async def collect_sum(fed: Federation, run: Run, round: Round) -> Round:
     Raises:
         QuorumNotMet: this attempt has failed and may be made again.
         SecureSumFailed: shares may have been given away, and they open no sum yet.
+        RoundFailed: as ``require_no_repeat_refused``.
     """
     work = Work(run.id, round.number, Phase.TRAIN)
     session = fed.sums.find(work)
@@ -71,6 +73,7 @@ async def collect_sum(fed: Federation, run: Run, round: Round) -> Round:
         reason = f"{error}{without(fed, round)}"
         fed.rounds.fail(run.id, round.number, reason)
         fed.feed.publish("round_failed", run=run.id, round=round.number, detail=reason)
+        require_no_repeat_refused(fed, round)
         raise QuorumNotMet(reason) from error
     try:
         await asyncio.to_thread(require_openable, as_it_is(session.state))  # or it goes on waiting
@@ -78,6 +81,7 @@ async def collect_sum(fed: Federation, run: Run, round: Round) -> Round:
         if error.reason not in SPENDING:
             raise
         return spend(fed, run, round, session, error)
+    warn_of_changed_cohort(fed, round, [session.names[id] for id in summed_in(session.state)])
     fed.feed.publish("round_closed", run=run.id, round=round.number)
     return fed.rounds.close(run.id, round.number, {}, new_noise_secret(run))
 
@@ -262,6 +266,7 @@ async def _answers(fed: Federation, run: Run, round: Round, work: Work, session:
         seconds=cohort.round_seconds or float("inf") if moves else cohort.deadline_seconds,
         enough=_enough(round, session) if trains else None,
     )
+    require_no_repeat_refused(fed, round)
 
 
 def _enough(round: Round, session: Session) -> int:

@@ -9,6 +9,7 @@ from ...protos.messages import Phase
 from ..collection import Collection, Decision
 from ..federation import Federation
 from ..history import Judgement, Round
+from ..refusals import group_sites
 
 
 def shortfall(fed: Federation, round: Round, collection: Collection, decision: Decision) -> str:
@@ -24,7 +25,8 @@ def without(fed: Federation, round: Round) -> str:
     """Which sites a round goes without, and why, to be said after what it lacks; "" if there are none."""
     asked = [phase for phase in Phase if phase.trains]
     parts = [p for phase in asked for p in fed.participations.in_phase(round.run, round.number, phase)]
-    return listed("; ", [f"{p.site} {p.verdict} ({p.code}: {p.reason})" for p in parts if p.code])
+    groups = group_sites((p.site, f"{p.verdict} ({p.code}: {p.reason})") for p in parts if p.code)
+    return "".join(f"; {sites} {reason}" for sites, reason in groups)
 
 
 def committed(round: Round, left_out: Mapping[str, Judgement]) -> str:

@@ -20,6 +20,9 @@ from ...protos.v1 import operations_pb2
 from ..acceptance import accepted_plan, require_model_for
 from ..federation import Federation
 from ..history import Run
+from ..notices import record_notice
+from ..repeated_starts import warn_of_repeated_start
+from ..secagg_notices import describe_cohort_changes
 
 MAX_PLAN_BYTES = 256 << 10
 
@@ -40,14 +43,19 @@ async def take_submission(fed: Federation, requests: AsyncIterator[operations_pb
     header = first.header
     if len(header.plan_json) > MAX_PLAN_BYTES:
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are taken")
-    plan = await asyncio.to_thread(accepted_plan, validate_json(Plan, header.plan_json, "the plan"))
+    submitted = validate_json(Plan, header.plan_json, "the plan")
+    plan = await asyncio.to_thread(accepted_plan, submitted)
     sha256 = digest(header.model_sha256, "model_sha256")
     scratch = fed.blobs.scratch(f"submitted-{secrets.token_hex(6)}")
     try:
         await _receive(fed, scratch, header.model_bytes, sha256, requests)
         await asyncio.to_thread(require_model_for, plan, scratch)
         fed.blobs.adopt(scratch, sha256)
-        return fed.runs.create(plan, sha256)
+        run = fed.runs.create(plan, sha256)
+        for notice in describe_cohort_changes(submitted, plan):
+            record_notice(fed, run.id, notice)
+        warn_of_repeated_start(fed, run)
+        return run
     finally:
         with suppress(OSError):
             scratch.unlink(missing_ok=True)
