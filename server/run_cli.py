@@ -12,6 +12,7 @@ import click
 from ..errors import ConnectionFailed, RoundFailed
 from ..output import echo, emit, json_option, moment, table
 from .cli import ask_server, operator_option
+from .refusals import RefusalFilter
 from .run_told import describe_notices, details, event_details, event_line, format_notice, in_words, summary
 
 
@@ -160,6 +161,7 @@ def _follow(operator: Path, id: str, as_json: bool) -> None:
     async def following(stub: Any) -> Any:
         last = None
         shown: set[str] = set()
+        refusals = RefusalFilter()
         async for event in stub.WatchRun(operations_pb2.RunRequest(run=id)):
             last = event.run
             notices = describe_notices(notice for notice in last.notices if notice.code not in shown)
@@ -167,7 +169,9 @@ def _follow(operator: Path, id: str, as_json: bool) -> None:
             if as_json:
                 echo(json.dumps(event_details(event) | {"notices": notices}))
                 continue
-            if event.name != "notice_recorded":
+            detail = refusals.shorten(event.name, event.site, event.detail)
+            if event.name != "notice_recorded" and detail is not None:
+                event.detail = detail
                 echo(event_line(event))
             for notice in notices:
                 echo(format_notice(notice))

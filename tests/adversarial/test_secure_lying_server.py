@@ -24,7 +24,7 @@ pytestmark = pytest.mark.adversarial
 @pytest.fixture
 async def trial(tmp_path):
     async with secure_trial(tmp_path) as made:
-        await made.enrol(*VALUES)
+        await made.enrol(*VALUES, policy='protections = ["masks"]\n')
         made.sign()
         yield made
 

@@ -122,9 +122,10 @@ def test_all_that_this_site_says_is_shown_as_it_would_be_sent(home, wanted, mess
 
 def test_an_asynchronous_plan_is_shown_by_one_of_its_sums(home):
     wanted = MASKED | {"protection": 'masks"\ncoordinator = "asynchronous', "secure": "[buffer]\nsize = 6"}
+    (home / "policy.toml").write_text('protections = ["masks"]\n')
     with pytest.raises(PolicyRefused, match=r"does not allow secure\.mixed_models"):
         previewed(home, wanted)
-    (home / "policy.toml").write_text("secure = { mixed_models = true }\n")
+    (home / "policy.toml").write_text("")
     shown, _ = previewed(home, wanted)
     assert [said["message"] for said in shown["secure"]] == SUM
     assert set(shown["ready"]) == {"work", "model_sha256"}

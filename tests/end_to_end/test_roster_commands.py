@@ -41,8 +41,8 @@ async def test_from_the_key_to_a_roster_that_sites_believe(tmp_path):
         assert "make one with" in (await shell.refused(2, "ConfigError", "roster", "sign", "--yes"))["hint"]
         await shell.refused(2, "NotFound", "roster", "show")
         early, told, said = await joined(local, shell, "early")
-        assert "there is no roster key, so early will take part in no secure sum" in told
-        assert "takes no part in secure sums" in said
+        assert "there is no roster key, so early cannot verify rosters" in told
+        assert "pin-roster-key" in said
         assert early.pinned_roster_key() is None
 
         made = await shell.json("roster", "key", "--file", "roster.key")

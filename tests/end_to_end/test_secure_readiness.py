@@ -208,7 +208,7 @@ async def test_an_update_that_is_too_old_is_let_go_and_its_site_begins_anew(tmp_
 
 async def test_sites_that_allow_no_sum_over_several_models_train_for_none(tmp_path):
     async with secure_trial(tmp_path) as trial:
-        homes = await trial.enrol(*VALUES)
+        homes = await trial.enrol(*VALUES, policy='protections = ["masks"]\n')
         trial.sign()
         async with serving(trial.local, *homes):
             shown = await trial.local.ended(await trial.submit(ready_plan()))

@@ -72,13 +72,13 @@ async def test_what_the_policy_forbids_is_refused_once_and_never_trained(trial, 
 
 
 async def test_a_site_without_roster_key_says_what_to_do(trial):
-    await trial.enrol(*VALUES, 8.0)
+    await trial.enrol(*VALUES, 8.0, policy='protections = ["masks"]\n')
     trial.sign()
     trial.homes[-1].roster_key.unlink()
     async with serving(trial.local, *trial.homes):
         run = await trial.submit(secure_plan(6))
         await trial.is_the_mean_of(run, *VALUES)
-    assert "this site has pinned no roster key, so it takes part in no secure sum" in trial.reason(run, "site-5")
+    assert "foedus site pin-roster-key" in trial.reason(run, "site-5")
 
 
 async def test_without_a_roster_the_run_waits_says_for_what_and_goes_on_once_there_is_one(trial):
@@ -108,7 +108,7 @@ async def test_a_site_that_the_roster_does_not_name_is_not_asked(trial):
 
 
 async def test_a_model_that_was_summed_from_before_is_refused_with_what_to_do(trial):
-    await trial.enrol(*VALUES)
+    await trial.enrol(*VALUES, policy='protections = ["masks"]\n')
     trial.sign()
     async with serving(trial.local, *trial.homes):
         first = await trial.submit()

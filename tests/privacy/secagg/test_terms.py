@@ -91,7 +91,9 @@ def test_what_a_server_takes_the_usual_policy_agrees_to(
     rule = {"masks": "mean", "groups": "trimmed-mean", "sketch": "multi-krum", "shares": "geometric-median"}[protection]
     aggregator = {"name": rule} if rule == "mean" else {"name": rule, "f": f}
     quorum = max(1, num_sites - away)
-    plan = planned(protection, num_sites, quorum, aggregator=aggregator, secure={**secure, "clip_norm": clip_norm})
+    plan = planned(
+        protection, num_sites, quorum, aggregator=aggregator, secure={"min_sites": 5, **secure, "clip_norm": clip_norm}
+    )
     try:
         require_protectable(plan)
     except ConfigError:
