@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -43,6 +43,8 @@ class ArrayTask:
             Frozen arrays may be left out of what it returns.
         evaluate: ``evaluate(arrays)`` returns the number of held-out examples and their mean
             metrics; or None.
+        evaluate_examples: for private evaluation, ``evaluate_examples(arrays)`` returns the metrics of each held-out
+            example, which must not depend on any other example; or None.
         roles: where an array is not what its dtype says (floats trainable, integers counters).
     """
 
@@ -54,12 +56,15 @@ class ArrayTask:
         train: Callable[[dict[str, npt.NDArray[Any]], TrainingJob], Trained],
         evaluate: Callable[[dict[str, npt.NDArray[Any]]], tuple[int, Mapping[str, float]]] | None = None,
         roles: Mapping[str, Role] | None = None,
+        evaluate_examples: Callable[[dict[str, npt.NDArray[Any]]], Iterable[Mapping[str, float]]] | None = None,
     ) -> None:
         self._name = name
         self._initial = initial
         self._train = train
         self._evaluate = evaluate
         self._roles = dict(roles or {})
+        if evaluate_examples is not None:  # only then is this a PerExampleTask
+            self.evaluate_examples = lambda model: evaluate_examples(self._arrays(model))
 
     @property
     def name(self) -> str:

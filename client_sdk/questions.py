@@ -19,6 +19,7 @@ from ..privacy.analytics.counters import num_records
 from ..privacy.analytics.query import Query
 from ..privacy.analytics.sessions import cost, local
 from ..privacy.secagg.descriptor import SessionDescriptor
+from ..privacy.secagg.state import Step
 from ..protos.bounds import printable
 from ..protos.messages import Question, Refusal, Release, SecureMessage, SiteMessage, Work
 from .accounts import Accounts
@@ -26,6 +27,7 @@ from .config import RecordsEntry
 from .home import SiteHome
 from .policy import Policy, within
 from .records import read_records
+from .secure_evaluation import mask_metrics
 from .sums import Sums
 from .task_code import run_task_code
 
@@ -67,7 +69,8 @@ class Questions:
         """The server has no more use for an answer."""
         self.call_off(release.work)
         self._counted.pop(release.work, None)
-        self.sums.forget(release.work.run, release.work.round)
+        # An evaluation has no second attempt, so its state is erased like that of an earlier round.
+        self.sums.forget(release.work.run, release.work.round + bool(release.work.pooled_evaluation))
 
     def interrupt(self) -> None:
         """Stop everything, for shutting down."""
@@ -77,15 +80,18 @@ class Questions:
     async def _answer(self, question: Question) -> None:
         work = question.work
         try:
-            query, counters_K = await self._count(question)
-            await self.sums.expect(question, local(query), query)
-            step = await self.sums.masked(question, lambda session: self._charged(session, query, counters_K))
+            step = await (mask_metrics(self.sums, question) if work.pooled_evaluation else self._mask(question))
             if step.reply is not None and step.words is not None:
                 self.say(SecureMessage(work, step.reply, step.words.tobytes()))
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
             self._refuse(work, error.code, str(error), error.__cause__)
         except Exception as error:  # noqa: BLE001  (the site's own code may raise anything)
             self._refuse(work, TaskFailed.__name__, f"{type(error).__name__}; this site's log says why", error)
+
+    async def _mask(self, question: Question) -> Step:
+        query, counters_K = await self._count(question)
+        await self.sums.expect(question, local(query), query)
+        return await self.sums.masked(question, lambda session: self._charged(session, query, counters_K))
 
     async def _count(self, question: Question) -> tuple[Query, Integers]:
         query = validate_json(Query, question.query_json, "the query")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -59,6 +59,7 @@ def sklearn_task(
         initial=lambda _seed: linear.zeros(),
         train=lambda arrays, job: linear.train(arrays, data(), job),
         evaluate=None if test_data is None else lambda arrays: linear.evaluate(arrays, test_data()),
+        evaluate_examples=lambda arrays: () if test_data is None else linear.evaluate_rows(arrays, test_data()),
     )
 
 
@@ -134,6 +135,14 @@ class _Linear:
     def evaluate(self, arrays: Arrays, table: Table) -> tuple[int, dict[str, float]]:
         x, y = self.checked(table)
         return len(x), self.measure(self.loaded(arrays, self.estimator), x, y) if len(x) else {}
+
+    def evaluate_rows(self, arrays: Arrays, table: Table) -> Iterator[dict[str, float]]:
+        (x, y), fitted = self.checked(table), self.loaded(arrays, self.estimator)
+        for row in range(len(x)):
+            try:
+                yield self.measure(fitted, x[row : row + 1], y[row : row + 1])
+            except ValueError:  # NaN or an unknown label; a failed evaluation would reveal the row
+                yield {}
 
     def measure(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:
         if not is_classifier(fitted):

@@ -26,17 +26,17 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
     if evaluation.privacy is not None:
         bounds = ", ".join(f"{name} to [{low:g}, {high:g}]" for name, (low, high) in evaluation.privacy.bounds.items())
         text = f"Evaluation metrics are noisy means of per-example values, after clipping {bounds}."
-        yield Notice("evaluation-private", text, "info")
+        yield Notice("evaluation_private", text, "info")
     elif plan.privacy is not None or plan.secure.noise != "none":
         text = (
             "Evaluation metrics are exact, so differential privacy does not cover the records that sites evaluate on. "
             "Add [evaluation.privacy], or set evaluation.every = 0."
         )
-        yield Notice("evaluation-exact", text)
+        yield Notice("evaluation_exact", text)
     if evaluation.protection == "none":
         return
     text = f"The server learns {', '.join(evaluation.pooled_metrics)} and the example counts only pooled over sites."
-    yield Notice("evaluation-masked", text, "info")
+    yield Notice("evaluation_masked", text, "info")
     if plan.aggregator.name != "mean":
         text = "Pooled metrics are means, not medians: one Byzantine site can choose the best model or meet the target."
-        yield Notice("evaluation-not-robust", text)
+        yield Notice("evaluation_not_robust", text)

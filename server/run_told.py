@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ..output import moment, numbers, table
-from .privacy_told import privacy_told
+from .privacy_told import privacy_told, read_guarantees
 from .refusals import REPEATED, group_sites
 
 
@@ -134,9 +134,11 @@ def details(found: Any) -> dict[str, Any]:
     """A run with its rounds, as ``--json`` prints it."""
     plan = json.loads(found.plan_json)
     gossip = plan["gossip"] is not None
+    guarantees = read_guarantees(found)
     return summary(found) | {
         "plan": plan,
-        "privacy": privacy_told(plan, [r.account_json for r in found.rounds]),
+        "privacy": privacy_told(plan, [r.account_json for r in found.rounds], guarantees),
+        "privacy_by_site": {site: one and one.to_json() for site, one in guarantees.items()},
         "notices": describe_notices(found.notices),
         "rounds": [
             {

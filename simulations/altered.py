@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
+from ..client_sdk.evaluation import require_per_example
 from ..client_sdk.private.planned import Terms
 from ..client_sdk.task import LocalResult, Measurement, Task, TrainingJob, as_private
 from ..layout import Layout
@@ -42,3 +43,7 @@ class Altered:
     def evaluate(self, model: Model) -> Measurement:
         """What it measures."""
         return self.task.evaluate(model)
+
+    def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:
+        """Return the task's per-example metrics."""
+        return require_per_example(self.task).evaluate_examples(model)

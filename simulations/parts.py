@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import numpy as np
@@ -55,7 +55,8 @@ def parts_of(
 ) -> dict[str, TorchTask]:
     """The task of every site, which has the training examples with these indices.
 
-    A model is measured once on all held-out examples, and every site tells what came of it.
+    A model is measured once on all held-out examples, and every site tells what came of it. Private
+    evaluation deals them out instead, so that each example counts once, as in a real federation.
 
     Raises:
         ConfigError: there is no example with such an index.
@@ -63,8 +64,10 @@ def parts_of(
     examples, measure = sized(task.train_data(), task.name), _Once(task)
     views = views or {}
     return {
-        name: _part(task, views.get(name, PLAIN).of(_chosen(examples, name, indices)), measure)
-        for name, indices in sites.items()
+        name: _part(
+            task, views.get(name, PLAIN).of(_chosen(examples, name, indices)), measure, slice(number, None, len(sites))
+        )
+        for number, (name, indices) in enumerate(sites.items())
     }
 
 
@@ -114,15 +117,21 @@ def holdings_of(tasks: Mapping[str, TorchTask]) -> Holdings | None:
 @dataclass(frozen=True, kw_only=True)
 class _Part(TorchTask):
     measure: Callable[[Model], Measurement]
+    share: slice
+
+    def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
+        examples = self.test_data()
+        own = None if examples is None else _chosen(examples, self.name, np.arange(len(examples))[self.share])
+        return TorchTask.evaluate_examples(replace(self, test_data=lambda: own), model)
 
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
         check()
         return self.measure(model)
 
 
-def _part(task: TorchTask, examples: Examples, measure: Callable[[Model], Measurement]) -> _Part:
+def _part(task: TorchTask, examples: Examples, measure: Callable[[Model], Measurement], share: slice) -> _Part:
     kept = {field.name: getattr(task, field.name) for field in fields(TorchTask)}
-    return _Part(**kept | {"train_data": lambda: examples, "measure": measure})
+    return _Part(**kept | {"train_data": lambda: examples, "measure": measure, "share": share})
 
 
 class _Once:

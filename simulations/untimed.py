@@ -7,11 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+import numpy as np
+
 from ..aggregators.lookup import aggregator_for
-from ..client_sdk.claims import checked_measurement, checked_result
+from ..client_sdk.claims import checked_result
+from ..client_sdk.evaluation import evaluate_task
 from ..client_sdk.task import LocalResult, Task, TrainingJob, job_seed, trained
 from ..modelfile import Model
 from ..plan import Plan
+from ..privacy.evaluation import clamp_metrics, decode_metrics, encode_metrics
 from ..server.optimizers import optimizer_for
 from ..server.planner import over_sites
 from .cohort import cohort_of
@@ -79,6 +83,10 @@ def _server_rounds(plan: Plan, model: Model, sites: Sequence[str], train: Traini
 
 
 def _evaluated(plan: Plan, tasks: Mapping[str, Task], models: Mapping[str, Model]) -> dict[str, float]:
-    measured = [checked_measurement(tasks[site].evaluate(model)) for site, model in models.items()]
+    measured = [evaluate_task(tasks[site], model, plan.evaluation, plan.rounds) for site, model in models.items()]
     answers = [(one.num_examples, one.metrics) for one in measured]
-    return over_sites(plan, answers)
+    if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated
+        metrics = decode_metrics(np.sum([encode_metrics(*answer, names) for answer in answers], axis=0), names)
+    else:
+        metrics = over_sites(plan, answers)
+    return clamp_metrics(metrics, plan.evaluation)

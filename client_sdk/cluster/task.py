@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -108,6 +108,14 @@ class ClusterTask:
             TaskFailed, FoedusError: as these.
         """
         return self._trained(received, job, self.private_terms(job))
+
+    def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
+        """As ``TorchTask.evaluate_examples``; in this process."""
+        return self.task.evaluate_examples(model)
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """As ``TorchTask.fingerprint_split``; in this process."""
+        return self.task.fingerprint_split(check)
 
     def _trained(self, received: Model, job: TrainingJob, terms: Terms | None) -> LocalResult:
         """By DP-SGD, if there are ``terms``."""

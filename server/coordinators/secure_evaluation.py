@@ -36,7 +36,7 @@ async def pool_metrics(fed: Federation, run: Run, round: Round) -> dict[str, flo
         return await _aggregate(fed, run, round)
     except (SecureSumFailed, ConfigError) as error:
         text = f"No evaluation metrics, because their secure aggregation failed: {error}"
-        record_notice(fed, run.id, Notice("evaluation-not-pooled", text), round.number)
+        record_notice(fed, run.id, Notice("evaluation_not_pooled", text), round.number)
         return {}
 
 

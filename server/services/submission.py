@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...configuration import validate_json
-from ...errors import CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
+from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...files import storing, sync_file
 from ...plan import Plan
 from ...protos.bounds import digest
@@ -45,6 +45,9 @@ async def take_submission(fed: Federation, requests: AsyncIterator[operations_pb
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are taken")
     submitted = validate_json(Plan, header.plan_json, "the plan")
     plan = await asyncio.to_thread(accepted_plan, submitted)
+    if plan.protection == "none" and plan.evaluation.protection != "none" and fed.rosters.latest() is None:
+        # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
+        raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
     sha256 = digest(header.model_sha256, "model_sha256")
     scratch = fed.blobs.scratch(f"submitted-{secrets.token_hex(6)}")
     try:

@@ -132,6 +132,11 @@ class Malicious:
         self.layout().require(model.layout, f"task {self.name!r}")
         return Measurement(num_examples=0, metrics={})
 
+    def evaluate_examples(self, model: Model) -> list[dict[str, float]]:
+        """Return no examples, like ``evaluate``."""
+        self.layout().require(model.layout, f"task {self.name!r}")
+        return []
+
     def _guess(self, received: Model, job: TrainingJob, steps_before: int) -> list[Vector]:
         """The update of each colluder, whose steps count on from the attacker's own: progress keeps a round alive."""
         updates = []

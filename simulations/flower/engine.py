@@ -58,6 +58,8 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     plan = case.plan
     if plan.coordinator != "synchronous" or plan.site_privacy or case.fleet:
         raise ConfigError("Flower has neither a virtual clock nor other coordinators", hint="use --engine inproc")
+    if plan.evaluation.protected:
+        raise ConfigError("the Flower engine has neither private nor masked evaluation", hint="use --engine inproc")
     text = case.model_dump_json(exclude={"fleet"})
     tasks = _tasks(text)
     plan = planned_for(plan, tasks)

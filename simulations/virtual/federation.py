@@ -136,7 +136,7 @@ class VirtualFederation:
         """
         if self.server is None:
             raise ServerUnreachable("the server is down")
-        if plan.protection != "none":
+        if plan.protection != "none" or plan.evaluation.protection != "none":
             raise ConfigError("simulated sites take part in no secure sums", hint='take protection "none"')
         plan, blobs = accepted_plan(plan), self.server.fed.blobs
         task = next((task for task in self.tasks.values() if task.name == plan.task), None)

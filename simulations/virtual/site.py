@@ -13,7 +13,8 @@ from random import Random
 from typing import Any
 
 from ... import __version__
-from ...client_sdk.claims import checked_measurement, checked_result
+from ...client_sdk.claims import checked_result
+from ...client_sdk.evaluation import evaluate_task
 from ...client_sdk.job import Job, failure, training_job
 from ...client_sdk.local_state import keep_local_buffers, with_local_buffers
 from ...client_sdk.outbound import update_blocks
@@ -261,7 +262,7 @@ class Site:
 
     async def measure(self, order: Assignment, model: Model) -> Measurement:
         """Measure a model, for as long as the machine takes."""
-        measured = checked_measurement(await run_task_code(self.task.evaluate, model))
+        measured = await run_task_code(evaluate_task, self.task, model, order.evaluation, order.rounds)
         await self._spend(order, "evaluate", self.machine.step_seconds)
         return measured
 

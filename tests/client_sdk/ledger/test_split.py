@@ -1,0 +1,61 @@
+"""Training and held-out records have separate accounts only while they are known to be disjoint."""
+
+import math
+
+import pytest
+from dp_accounting import get_epsilon_gaussian
+from foedus.client_sdk.ledger.chain import Chain
+from foedus.client_sdk.ledger.entries import Use, entry, line
+from foedus.client_sdk.ledger.ledger import Ledger
+from foedus.client_sdk.ledger.settings import DatasetSettings
+from foedus.client_sdk.ledger.statement import compute_guarantee
+from foedus.clock import ManualClock
+from foedus.errors import BudgetExhausted
+from foedus.privacy.events import Gaussian, NoiselessRelease
+
+NOISE = Gaussian(noise_multiplier=2)
+ONCE, TWICE = get_epsilon_gaussian(2, 1e-5), get_epsilon_gaussian(math.sqrt(2), 1e-5)
+
+
+def use(purpose, split="", event=NOISE):
+    return Use(dataset="d", purpose=purpose, federation="f", run="r", round=1, events=(event,), split=split)
+
+
+@pytest.mark.parametrize(
+    ("uses", "policy", "expected"),
+    [
+        ([use("training", "a"), use("evaluation", "a")], "check", (ONCE, ONCE)),
+        ([use("training", "a"), use("evaluation", "b")], "check", (TWICE, TWICE)),
+        ([use("training"), use("evaluation")], "check", (TWICE, TWICE)),
+        ([use("training"), use("evaluation")], "disjoint", (ONCE, ONCE)),
+        ([use("training", "a"), use("evaluation", "a")], "shared", (TWICE, TWICE)),
+        ([use("training", "a"), use("answer")], "check", (TWICE, ONCE)),
+        ([use("training", "a"), use("evaluation", "a", NoiselessRelease())], "check", (ONCE, math.inf)),
+        ([use("training"), use("evaluation", "", NoiselessRelease())], "check", (math.inf, math.inf)),
+    ],
+)
+def test_composition(uses, policy, expected):
+    found = compute_guarantee(uses, DatasetSettings(split=policy, metrics="non-private"))
+    assert (found.training_epsilon, found.held_out_epsilon) == pytest.approx(expected, rel=1e-4)
+
+
+def test_each_set_has_the_budget_until_the_split_changes(tmp_path):
+    ledger = Ledger(Chain(tmp_path / "ledger", tmp_path / "counter"), ManualClock())
+    limits = DatasetSettings(max_epsilon=ONCE + 0.01)
+    ledger.charge(use("training", "a"), limits)
+    ledger.require(use("evaluation"), limits)
+    ledger.charge(use("evaluation", "a"), limits)
+    tiny = Gaussian(noise_multiplier=1e4)
+    ledger.charge(use("training", "a", tiny), limits)
+    for refused in (use("evaluation", "a"), use("training", "b", tiny), use("evaluation", "a", NoiselessRelease())):
+        with pytest.raises(BudgetExhausted):
+            ledger.charge(refused, limits)
+
+
+def test_an_entry_without_a_split_keeps_its_bytes():
+    stored = (
+        '{"accountant":"pld","delta":1e-05,"entry":"Charge","epsilon":0.0,"software":"","unix_seconds":1.0,"use":'
+        '{"code_sha256":"","dataset":"d","events":[],"federation":"f","purpose":"training","round":1,"run":"r",'
+        '"session":""}}'
+    )
+    assert line(entry(stored)) == stored
