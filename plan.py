@@ -24,6 +24,7 @@ Protection = Literal["none", "masks", "groups", "sketch", "shares"]
 PROTECTIONS: tuple[Protection, ...] = get_args(Protection)
 
 SEED_LIMIT = 1 << 63
+DEFAULT_CLIP_NORM = 10.0  # of the secure aggregation modes that need a bound
 MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the sum
 DEFAULT_MIN_SITES = 5  # what a site that requires protection expects
 
@@ -221,7 +222,7 @@ class AggregatorPlan(Settings):
     coordinates: PositiveInt | None = None
     parameters: dict[str, bool | int | float | str] = Field(default_factory=dict)
     weighting: Literal["examples", "uniform"] | None = None
-    max_examples: PositiveInt = 1_000_000
+    max_examples: PositiveInt = 10_000_000
     clip_norm: Positive | None = None
     reject_norm: Positive | None = None
     pre: tuple[Literal["nnm", "bucketing"], ...] = ()
@@ -240,9 +241,10 @@ class AggregatorPlan(Settings):
 class SecureAggregation(Settings):
     """What the sites' updates must be for a secure sum, and how many sites there must be in it.
 
-    Each site clips its update to the L2 norm ``clip_norm`` and makes it whole numbers of ``scale`` steps per
-    unit; unset, as many as a sum in 32-bit words has room for. A site with ``examples_per_weight`` examples
-    weighs 1 in a weighted mean, one with 1024 times as many or more weighs 1024. No stage goes on with fewer than
+    Each site clips its update to the L2 norm ``clip_norm`` and rounds it to ``scale`` steps per unit. By default,
+    "masks" and "groups" without noise do not clip, and take words wide enough to match plain aggregation, up to
+    ``max_word_bits``; the other modes clip to ``DEFAULT_CLIP_NORM``. A site's weight is its number of examples, or,
+    with ``examples_per_weight``, that number in such units, at most 1024. No stage goes on with fewer than
     ``min_sites`` sites, of which ``colluders`` may be in league with the server; unset, a fifth, rounded up.
     Under "masks", a sum has at least ``min_honest`` sites beside the colluders, and the defaults of both limits are
     lowered for a small cohort (``Plan.resolve_secure_defaults``). A site's own policy may demand more of all of this.
@@ -258,9 +260,10 @@ class SecureAggregation(Settings):
     its standard deviation in the sum is ``noise_multiplier`` times ``clip_norm``.
     """
 
-    clip_norm: Positive = 10.0
+    clip_norm: Positive | None = None
     scale: Positive | None = None
-    examples_per_weight: PositiveInt = 1
+    max_word_bits: Literal[32, 64] | None = None
+    examples_per_weight: PositiveInt | None = None
     min_sites: Annotated[int, Field(ge=2)] = DEFAULT_MIN_SITES
     min_honest: Literal[2, 3] = 3
     colluders: Annotated[int, Field(ge=0)] | None = None
@@ -273,6 +276,17 @@ class SecureAggregation(Settings):
     fallback: Literal["none", "groups", "shares"] | None = None
     noise: Literal["none", "skellam", "discrete-gaussian"] = "none"
     noise_multiplier: NonNegative = 0.0
+
+    @property
+    def fixed_clip_norm(self) -> float:
+        """The clip norm of a session that needs one."""
+        return self.clip_norm or DEFAULT_CLIP_NORM
+
+    @model_validator(mode="after")
+    def _require_range(self) -> SecureAggregation:
+        if self.max_word_bits == 32 and self.clip_norm is None and self.scale is None:
+            raise ValueError("32-bit words cannot hold updates of every size: set clip_norm just above their norm")
+        return self
 
     @model_validator(mode="after")
     def _noise_has_a_size(self) -> SecureAggregation:

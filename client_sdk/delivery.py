@@ -91,7 +91,7 @@ class Delivery:
                 raise InvalidUpdate("the secure sum was joined with an update from another model")
             if job.assignment.privacy is None:  # what has noise of its own was charged when it was trained
                 self.accounts.charge(self.accounts.in_sum(job.assignment.task, session))
-            return read_update(parcel.path, session.num_coordinates)
+            return read_update(parcel.path, session.num_values)
 
         masking = asyncio.ensure_future(self.sums.masked(job.assignment, update, weight))
         called_off = asyncio.ensure_future(job.called_off.wait())

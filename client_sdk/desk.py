@@ -226,7 +226,7 @@ class Desk:
                 if new and not trained:
                     await self._doing(job, task).ask()
                 layout = await run_task_code(task.task.layout)
-                await self._sums.expect(order, local_of(order, layout.num_trainable, prepared))
+                await self._sums.expect(order, local_of(order, layout.num_trainable, prepared, layout.num_buffers))
         except Exception as error:  # noqa: BLE001  (as above)
             self._fail(work, error)
             task = None

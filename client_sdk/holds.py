@@ -41,6 +41,9 @@ def words_hold(session: SessionDescriptor) -> str:
     """What is in the file that travels beside the messages, in one sentence."""
     noise = "" if session.noise is Noise.NONE else f" and {session.noise.name.lower().replace('_', '-')} noise"
     what = "counters" if session.whole else "update"
+    if session.fixed_point is not None:
+        what += ", its weight" * session.weighted + ", its floating buffers" * bool(session.num_buffers)
+        what += " and whether it hit a limit"
     if session.mode is Mode.SHARES:
         return f"this site's {what}, in shares sealed for each other site; the server cannot read them"
     return f"this site's {what}{noise}, masked: random numbers to whoever has not the masks of all the others"

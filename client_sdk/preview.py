@@ -22,11 +22,11 @@ from ..layout import Layout, Role
 from ..modelfile import Model, ModelFile, write_model
 from ..plan import Gossip, LocalTraining, Plan, Protection
 from ..privacy.accounting.prices import price
-from ..privacy.secagg.descriptor import Mode
+from ..privacy.secagg.descriptor import FIXED_POINT_VERSION, Mode
 from ..privacy.secagg.protectable import require_protectable, require_protectable_model
 from ..privacy.secagg.ready_sites import as_one_round
 from ..privacy.secagg.small_cohorts import fit_cohort_to_masks
-from ..privacy.secagg.terms import weighs_examples
+from ..privacy.secagg.terms import count_averaged_buffers, weighs_examples
 from ..protos.bounds import MAX_REASON_LENGTH
 from ..protos.messages import Evaluation, Heartbeat, Hello, Phase, Ready, Refusal, TaskOffer, UploadHeader, Work
 from .accounts import Accounts, ledger_of
@@ -132,7 +132,7 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
 
 def _hello(tasks: Mapping[str, InstalledTask], card: bytes) -> Hello:
     offers = tuple(TaskOffer(name, found.code_sha256) for name, found in tasks.items())
-    return Hello(__version__, offers, SystemClock().now(), card)
+    return Hello(__version__, offers, SystemClock().now(), card, secagg_version=FIXED_POINT_VERSION)
 
 
 def _prepares(plan: Plan) -> bool:
@@ -155,10 +155,12 @@ def _require_possible(plan: Plan, policy: Policy, layout: Layout) -> None:
 def _rehearsed(plan: Plan, policy: Policy, received: Model, result: LocalResult, scratch: Path) -> Rehearsal | None:
     if plan.protection == "none":
         return None
-    floats = np.frombuffer(b"".join(update_blocks(received, result.model)), "<f4", received.layout.num_trainable)
-    weight = weight_of(result.num_examples, plan.secure.examples_per_weight) if weighs_examples(plan) else None
+    num_buffers = count_averaged_buffers(plan, received.layout)
+    num_values = received.layout.num_trainable + num_buffers
+    floats = np.frombuffer(b"".join(update_blocks(received, result.model)), "<f4", num_values)
+    weight = weight_of(result.num_examples, plan.secure.examples_per_weight or 1) if weighs_examples(plan) else None
     limits = policy.for_updates(Mode[plan.protection.upper()], noised=plan.secure.noise != "none")
-    return rehearse(floats, weight, as_one_round(plan), limits, scratch)
+    return rehearse(floats, weight, as_one_round(plan), limits, scratch, num_buffers)
 
 
 def _holds(gossip: Gossip | None, rehearsal: Rehearsal | None) -> str:

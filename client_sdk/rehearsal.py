@@ -63,12 +63,17 @@ class Rehearsal:
 
 
 def rehearse(
-    update_D: npt.NDArray[np.float32], weight: int | None, plan: Plan, policy: SumPolicy, scratch: Path
+    update_D: npt.NDArray[np.float32],
+    weight: int | None,
+    plan: Plan,
+    policy: SumPolicy,
+    scratch: Path,
+    num_buffers: int = 0,
 ) -> Rehearsal:
     """Take part in a sum of as few sites as the plan begins with, all with keys made for this.
 
     The session is the one that a server would offer them. What is too long for messages lies under ``scratch`` until
-    this ends.
+    this ends. The last ``num_buffers`` values of ``update_D`` are floating buffers.
 
     Raises:
         ConfigError: there can be no such session.
@@ -86,7 +91,8 @@ def rehearse(
             attempt=1,
             roster=roster,
             participants=tuple(roster.by_id),
-            num_coordinates=len(update_D),
+            num_coordinates=len(update_D) - num_buffers,
+            num_buffers=num_buffers,
             layout_digest=digest,
             model_digest=digest,
             config_digest=digest,
@@ -162,6 +168,7 @@ class _Cast:
         """Everybody answers the offer."""
         local = Local(
             num_coordinates=whole.num_coordinates,
+            num_buffers=whole.num_buffers,
             layout_digest=whole.layout_digest,
             model_digest=whole.model_digest,
             config_digest=whole.config_digest,

@@ -19,7 +19,7 @@ from ..clock import SystemClock
 from ..errors import AccessDenied, CertificateExpired, ConfigError, FoedusError, StaleRound, VersionMismatch
 from ..logs import log_event
 from ..privacy.certificates import expires, renew_at, serves_peers
-from ..privacy.secagg.descriptor import SessionDescriptor
+from ..privacy.secagg.descriptor import FIXED_POINT_VERSION, SessionDescriptor
 from ..protos.messages import (
     Assignment,
     Delivery,
@@ -164,7 +164,9 @@ class Line:
         """One stream, from hello to its end; why it ended. It ends with the first background task too."""
         outgoing: asyncio.Queue[SiteMessage | None] = asyncio.Queue()
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in self.tasks.items())
-        outgoing.put_nowait(Hello(__version__, offers, time.time(), self.post.begin_session()))
+        outgoing.put_nowait(
+            Hello(__version__, offers, time.time(), self.post.begin_session(), secagg_version=FIXED_POINT_VERSION)
+        )
         self._outgoing = outgoing
         self._renewed.clear()
         call = session_pb2_grpc.SessionStub(self._channel).Open(_messages(outgoing))

@@ -21,7 +21,6 @@ from ..privacy.secagg.codes import Refusal as SumRefusal
 from ..privacy.secagg.descriptor import Mode, SessionDescriptor
 from ..privacy.secagg.member import Local, Prepared
 from ..privacy.secagg.messages import unframe
-from ..privacy.secagg.quantise import MAX_WEIGHT
 from ..privacy.secagg.sharing_apart import file_beside
 from ..privacy.secagg.signing import Kind
 from ..privacy.secagg.state import SiteState, Stage, Step
@@ -274,7 +273,7 @@ class Sums:
         self.refused(work)
 
 
-def local_of(order: Assignment, num_coordinates: int, prepared: Prepared | None = None) -> Local:
+def local_of(order: Assignment, num_coordinates: int, prepared: Prepared | None = None, num_buffers: int = 0) -> Local:
     """What a site knows by itself of training, whose layout has so many trainable values; and of an update that it has
     prepared before."""
     return Local(
@@ -283,6 +282,7 @@ def local_of(order: Assignment, num_coordinates: int, prepared: Prepared | None 
         model_digest=bytes.fromhex(order.model_sha256),
         config_digest=config_sha256(order),
         prepared=prepared,
+        num_buffers=0 if order.local_buffers else num_buffers,
     )
 
 
@@ -294,7 +294,7 @@ def _same_work(latest: Assignment | Question | None, order: Assignment | Questio
 
 
 def read_update(path: Path, num_coordinates: int) -> npt.NDArray[np.float32]:
-    """The float32 differences with which an update's file begins.
+    """Read the first float32 values of an update file: the differences, then the floating buffers.
 
     Raises:
         StoreError: it cannot be read.
@@ -304,5 +304,5 @@ def read_update(path: Path, num_coordinates: int) -> npt.NDArray[np.float32]:
 
 
 def weight_of(num_examples: int, examples_per_weight: int) -> int:
-    """What an update weighs in a weighted sum: whole units of so many examples, rounded up, 1024 at most."""
-    return min(MAX_WEIGHT, -(-num_examples // examples_per_weight))
+    """Return a site's weight before the session caps it: units of ``examples_per_weight``, rounded up."""
+    return -(-num_examples // examples_per_weight)

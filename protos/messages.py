@@ -81,6 +81,7 @@ class Hello:
     tasks: tuple[TaskOffer, ...]
     unix_seconds: float
     peer_card: bytes = field(default=b"", repr=False)
+    secagg_version: int = 0  # highest descriptor version supported; 0 from sites that support 2
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,7 +73,11 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
         case Hello():
             offers = [session_pb2.TaskOffer(name=t.name, code_sha256=t.code_sha256) for t in message.tasks]
             hello = session_pb2.Hello(
-                version=message.version, tasks=offers, unix_seconds=message.unix_seconds, peer_card=message.peer_card
+                version=message.version,
+                tasks=offers,
+                unix_seconds=message.unix_seconds,
+                peer_card=message.peer_card,
+                secagg_version=message.secagg_version,
             )
             return session_pb2.SiteMessage(hello=hello)
         case Heartbeat():
@@ -286,7 +290,7 @@ def _hello(message: session_pb2.Hello) -> Hello:
     )
     seconds = message.unix_seconds if math.isfinite(message.unix_seconds) else 0.0
     card = bounded(message.peer_card, MAX_CARD_BYTES, "the site's card")
-    return Hello(identifier(message.version, "version"), offers, seconds, card)
+    return Hello(identifier(message.version, "version"), offers, seconds, card, message.secagg_version)
 
 
 def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:

@@ -9,11 +9,13 @@ from .evaluation_checks import describe_evaluation
 from .federation import Federation
 from .history import Notice, RoundState, Run, RunState
 from .metric_notices import check_reported, describe_direction
+from .precision import check_plan_precision
 
 # Each source derives notices from the plan alone. Sources run whenever a run is shown, so they must be cheap.
 PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
     describe_evaluation,
     describe_direction,
+    check_plan_precision,
 )
 
 

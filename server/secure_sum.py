@@ -5,12 +5,14 @@ Shape suffixes: D trainable values, N means.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
+from ..aggregators.beside import beside
 from ..aggregators.decision import Combination, Decision, WeightedSum
 from ..aggregators.lookup import aggregator_for
 from ..files import replacing, storing
@@ -24,8 +26,9 @@ from ..privacy.secagg.sharing_collect import SharingCollection
 from ..privacy.secagg.sharing_opening import add_up_selected, add_up_shares, open_selected
 from ..privacy.site_privacy import expected_sites
 from .aggregation import trainable_rows
-from .history import Judgement
+from .history import Judgement, Notice
 from .judging import draw_seed, score_of, why_left_out
+from .precision import COUNTERS_KEPT, check_norms, check_sum
 from .secure_choice import combination_of_groups, decision_of, expecting_as, weights_of
 from .sum_state import SumState, masked_in, shares_updates
 from .update_file import UpdateFile
@@ -41,11 +44,15 @@ class Opened:
         means: the mean of each sum, as if one site had sent it.
         combination: how they are combined.
         judged: what became of each site that sent a masked update, by id; its round is filled in later.
+        buffers: how the floating buffers of the means are combined; None for ``combination``.
+        notices: where the result may differ from that of plain aggregation.
     """
 
     means: tuple[UpdateFile, ...]
     combination: Combination
     judged: Mapping[bytes, Judgement]
+    buffers: Combination | None = None
+    notices: tuple[Notice, ...] = ()
 
 
 def require_openable(state: SumState) -> None:
@@ -77,7 +84,7 @@ def open_means(
         plan: the run's.
         round: its round.
         row: where a site's masked words are, by its id.
-        layout: of the model; buffers and counters, which no sum carries, are zeros.
+        layout: of the model.
         out: where a mean of a name appears.
         whole: what the mean of those in the sum weighs; the rest is that of no update at all.
 
@@ -86,8 +93,28 @@ def open_means(
         FoedusError: as the rule.
         StoreError: a file could not be read or written.
     """
+    notices = list(check_norms(state)) if isinstance(state, SharingCollection) else []
+    if layout.num_counters and plan.aggregator.buffers != "local":
+        notices.append(COUNTERS_KEPT)
+
+    def write(name: str, total: SecureSum) -> UpdateFile:
+        mean, norm = _write_mean(total, layout, out(name))
+        notices.extend(check_sum(plan, state.descriptor, total, norm))
+        return mean
+
+    opened = _open(state, expecting_as(state.descriptor, plan), round, row, write, whole)
+    return replace(opened, notices=tuple(notices))
+
+
+def _open(
+    state: SumState,
+    plan: Plan,
+    round: int,
+    row: Callable[[bytes], Path],
+    write: Callable[[str, SecureSum], UpdateFile],
+    whole: float,
+) -> Opened:
     session = state.descriptor
-    plan = expecting_as(session, plan)
 
     def words(site: bytes) -> Words:
         with storing(f"reading {row(site)}"):
@@ -97,15 +124,13 @@ def open_means(
     match state:
         case GroupCollection():
             groups = {
-                place: (_written(total, layout, out(f"group-{place}")), total.survivors)
+                place: (write(f"group-{place}", total), total.survivors)
                 for place, total in add_up_groups(state, open_groups(state), words)
             }
             digests = [one.body.hex() for group in state.left.values() for _, one in sorted(group.masked.items())]
             return _by_groups(plan, round, groups, alike, draw_seed(session.run, round, digests))
         case SharingCollection() if session.in_groups:
-            return _by_selected_groups(
-                state, plan, round, alike, lambda name, total: _written(total, layout, out(name))
-            )
+            return _by_selected_groups(state, plan, round, alike, write)
         case SharingCollection() if shares_updates(state):
             decision = _decision(state, plan)
             whole, (total,) = float(weights_of(decision).sum()), add_up_shares(state)
@@ -120,7 +145,7 @@ def open_means(
             judged = alike
             if plan.site_privacy is not None:  # the mean is divided by a public number, whoever is in the sum
                 whole = total.total_weight / expected_sites(plan)
-    return Opened((_written(total, layout, out("sum")),), WeightedSum(np.array([whole])), judged)
+    return Opened((write("sum", total),), WeightedSum(np.array([whole])), judged)
 
 
 def _by_groups(
@@ -132,14 +157,15 @@ def _by_groups(
 ) -> Opened:
     """The rule sees one mean a group. What it makes of one is not held against those in it: it may be one of them."""
     means = tuple(mean for mean, _ in groups.values())
-    decision = aggregator_for(plan.aggregator).decide(trainable_rows(list(means)), np.ones(len(means)), seed=seed)
+    aggregator = aggregator_for(plan.aggregator)
+    decision = aggregator.decide(trainable_rows(list(means)), np.ones(len(means)), seed=seed)
     judged = dict(alike)
     for index, (_, sites) in enumerate(groups.values()):
         weight = None if decision.weights_N is None else float(decision.weights_N[index]) / len(sites)
         if index not in decision.selected:
             weight = 0.0
         judged |= dict.fromkeys(sites, Judgement(round, weight, score_of(decision, index)))
-    return Opened(means, decision.combination, judged)
+    return Opened(means, decision.combination, judged, beside(aggregator, decision, len(means)))
 
 
 def _by_selected_groups(
@@ -180,11 +206,18 @@ def _selection(
     return found
 
 
-def _written(total: SecureSum, layout: Layout, out: Path) -> UpdateFile:
-    divisor = total.scale * total.total_weight
+def _write_mean(total: SecureSum, layout: Layout, out: Path) -> tuple[UpdateFile, float]:
+    """Write the mean of a sum as an update file; return it and the norm of its trainable part."""
+    divisor, squared = total.scale * total.total_weight, 0.0
     with replacing(out, durable=False) as file:
         for start in range(0, len(total.sum_D), BLOCK_VALUES):
             mean_C = total.sum_D[start : start + BLOCK_VALUES] / divisor
             file.write(mean_C.astype("<f4").data)
-        file.write(bytes(layout.update_bytes - 4 * layout.num_trainable))
-    return UpdateFile.open(out, layout)
+            squared += float(np.einsum("c,c", mean_C, mean_C))
+        if total.trailer is not None and total.trailer.buffer_sum_F.size:
+            file.write((total.trailer.buffer_sum_F / total.total_weight).astype("<f4").data)
+        else:
+            file.write(bytes(4 * layout.num_buffers))
+        # No sum carries counters. They are combined by their maximum, so this value keeps those of the model.
+        file.write(np.full(layout.num_counters, np.iinfo(np.int64).min, "<i8").tobytes())
+    return UpdateFile.open(out, layout), math.sqrt(squared)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
+from ..errors import ConfigError
 from ..layout import Layout
 from ..plan import Plan
-from ..privacy.secagg.descriptor import SessionDescriptor
+from ..privacy.secagg.descriptor import FIXED_POINT_VERSION, STALE_VERSION, SessionDescriptor
 from ..privacy.secagg.roster import Roster
-from ..privacy.secagg.terms import session_of
+from ..privacy.secagg.terms import count_averaged_buffers, session_of
 from ..protos.config_digest import config_sha256
 from ..protos.messages import Assignment
 from .history import Round
@@ -22,6 +23,7 @@ def describe(
     roster: Roster,
     participants: tuple[bytes, ...],
     staleness: Mapping[bytes, int],
+    outdated: Collection[str] = (),
 ) -> SessionDescriptor:
     """The session of one attempt at a round.
 
@@ -33,10 +35,17 @@ def describe(
         roster: signed by the operator.
         participants: the ids of the cohort's sites, in any order.
         staleness: what each one's update weighs for its age, where they lay ready; else empty.
+        outdated: names of the participants that do not support the fixed-point format.
 
     Raises:
         ConfigError: there can be no such session; the reason says which of its numbers is out of range.
     """
+    num_buffers = count_averaged_buffers(plan, layout)
+    if num_buffers and outdated:
+        raise ConfigError(
+            f"foedus at {', '.join(sorted(outdated))} is too old to mask the model's buffers: upgrade it, or set "
+            'aggregator.buffers to "local"'
+        )
     return session_of(
         plan,
         quorum=round.quorum,
@@ -50,4 +59,6 @@ def describe(
         model_digest=bytes.fromhex(round.base_sha256),
         config_digest=config_sha256(order),
         staleness=staleness,
+        num_buffers=num_buffers,
+        version=STALE_VERSION if outdated else FIXED_POINT_VERSION,
     )

@@ -11,6 +11,7 @@ from ...errors import ConfigError
 from .blinds import blinds_behind
 from .codes import AbortCode, abort
 from .encoding import DIGEST_BYTES, MAX_TEXT_BYTES, SITE_ID_BYTES, Reader, listed, number, real, text
+from .fixed_point import FixedPoint
 from .keys import PROTOCOL
 from .prg import Ring, Suite
 from .quantise import MAX_STEPS, MAX_WEIGHT, fits, largest_coordinate
@@ -18,6 +19,7 @@ from .thresholds import majority, share_threshold
 
 VERSION = 1
 STALE_VERSION = 2  # of sessions whose updates start from different models
+FIXED_POINT_VERSION = 3  # of sessions with a fixed-point format
 FRESH = MAX_WEIGHT  # what an update of the newest model weighs
 MAX_SITES = 10_000
 WHOLE_NUMBERS = "sum"  # the rule of sessions that add up whole numbers, as analytics do
@@ -62,7 +64,7 @@ class SessionDescriptor:
         clip_norm: C, to which each update is clipped; with the rule "sum", whose vectors are whole numbers that are
             taken as they are, the largest magnitude of one of them.
         scale: s, steps per unit; 1 with the rule "sum".
-        weighted: whether each update is multiplied by a whole number up to 1024, which is summed as well.
+        weighted: whether each update is multiplied by an integer weight, which is summed as well.
         degree: k, neighbours of each site; 0 for all.
         threshold: t, shares that recover a secret if every participant sends its keys; in the smallest group, where
             the sums are over groups.
@@ -84,6 +86,8 @@ class SessionDescriptor:
         noise_multiplier: z, the sum's noise in units of the clip norm; 0 without noise.
         staleness: where updates start from models of different age, what each participant's weighs for that, in
             1024ths; empty where all start from this one.
+        fixed_point: format of the masked vectors. If None, updates are clipped, rounded and then multiplied by a weight
+            of at most 1024, in words of ``ring``.
 
     Raises:
         ConfigError: a field is out of range by itself; what fields mean for a site's secrecy is the policy's matter.
@@ -123,6 +127,7 @@ class SessionDescriptor:
     noise: Noise = Noise.NONE
     noise_multiplier: float = 0.0
     staleness: tuple[int, ...] = ()
+    fixed_point: FixedPoint | None = None
 
     def __post_init__(self) -> None:
         people = self.participants
@@ -164,10 +169,19 @@ class SessionDescriptor:
                 "updates that start from different models are summed under masks, all together",
             ),
             (len(self.deadlines_seconds) != NUM_DEADLINES, f"there are not {NUM_DEADLINES} deadlines"),
+            (
+                self.fixed_point is not None
+                and (self.mode not in (Mode.MASKS, Mode.GROUPS) or self.noise is not Noise.NONE or self.whole),
+                "the fixed-point format is only for updates under masks or groups, without noise",
+            ),
+            (
+                self.fixed_point is not None and self.fixed_point.ring is not self.ring,
+                "the ring does not match the fixed-point format",
+            ),
         ):
             if wrong:
                 raise ConfigError(f"the session cannot be: {what}")
-        if self.scale * self.clip_norm > MAX_STEPS:
+        if self.fixed_point is None and self.scale * self.clip_norm > MAX_STEPS:
             raise ConfigError(f"the session cannot be: scale times clip norm is above {MAX_STEPS}")
 
     @property
@@ -178,7 +192,24 @@ class SessionDescriptor:
     @property
     def num_words(self) -> int:
         """Words of an update as it is masked or shared: its coordinates, its blinds, and its weight if there is one."""
+        if self.fixed_point is not None:
+            return self.fixed_point.count_words(self.num_coordinates)
         return self.num_coordinates + self.num_blinds + self.weighted
+
+    @property
+    def num_buffers(self) -> int:
+        """Floating buffer values that are averaged along with the update."""
+        return self.fixed_point.num_buffers if self.fixed_point else 0
+
+    @property
+    def num_values(self) -> int:
+        """Values that a site contributes: its update, then its floating buffers."""
+        return self.num_coordinates + self.num_buffers
+
+    @property
+    def version(self) -> int:
+        """The lowest descriptor version that can express this session."""
+        return FIXED_POINT_VERSION if self.fixed_point else STALE_VERSION if self.staleness else VERSION
 
     @property
     def num_blinds(self) -> int:
@@ -221,6 +252,8 @@ class SessionDescriptor:
     @property
     def fits(self) -> bool:
         """Whether the sum of all participants, with their noise, cannot wrap around."""
+        if self.fixed_point is not None:
+            return True  # each site keeps within its share of the ring
         noise = self.noise_multiplier * self.scale * self.clip_norm  # of the honest survivors
         noise *= math.sqrt(self.num_sites / max(self.honest_survivors, 1))
         return fits(
@@ -241,7 +274,7 @@ class SessionDescriptor:
         """Every field in the order of the class; integers big-endian, reals IEEE doubles, lists after their count."""
         return b"".join(
             (
-                number(STALE_VERSION if self.staleness else VERSION, 2),
+                number(self.version, 2),
                 number(self.suite, 1),
                 text(self.federation),
                 text(self.run),
@@ -273,7 +306,8 @@ class SessionDescriptor:
                 number(self.strict, 1),
                 number(self.noise, 1),
                 real(self.noise_multiplier),
-                listed(number(part, 2) for part in self.staleness) if self.staleness else b"",
+                listed(number(part, 2) for part in self.staleness) if self.version >= STALE_VERSION else b"",
+                _write_fixed_point(self.fixed_point) if self.fixed_point else b"",
             )
         )
 
@@ -287,15 +321,15 @@ class SessionDescriptor:
         """
         reader = Reader(data, "a session descriptor")
         try:
-            if (version := reader.number(2)) not in (VERSION, STALE_VERSION):
-                reason = f"the session speaks version {version}, expected {VERSION} or {STALE_VERSION}"
+            if (version := reader.number(2)) not in (VERSION, STALE_VERSION, FIXED_POINT_VERSION):
+                reason = f"the session speaks version {version}, expected {VERSION} to {FIXED_POINT_VERSION}"
                 raise abort(AbortCode.POLICY, reason)
-            return _read(reader, stale=version == STALE_VERSION)
+            return _read(reader, version)
         except (ConfigError, ValueError) as error:
             raise abort(AbortCode.POLICY, str(error)) from None
 
 
-def _read(reader: Reader, *, stale: bool) -> SessionDescriptor:
+def _read(reader: Reader, version: int) -> SessionDescriptor:
     found = SessionDescriptor(
         suite=Suite(reader.number(1)),
         federation=reader.text(),
@@ -330,10 +364,21 @@ def _read(reader: Reader, *, stale: bool) -> SessionDescriptor:
         strict=_flag(reader.number(1)),
         noise=Noise(reader.number(1)),
         noise_multiplier=reader.real(),
-        staleness=tuple(reader.number(2) for _ in range(reader.count(2))) if stale else (),
+        staleness=tuple(reader.number(2) for _ in range(reader.count(2))) if version >= STALE_VERSION else (),
+        fixed_point=_read_fixed_point(reader) if version == FIXED_POINT_VERSION else None,
     )
     reader.end()
     return found
+
+
+def _write_fixed_point(form: FixedPoint) -> bytes:
+    return number(form.bits, 1) + number(form.max_weight, 8) + number(form.num_buffers, 8) + number(form.clips, 1)
+
+
+def _read_fixed_point(reader: Reader) -> FixedPoint:
+    return FixedPoint(
+        bits=reader.number(1), max_weight=reader.number(8), num_buffers=reader.number(8), clips=_flag(reader.number(1))
+    )
 
 
 def _flag(value: int) -> bool:

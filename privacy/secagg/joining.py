@@ -96,6 +96,9 @@ def _require_same_work(session: SessionDescriptor, local: Local) -> None:
         if theirs != ours:
             reason = f"the session is about another {what} ({theirs.hex()[:12]}) than this site was given"
             raise abort(AbortCode.POLICY, f"{reason} ({ours.hex()[:12]})")
+    if session.num_buffers not in (0, local.num_buffers):
+        reason = f"the session sums {session.num_buffers} buffer values, the assignment asks for {local.num_buffers}"
+        raise abort(AbortCode.POLICY, reason)
     if session.num_coordinates != local.num_coordinates:
         reason = f"the session sums {session.num_coordinates} coordinates, the layout has {local.num_coordinates}"
         raise abort(AbortCode.POLICY, reason)

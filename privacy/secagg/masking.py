@@ -23,10 +23,11 @@ from .keys import derive, loaded, pair_mask, self_mask
 from .member import Member
 from .messages import Keys
 from .noise import add_noise
-from .prg import Words, fold, stream
-from .quantise import quantise, whole_numbers
+from .prg import Words, stream
+from .quantise import MAX_WEIGHT, quantise, whole_numbers
 from .signing import Kind, sign
 from .state import Sharing, SiteState, Stage, Step
+from .vectors import encode_vector, fold_masks
 
 
 def mask(
@@ -42,9 +43,10 @@ def mask(
 
     Args:
         state: after a delivery.
-        update_D: float32, the difference from the model received; int64 where the session sums whole numbers.
+        update_D: float32, the difference from the model received, followed by the session's floating buffers;
+            int64 where the session sums whole numbers.
         member: this site.
-        weight: a whole number from 1 to 1024 where the session is weighted.
+        weight: a positive integer if the session is weighted. It is capped at the limit of the session.
 
     Raises:
         InvalidUpdate: the update cannot be used, or is not the one that was masked before. The state stays good.
@@ -53,14 +55,15 @@ def mask(
     if state.stage not in (Stage.DELIVERED, Stage.MASKED):
         refusal = Refusal(AbortCode.BAD_MESSAGE, f"nothing is to be masked after {state.stage.name.lower()}")
         return Step(state, refusal=state.refusal or refusal)
-    if len(update_D) != session.num_coordinates:
-        raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_coordinates}")
+    if len(update_D) != session.num_values:
+        raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_values}")
     if (weight is not None) != session.weighted:
         raise InvalidUpdate(f"the weight is {weight}, and the session is {'' if session.weighted else 'not '}weighted")
-    words_D = plain_words(session, update_D, state.rounding, weight, session.discount(state.site))
+    discount, site_clip_norm = session.discount(state.site), member.policy.clip_norms[1]
+    words_D = plain_words(session, update_D, state.rounding, weight, discount, site_clip_norm)
     sharing = Sharing(update_digest(words_D)) if session.mode is Mode.SKETCH else None
     plus, minus = _mask_seeds(state)
-    fold(words_D, add=plus, subtract=minus, suite=session.suite)
+    fold_masks(session, words_D, add=plus, subtract=minus)
     digest = hashlib.sha256(words_D.data).digest()
     if state.masked is not None:
         if digest != state.masked_digest:
@@ -77,14 +80,18 @@ def plain_words(
     seed: Secret,
     weight: int | None = None,
     discount: float = 1.0,
+    site_clip_norm: float = math.inf,
 ) -> Words:
     """What this site puts into the sum: whole numbers, with its noise and its blinds where the session has any.
 
     The rounding, the noise and the blinds follow from ``seed`` alone.
 
     Raises:
-        InvalidUpdate: as ``quantise`` and ``whole_numbers``.
+        InvalidUpdate: as ``encode_vector``, ``quantise`` and ``whole_numbers``.
     """
+    if session.fixed_point is not None:
+        weight = 1 if weight is None else weight
+        return encode_vector(session, update_D, seed, weight=weight, discount=discount, site_clip_norm=site_clip_norm)
     if session.whole:
         words_D = whole_numbers(update_D, largest=math.floor(session.clip_norm), ring=session.ring)
     else:
@@ -94,7 +101,7 @@ def plain_words(
             clip_norm=session.clip_norm,
             ring=session.ring,
             seed=seed,
-            weight=weight,
+            weight=weight and min(weight, MAX_WEIGHT),
             discount=discount,
         )
     add_noise(words_D, session, seed)

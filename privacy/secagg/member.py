@@ -95,6 +95,7 @@ class Local:
         group: the sites in whose session (``SiteState.descriptor.participants``) it has masked an update in this run
             before, where sums are over groups that do not change; empty before the first.
         prepared: the update, where it was made before the session.
+        num_buffers: floating buffer values that the assignment asks it to contribute.
     """
 
     num_coordinates: int
@@ -105,6 +106,7 @@ class Local:
     roster_version: int = 0
     group: tuple[bytes, ...] = ()
     prepared: Prepared | None = None
+    num_buffers: int = 0
 
     @property
     def base_digest(self) -> bytes:

@@ -19,8 +19,9 @@ from .collect import SumCollection
 from .descriptor import SessionDescriptor
 from .keys import commitment, loaded, pair_mask, public_key, self_mask
 from .messages import Keys
-from .prg import Words, fold
+from .prg import Words
 from .recovery import recover, surely_none
+from .vectors import Trailer, add_vector, decode_vector, fold_masks
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,18 +46,20 @@ class SecureSum:
     """What a session gives.
 
     Attributes:
-        sum_D: the sum of the quantised updates, whole numbers around 0 (int16, int32 or int64).
+        sum_D: the sum of the quantised updates, whole numbers around 0 (int16 to int64; float64 in wider rings).
         total_weight: the sum of the weights; the number of survivors where the session is not weighted.
         scale: steps per unit.
         survivors: the sites in it, sorted.
         liars: holders that revealed a wrong share.
+        trailer: flags and buffers, if the session has a fixed-point format.
     """
 
-    sum_D: npt.NDArray[np.signedinteger[Any]]
+    sum_D: npt.NDArray[Any]
     total_weight: int
     scale: float
     survivors: tuple[bytes, ...]
     liars: tuple[bytes, ...]
+    trailer: Trailer | None = None
 
     def mean_D(self) -> npt.NDArray[np.float32]:  # noqa: N802 (it carries its shape)
         """The weighted mean of the updates, float32."""
@@ -144,11 +147,15 @@ def add_up(session: SessionDescriptor, opening: Opening, rows: Iterable[tuple[by
     for site, words_D in rows:
         if words_D.dtype != total_D.dtype or words_D.shape != total_D.shape:
             raise abort(AbortCode.BAD_LIST, f"a masked row is {words_D.dtype} of shape {words_D.shape}", [site])
-        np.add(total_D, words_D, out=total_D)
+        add_vector(session, total_D, words_D)
         seen.append(site)
     if sorted(seen) != list(opening.survivors):
         raise abort(AbortCode.BAD_LIST, f"{len(seen)} masked rows are not those of the survivors, each once")
-    fold(total_D, add=opening.minus, subtract=opening.plus, suite=session.suite)
+    fold_masks(session, total_D, add=opening.minus, subtract=opening.plus)
+    if session.fixed_point is not None:
+        sum_D, trailer = decode_vector(session, total_D)
+        weight = trailer.total_weight if session.weighted else len(seen)
+        return SecureSum(sum_D, weight, session.scale, opening.survivors, opening.liars, trailer)
     sum_D = total_D.view(session.ring.signed)
     weight = int(sum_D[-1]) if session.weighted else len(seen)
     return SecureSum(sum_D[: len(sum_D) - session.weighted], weight, session.scale, opening.survivors, opening.liars)

@@ -9,6 +9,7 @@ from ...errors import ConfigError
 from ...layout import Layout
 from ...plan import Plan
 from .fewer_sites import fallback_of
+from .fixed_point import supports_fixed_point
 from .grouping import grouping_fault, groups_left
 from .holders import sharing_fault
 from .protectable_groups import bulyan_selects, selected_grouping_fault
@@ -46,17 +47,17 @@ def require_protectable_model(plan: Plan, layout: Layout) -> None:
         layout: of the model.
 
     Raises:
-        ConfigError: it has buffers or counters that are to be averaged, or too many values; or the plan's scale is too
+        ConfigError: it has buffers that the mode cannot average, or too many values; or the plan's scale is too
             fine for its updates.
     """
     if (fallback := fallback_of(plan)) is not None:
         with _saying_that_sites_rest(plan, fallback):
             require_protectable_model(fallback, layout)
     others = layout.num_buffers + layout.num_counters
-    if plan.protection != "none" and others and plan.aggregator.buffers != "local":
+    if plan.protection != "none" and others and plan.aggregator.buffers != "local" and not supports_fixed_point(plan):
         raise ConfigError(
-            f"protection {plan.protection!r}: the model has {others} values in buffers and counters, which are in no "
-            "secure sum",
+            f"protection {plan.protection!r}: the model has {others} values in buffers and counters, which only "
+            "'masks' and 'groups' without noise can aggregate",
             hint='set aggregator.buffers to "local", so that each site keeps its own',
         )
     if plan.protection == "shares" and layout.num_trainable > MAX_COORDINATES:
@@ -77,9 +78,9 @@ def _scale_fault(plan: Plan, num_coordinates: int) -> str | None:
     if wanted.scale is None or protection not in ("sketch", "shares"):
         return None
     if protection == "sketch":
-        return sketched_scale_fault(wanted.scale, wanted.clip_norm, num_coordinates)
+        return sketched_scale_fault(wanted.scale, wanted.fixed_clip_norm, num_coordinates)
     packing = packing_of(plan, plan.cohort.sites_needed)
-    return shared_scale_fault(wanted.scale, wanted.clip_norm, num_coordinates, packing)
+    return shared_scale_fault(wanted.scale, wanted.fixed_clip_norm, num_coordinates, packing)
 
 
 @contextmanager

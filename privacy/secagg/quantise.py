@@ -58,9 +58,9 @@ def smallest_ring(
     return next((ring for ring in Ring if holds(ring)), None)
 
 
-def finest_scale(num_sites: int, clip_norm: float, *, weighted: bool) -> float:
-    """The largest power of two of steps per unit, up to 2^40, with which a sum of so many sites fits 32-bit words."""
-    room = Ring.W32.largest // num_sites // (MAX_WEIGHT if weighted else 1)
+def finest_scale(num_sites: int, clip_norm: float, *, weighted: bool, ring: Ring = Ring.W32) -> float:
+    """The largest power of two of steps per unit, up to 2^40, with which a sum of so many sites fits the ring."""
+    room = ring.largest // num_sites // (MAX_WEIGHT if weighted else 1)
     scale = 2.0 ** min(
         40, math.floor(math.log2(max(room, 2) / clip_norm)), math.floor(math.log2(MAX_STEPS / clip_norm))
     )

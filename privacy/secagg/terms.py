@@ -10,8 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
+from ...layout import Layout
 from ...plan import DEFAULT_MIN_SITES, Plan
-from .descriptor import Mode, Noise, SessionDescriptor
+from .descriptor import FIXED_POINT_VERSION, Mode, Noise, SessionDescriptor
+from .fixed_point import choose_fixed_point, supports_fixed_point
 from .grouping import colluders_in_group, fewest_in_group, group_threshold
 from .holders import Reserves, answers_needed, widest_packing
 from .noise import finest_noisy_scale
@@ -60,6 +62,8 @@ def session_of(
     model_digest: bytes,
     config_digest: bytes,
     staleness: Mapping[bytes, int] = MappingProxyType({}),
+    num_buffers: int = 0,
+    version: int = FIXED_POINT_VERSION,
 ) -> SessionDescriptor:
     """The session of one attempt at a round.
 
@@ -69,6 +73,8 @@ def session_of(
         participants: the ids of the cohort's sites, in any order.
         staleness: what each one's update weighs for its age, in 1024ths, where they start from different models. Where
             one would stand out, it weighs less.
+        num_buffers: floating buffer values to average, which needs the fixed-point format.
+        version: the highest descriptor version that all participants support.
         run, round, attempt, roster, num_coordinates, layout_digest, model_digest, config_digest: as of the session.
 
     Raises:
@@ -77,7 +83,13 @@ def session_of(
     wanted, n, d = plan.secure, len(participants), num_coordinates
     colluders = colluders_of(plan, n)
     terms = _terms(plan, n, colluders, quorum)
-    weighted, scale = weighs_examples(plan), wanted.scale or _scale(plan, terms, n, d)
+    weighted, fixed_point = weighs_examples(plan), None
+    if version >= FIXED_POINT_VERSION and supports_fixed_point(plan):
+        fixed_point, scale = choose_fixed_point(
+            plan, num_sites=n, num_coordinates=d, num_buffers=num_buffers, weighted=weighted
+        )
+    else:
+        scale = wanted.scale or _scale(plan, terms, n, d)
     deadline = math.ceil(plan.cohort.deadline_seconds)
     return SessionDescriptor(
         suite=Suite.AES_256_CTR,
@@ -92,8 +104,9 @@ def session_of(
         layout_digest=layout_digest,
         model_digest=model_digest,
         config_digest=config_digest,
-        ring=_ring(plan, terms, n, scale),
-        clip_norm=wanted.clip_norm,
+        ring=fixed_point.ring if fixed_point else _ring(plan, terms, n, scale),
+        fixed_point=fixed_point,
+        clip_norm=wanted.fixed_clip_norm,
         scale=scale,
         weighted=weighted,
         degree=terms.degree,
@@ -176,6 +189,11 @@ def weighs_examples(plan: Plan) -> bool:
     return plan.protection == "masks" and not alike
 
 
+def count_averaged_buffers(plan: Plan, layout: Layout) -> int:
+    """Return the number of floating buffer values that a plan's sums carry."""
+    return layout.num_buffers if plan.aggregator.buffers == "average" else 0
+
+
 def _honest(plan: Plan, terms: Terms, num_sites: int) -> int:
     """How many sites' noise is in a sum for certain, beside what colluders say of theirs."""
     colluders = colluders_of(plan, num_sites)
@@ -186,27 +204,34 @@ def _honest(plan: Plan, terms: Terms, num_sites: int) -> int:
 
 def _noise(plan: Plan, terms: Terms, num_sites: int, scale: float) -> float:
     """The standard deviation of all sites' noise together, in steps."""
-    one = plan.secure.noise_multiplier * scale * plan.secure.clip_norm / math.sqrt(_honest(plan, terms, num_sites))
+    one = (
+        plan.secure.noise_multiplier * scale * plan.secure.fixed_clip_norm / math.sqrt(_honest(plan, terms, num_sites))
+    )
     return one * math.sqrt(num_sites)
 
 
 def _ring(plan: Plan, terms: Terms, num_sites: int, scale: float) -> Ring:
     if plan.protection in ("sketch", "shares"):
         return Ring.W32
-    clip_norm, weighted, noise = plan.secure.clip_norm, weighs_examples(plan), _noise(plan, terms, num_sites, scale)
+    clip_norm, weighted, noise = (
+        plan.secure.fixed_clip_norm,
+        weighs_examples(plan),
+        _noise(plan, terms, num_sites, scale),
+    )
     return smallest_ring(num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise) or Ring.W64
 
 
 def _scale(plan: Plan, terms: Terms, num_sites: int, num_coordinates: int) -> float:
     wanted = plan.secure
     if plan.protection == "sketch":
-        return finest_sketched_scale(wanted.clip_norm, num_coordinates)
+        return finest_sketched_scale(wanted.fixed_clip_norm, num_coordinates)
     if plan.protection == "shares":
-        return finest_shared_scale(wanted.clip_norm, num_coordinates, terms.packing)
+        return finest_shared_scale(wanted.fixed_clip_norm, num_coordinates, terms.packing)
     if wanted.noise != "none":
         honest = _honest(plan, terms, num_sites)
-        return finest_noisy_scale(num_sites, honest, wanted.clip_norm, wanted.noise_multiplier)
-    return finest_scale(num_sites, plan.secure.clip_norm, weighted=weighs_examples(plan))
+        return finest_noisy_scale(num_sites, honest, wanted.fixed_clip_norm, wanted.noise_multiplier)
+    ring = Ring.W64 if supports_fixed_point(plan) and wanted.max_word_bits != Ring.W32 else Ring.W32
+    return finest_scale(num_sites, wanted.fixed_clip_norm, weighted=weighs_examples(plan), ring=ring)
 
 
 def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> Terms:

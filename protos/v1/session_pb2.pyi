@@ -75,16 +75,18 @@ class SecureMessage(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., body: _Optional[bytes] = ..., words: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("version", "tasks", "unix_seconds", "peer_card")
+    __slots__ = ("version", "tasks", "unix_seconds", "peer_card", "secagg_version")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PEER_CARD_FIELD_NUMBER: _ClassVar[int]
+    SECAGG_VERSION_FIELD_NUMBER: _ClassVar[int]
     version: str
     tasks: _containers.RepeatedCompositeFieldContainer[TaskOffer]
     unix_seconds: float
     peer_card: bytes
-    def __init__(self, version: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskOffer, _Mapping]]] = ..., unix_seconds: _Optional[float] = ..., peer_card: _Optional[bytes] = ...) -> None: ...
+    secagg_version: int
+    def __init__(self, version: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskOffer, _Mapping]]] = ..., unix_seconds: _Optional[float] = ..., peer_card: _Optional[bytes] = ..., secagg_version: _Optional[int] = ...) -> None: ...
 
 class TaskOffer(_message.Message):
     __slots__ = ("name", "code_sha256")

@@ -18,7 +18,7 @@ from ...privacy.secagg.charges import longest_update
 from ...privacy.secagg.codes import AbortCode
 from ...privacy.secagg.collect import Phase as SumPhase
 from ...privacy.secagg.collect import SumCollection
-from ...privacy.secagg.descriptor import FRESH
+from ...privacy.secagg.descriptor import FIXED_POINT_VERSION, FRESH
 from ...privacy.secagg.share_terms import apart
 from ...privacy.secagg.signing import site_id
 from ...protos.messages import Outcome, Phase, Release, Work
@@ -27,10 +27,11 @@ from ..assignments import assignment
 from ..buffer import weights_for_age
 from ..exclusion import suspend_distrusted
 from ..federation import Federation
-from ..history import Judgement, NoisedRelease, Round, Run, Verdict
+from ..history import Judgement, NoisedRelease, Notice, Round, Run, Verdict
 from ..noised_step import Protected, new_noise_secret
 from ..noised_sums import release_of_sum
 from ..optimizers import optimizer_for
+from ..precision import STALENESS_CAPPED
 from ..repeated_starts import require_no_repeat_refused, warn_of_changed_cohort
 from ..secure_sum import open_means, require_openable
 from ..sum_descriptor import describe
@@ -125,7 +126,7 @@ def step_by_sum(
     names: Mapping[bytes, str],
     weights: Mapping[str, int],
     noise: Protected | None = None,
-) -> tuple[dict[str, Judgement], Step, NoisedRelease | None]:
+) -> tuple[dict[str, Judgement], Step, NoisedRelease | None, tuple[Notice, ...]]:
     """Take the masks off and combine what is then seen into the next model; to be called in a thread.
 
     Args:
@@ -135,7 +136,8 @@ def step_by_sum(
         noise: what the server adds, if it does.
 
     Returns:
-        What became of each site that sent a masked update, the model, and what it costs where the server added noise.
+        What became of each site that sent a masked update, the model, what it costs where the server added noise, and
+        notices about clipping, capped weights and rounding.
 
     Raises:
         FoedusError: as ``open_means`` and ``step_model``.
@@ -164,7 +166,8 @@ def step_by_sum(
             fed.blobs.path(round.base_optimizer_sha256) if round.base_optimizer_sha256 else None,
             out=scratch("model"),
             state_out=scratch("state"),
-            buffers="local",
+            beside=opened.buffers,
+            buffers="average" if state.descriptor.num_buffers else "local",
             noise=noise.noise(longest_update(state.descriptor), model.layout.num_trainable) if noise else None,
             workers=fed.workers,
         )
@@ -172,7 +175,9 @@ def step_by_sum(
         for path in written:
             path.unlink(missing_ok=True)
     judged = {names[id]: judgement for id, judgement in opened.judged.items()}
-    return judged, step, noise.release(noise.clip_norm) if noise else None
+    reweighted = len({state.descriptor.discount(id) / weights[names[id]] for id in summed_in(state) if weights}) > 1
+    notices = (*opened.notices, STALENESS_CAPPED) if reweighted else opened.notices
+    return judged, step, noise.release(noise.clip_norm) if noise else None, notices
 
 
 def _given_back(weights: Mapping[str, int], state: SumState, names: Mapping[bytes, str]) -> float:
@@ -239,7 +244,9 @@ def _open(fed: Federation, run: Run, round: Round, work: Work) -> Session:
         plan = plan_for_the_others(fed, run, round.base_sha256, sitting_out(fed, run, round.number))
     weights = weights_for_age(fed, run, round)
     staleness = {site_id(keys[site]): weights[site] for site in cohort if weights}
-    descriptor = describe(plan, round, order, fed.layout(round.base_sha256), roster, ids, staleness)
+    connected = filter(None, map(fed.sessions.get, cohort))
+    outdated = [live.site for live in connected if live.hello.secagg_version < FIXED_POINT_VERSION]
+    descriptor = describe(plan, round, order, fed.layout(round.base_sha256), roster, ids, staleness, outdated)
     return fed.sums.open(work, round.attempt, descriptor, roster)
 
 

@@ -10,12 +10,14 @@ from ..buffer import combined, forget_combined, weights_for_age
 from ..collection import State
 from ..exclusion import suspend_distrusted
 from ..federation import Federation
-from ..history import Judgement, Participation, Round, Run, Verdict
+from ..history import Judgement, Notice, Participation, Round, Run, Verdict
 from ..memory import give_back_memory
 from ..noised_step import new_noise_secret, protected, step_with_noise
 from ..noised_sums import release_of_sum
+from ..notices import record_notice
 from ..plain_step import plain_step
 from ..planner import weighted_mean
+from ..precision import check_plain_weights
 from ..sum_state import as_it_is
 from .answers import collect_answers
 from .secure import SPENDING, spend, step_by_sum
@@ -65,16 +67,18 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
     parts = contributors(fed, run, round)
     # One that has sent something better since has its say, and is no liar less among the rest.
     num_worthless = len({*fed.participations.worthless(run.id, round.number)} - {part.site for _, part in parts})
+    notices: tuple[Notice, ...] = ()
     noised, noise = None, protected(fed, run, round)
     if noise is not None and run.plan.protection == "none":
         judged, step, noised = await asyncio.to_thread(step_with_noise, fed, run, round, parts, noise)
     elif run.plan.protection == "none":
         bases = fed.rounds.bases(run.id, {number for number, _ in parts})
         judged, step = await asyncio.to_thread(plain_step, fed, run, round, parts, num_worthless, bases)
+        notices = tuple(check_plain_weights(run.plan, (part for _, part in parts)))
     else:
         session = fed.sums.current(Work(run.id, round.number, Phase.TRAIN))
         try:
-            found, step, noised = await asyncio.to_thread(
+            found, step, noised, notices = await asyncio.to_thread(
                 step_by_sum,
                 fed,
                 run,
@@ -91,6 +95,8 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
         noised = noised or release_of_sum(fed, session.descriptor)
         # Whose group was lost has sent an update that is in no sum.
         judged = {part.site: found.get(part.site, Judgement(number, 0.0, None)) for number, part in parts}
+    for notice in notices:
+        record_notice(fed, run.id, notice, round.number)
     # No await from here to the commit: no other run may tidy up a model that no record names yet.
     for written in (step.model, step.state, step.aggregator_state):
         if written is not None:
