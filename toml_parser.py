@@ -15,7 +15,7 @@ MAX_KEY_PARTS = 50_000  # in all keys of three or more parts; tomllib needs abou
 
 # Closing quotes are optional, so that an unterminated string is scanned once.
 _STRING_OR_COMMENT = re.compile(
-    r'"""(?:[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}' r"|'''(?:[^']|'(?!''))*+'{0,5}" r'|"(?:[^"\\\n]|\\.)*+"?' r"|'[^'\n]*'?|#.*"
+    r'"""(?:[^"\\]|\\[\s\S]|"(?!""))*"{0,5}' r"|'''(?:[^']|'(?!''))*'{0,5}" r'|"(?:[^"\\\n]|\\.)*"?' r"|'[^'\n]*'?|#.*"
 )
 _TOKEN = re.compile(r"[\[\]{}]|[\w. \t-]+")
 _POSITION = re.compile(r"\(at line (\d+), column (\d+)\)$")

@@ -11,15 +11,13 @@ import click
 
 from ..clock import SystemClock
 from ..errors import EXIT_FAILED, ConfigError
-from ..output import emit, json_option, moment
+from ..output import echo, emit, escape, json_option, moment
 from .agent_cli import cluster_agent
 from .cluster_cli import plan, profile
 from .options import home_option
 
 if TYPE_CHECKING:
     from .home import SiteHome
-
-MAX_PATH = 255
 
 
 @click.group()
@@ -48,14 +46,13 @@ def join(invitation: str, entries: tuple[str, ...], parameters: tuple[str, ...],
 
     The given tasks are allowed by the new policy.toml, with the code that they have now.
     """
-    from ..protos.invitation import Invitation
+    from ..protos.invitation import read_invitation
     from .config import TaskEntry
     from .enrol import join as enrol
     from .home import SiteHome
     from .loading import load_task
 
-    file = Path(invitation)
-    invited = Invitation.decode(file.read_text() if len(invitation) < MAX_PATH and file.is_file() else invitation)
+    invited = read_invitation(invitation)
     values = dict(map(pair, parameters))
     tasks: dict[str, TaskEntry] = {}
     for entry in entries:
@@ -66,12 +63,12 @@ def join(invitation: str, entries: tuple[str, ...], parameters: tuple[str, ...],
             invited, SiteHome(home), clock=SystemClock(), tasks=tasks, pending=lambda key: _pending(invited.name, key)
         )
     )
-    click.echo(f"{identity.name} is a member of {identity.federation}; its key and settings are in {home}")
+    echo(f"{identity.name} is a member of {identity.federation}; its key and settings are in {home}")
     if identity.role == "site":
         allowed = ", ".join(tasks) or "no task yet: add one to site.toml and policy.toml"
-        click.echo(f"allowed by {home / 'policy.toml'}: {allowed}")
-        click.echo(_secure_sums(SiteHome(home)))
-        click.echo(f"Next: foedus site up --home {home}")
+        echo(f"allowed by {home / 'policy.toml'}: {allowed}")
+        echo(_secure_sums(SiteHome(home)))
+        echo(f"Next: foedus site up --home {home}")
 
 
 @site.command()
@@ -97,7 +94,8 @@ def doctor(home: Path, as_json: bool) -> None:
 
     findings = asyncio.run(examine(SiteHome(home), SystemClock()))
     lines = [
-        f"{'ok  ' if f.ok else 'FAIL'} {f.name}: {f.detail}" + (f"\n     {f.mend}" if not f.ok and f.mend else "")
+        f"{'ok  ' if f.ok else 'FAIL'} {f.name}: {escape(f.detail)}"
+        + (f"\n     {escape(f.mend)}" if not f.ok and f.mend else "")
         for f in findings
     ]
     data = [{"name": f.name, "ok": f.ok, "detail": f.detail, "mend": f.mend} for f in findings]
@@ -128,7 +126,9 @@ def preview(
     if query is not None:
         from .query_preview import preview_query
 
-        data = preview_query(home, query, Path(task) if task else folder)
+        data = preview_query(
+            home, query, Path(task) if task else folder, warn=lambda line: echo(f"warning: {line}", err=True)
+        )
         emit(data, json.dumps(data, indent=2), as_json=as_json)
         return
     if task is None:
@@ -188,7 +188,7 @@ def status(home: Path, as_json: bool) -> None:
         f"signing key: {signing[0] or 'none'}",
         f"roster key: {signing[1] or 'none pinned, so rosters are not verified (foedus site pin-roster-key)'}",
     ]
-    emit(data, "\n".join(lines), as_json=as_json)
+    emit(data, "\n".join(map(escape, lines)), as_json=as_json)
 
 
 @site.command("pin-roster-key")
@@ -219,11 +219,11 @@ def leave(home: Path, yes: bool) -> None:
     found = to_remove(home)
     if not found:
         raise ConfigError(f"{home} is not a site's home")
-    click.echo("\n".join(f"will be deleted: {path}" for path in found), err=True)
+    echo("\n".join(f"will be deleted: {path}" for path in found), err=True)
     if not yes:
         click.confirm("Without the key this site can only return with a new invitation. Leave?", abort=True, err=True)
     remove(home)
-    click.echo("this site has left; the operator can now revoke its name")
+    echo("this site has left; the operator can now revoke its name")
 
 
 def pair(text: str) -> tuple[str, Any]:
@@ -235,6 +235,8 @@ def pair(text: str) -> tuple[str, Any]:
         return key, json.loads(value)
     except ValueError:
         return key, value
+    except RecursionError:
+        raise ConfigError(f"the value of --with {key!r} is nested too deeply") from None
 
 
 def _absolute(entry: str) -> str:
@@ -280,5 +282,5 @@ def _secure_sums(home: SiteHome) -> str:
 
 
 def _pending(name: str, key_sha256: str) -> None:
-    click.echo(f"waiting for the operator to run: foedus server sites approve {name}", err=True)
-    click.echo(f"the operator sees this key, compare it by telephone: {key_sha256}", err=True)
+    echo(f"waiting for the operator to run: foedus server sites approve {escape(name)}", err=True)
+    echo(f"the operator sees this key, compare it by telephone: {key_sha256}", err=True)

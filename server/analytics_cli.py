@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ..output import emit, json_option, moment, table
+from ..output import echo, emit, escape, json_option, moment, table
 from .cli import ask_server, operator_option
 from .refusals import group_sites
 
@@ -33,11 +33,16 @@ def analytics() -> None:
 def run(query: Path, operator: Path, as_json: bool) -> None:
     """Put QUERY to the sites and print the answer, each number with the interval that it is good for."""
     from ..configuration import load
+    from ..privacy.analytics.policy import fit_quantiles
     from ..privacy.analytics.query import Query
     from .operator import answers_of, run_query
 
     asked = load(Query, query)
     shown = ask_server(operator, lambda stub: run_query(stub, asked))
+    coarser = fit_quantiles(asked, (site.reason for site in shown.sites))
+    if shown.state == "failed" and coarser.digest != asked.digest:
+        echo("warning: the sites' max_counters allows only coarser quantiles without [noise]; asking again", err=True)
+        shown = ask_server(operator, lambda stub: run_query(stub, coarser))
     answers_of(shown)
     _emit(shown, as_json)
 
@@ -72,25 +77,41 @@ def _emit(shown: Any, as_json: bool) -> None:
     data = _summary(shown) | {"query": json.loads(shown.query_json), "answer": answer, "sites": sites}
     lines = [f"query {shown.id} ({shown.name}) is {shown.state}" + (f": {shown.reason}" if shown.reason else "")]
     if answer is not None:
-        lines += ["", _numbers(answer), "", _terms(answer)]
+        lines += ["", _numbers(answer), "", _terms(answer), *_list_caveats(answer)]
     groups = group_sites((s.site, (s.verdict, s.code, s.reason)) for s in shown.sites if s.verdict != "accepted")
     if others := [(names, *reason) for names, reason in groups]:
         lines += ["", table(("SITE", "VERDICT", "CODE", "REASON"), others)]
-    emit(data, "\n".join(lines), as_json=as_json)
+    emit(data, "\n".join([escape(lines[0]), *lines[1:]]), as_json=as_json)
 
 
 def _numbers(answer: dict[str, Any]) -> str:
     rows = [
         (
-            one["label"] if one["label"].startswith(found["kind"]) else f"{found['kind']} {one['label']}",
+            f"{found['kind']} {one['label']}" if found["kind"] in ("top", "histogram") else one["label"],
             found["column"],
             *(_shown(one[end]) for end in ("value", "low", "high")),
             _shown(found["num_records"]),
         )
         for found in answer["answers"]
-        for one in found["estimates"]
+        for one in (*found["estimates"], *_list_unmatched(found))
     ]
     return table(("QUESTION", "COLUMN", "VALUE", "FROM", "TO", "RECORDS"), rows)
+
+
+def _list_unmatched(found: dict[str, Any]) -> list[dict[str, Any]]:
+    return [found["unmatched"] | {"label": "(no category)"}] if "unmatched" in found else []
+
+
+def _list_caveats(answer: dict[str, Any]) -> list[str]:
+    lines = [
+        f"warning: some values of {found['column']!r} matched no category, so the counts may be too low; "
+        "'foedus site preview --query' lists them at a site. Sites with an older foedus match the exact spelling only"
+        for found in answer["answers"]
+        if any(one["low"] != 0 for one in _list_unmatched(found))
+    ]
+    if any(found["kind"] in ("sum", "mean", "variance", "quantile") for found in answer["answers"]):
+        lines.insert(0, "any value outside a question's low..high was counted as low or high")
+    return lines
 
 
 def _terms(answer: dict[str, Any]) -> str:
@@ -101,7 +122,9 @@ def _terms(answer: dict[str, Any]) -> str:
 
 
 def _shown(value: float | None) -> str:
-    return "withheld" if value is None else f"{value:.{DIGITS}g}"
+    if value is None:
+        return "withheld"
+    return f"{value:.0f}" if 10**DIGITS <= abs(value) < 1e15 else f"{value:.{DIGITS}g}"
 
 
 def _summary(shown: Any) -> dict[str, Any]:

@@ -12,7 +12,7 @@ import click
 
 from ..clock import SystemClock
 from ..errors import ConfigError
-from ..output import emit, json_option, moment, table
+from ..output import echo, emit, json_option, moment, table
 
 UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
@@ -140,9 +140,9 @@ def invite(
     data = {"name": name, "invitation": invitation.encode(), "expires": ends, "roster_key": public.hex()}
     emit(data, invitation.encode(), as_json=as_json)
     command = "foedus site join INVITATION" + (" --home OPERATOR" if as_operator else " --task FILE.py:TASK")
-    click.echo(f"valid once, until {moment(ends)}; {name} runs: {command}", err=True)
+    echo(f"valid once, until {moment(ends)}; {name} runs: {command}", err=True)
     if not as_operator and not public:
-        click.echo(
+        echo(
             f"there is no roster key, so {name} cannot verify rosters until it pins one: see 'foedus roster key'",
             err=True,
         )
@@ -155,7 +155,7 @@ def reissue(home: Path) -> None:
     from .init import reissue_operator
 
     made = reissue_operator(home, SystemClock())
-    click.echo(f"the operator's credentials in {made.folder} are new")
+    echo(f"the operator's credentials in {made.folder} are new")
 
 
 @server.command()

@@ -135,7 +135,8 @@ async def show_query(
 ) -> operations_pb2.Query:
     """A query with its answer and who was asked; once it has ended, if that is within so long."""
     shown = operations_pb2.Query()
-    async for message in stub.ShowQuery(operations_pb2.QueryRequest(query=id, wait_seconds=wait_seconds)):
+    request = operations_pb2.QueryRequest(query=id, wait_seconds=wait_seconds, with_unmatched=True)
+    async for message in stub.ShowQuery(request):
         shown.MergeFrom(message)
     return shown
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..output import emit, json_option, table
+from ..output import echo, emit, json_option, table
 from .cli import ask_server, operator_option
 
 if TYPE_CHECKING:
@@ -52,8 +52,8 @@ def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool
     made = make_roster_key(path, on_server_anyway=on_server_anyway)
     public = read_roster_key(path).public_key().public_bytes_raw().hex()
     emit({"file": str(path), "public_key": public, "made": made}, public, as_json=as_json)
-    click.echo(f"{path} is {'new; keep a copy of it apart' if made else 'the key that was there'}", err=True)
-    click.echo(f"sites that joined without it can run: foedus site pin-roster-key {public}", err=True)
+    echo(f"{path} is {'new; keep a copy of it apart' if made else 'the key that was there'}", err=True)
+    echo(f"sites that joined without it can run: foedus site pin-roster-key {public}", err=True)
 
 
 @roster.command()
@@ -84,7 +84,7 @@ def sign(file: Path | None, yes: bool, operator: Path, as_json: bool) -> None:
         text = f"roster {version} lists these very keys: there is nothing to sign"
         emit({**data, "version": version, "signed": False}, text, as_json=as_json)
         return
-    click.echo(_described(drawn), err=True)
+    echo(_described(drawn), err=True)
     if not yes:
         click.confirm(f"Have you compared every new key? Sign roster {drawn.version}?", abort=True, err=True)
     ask_server(operator, lambda stub: publish(stub, drawn, secret))
@@ -110,7 +110,7 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
     if found is None:
         raise NotFound("no roster was published yet", hint="'foedus roster sign' makes the first one")
     sites = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
-    federation = read_identity(OperatorHome(operator).certificate.read_bytes()).federation
+    federation = read_identity(OperatorHome(operator).read_certificate()).federation
     members = {claim.public_key: (claim.name, claim.state.value) for claim in claimed(federation, sites)}
     own = public_roster_key(file, OperatorHome(operator))
     signed = signed_by(found, own, federation) if own else None

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ..output import moment, numbers, table
+from ..output import escape, moment, numbers, table
 from .privacy_told import privacy_told, read_guarantees
 from .refusals import REPEATED, group_sites
 
@@ -17,7 +17,7 @@ def in_words(found: Any) -> str:
     gossip = shown["plan"]["gossip"] is not None
     printed: set[str] = set()
     lines = [
-        f"run {found.id} ({found.name}) is {found.state}" + (f": {found.reason}" if found.reason else ""),
+        f"run {found.id} ({found.name}) is {found.state}" + (f": {escape(found.reason)}" if found.reason else ""),
         *_models_told(found, gossip=gossip),
         *([f"privacy {told}"] if (told := shown["privacy"]) else []),
         *map(format_notice, shown["notices"]),
@@ -112,7 +112,7 @@ def event_line(event: Any) -> str:
         parts.append(
             f"{event.run.state}, {event.run.round} rounds done" + (f", {event.run.reason}" if event.run.reason else "")
         )
-    return "  ".join(part for part in parts if part)
+    return "  ".join(escape(part) for part in parts if part)
 
 
 def summary(found: Any) -> dict[str, Any]:

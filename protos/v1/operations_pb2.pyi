@@ -212,12 +212,14 @@ class SubmitQueryRequest(_message.Message):
     def __init__(self, query_json: _Optional[str] = ...) -> None: ...
 
 class QueryRequest(_message.Message):
-    __slots__ = ("query", "wait_seconds")
+    __slots__ = ("query", "wait_seconds", "with_unmatched")
     QUERY_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    WITH_UNMATCHED_FIELD_NUMBER: _ClassVar[int]
     query: str
     wait_seconds: float
-    def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ...) -> None: ...
+    with_unmatched: bool
+    def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_unmatched: bool = ...) -> None: ...
 
 class Query(_message.Message):
     __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites")

@@ -156,7 +156,8 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     ) -> AsyncIterator[operations_pb2.Query]:
         """One query, once it has ended if that is asked for."""
         who, stored = caller.get(), await self._queries.ended(request.query, request.wait_seconds)
-        for message in query_views.query(stored, self._fed.queries.asked(stored.id)):
+        asked = self._fed.queries.asked(stored.id)
+        for message in query_views.query(stored, asked, with_unmatched=request.with_unmatched):
             self._fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
             yield message
 
