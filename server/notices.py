@@ -13,6 +13,7 @@ from .precision import check_plan_precision
 
 # Each source derives notices from the plan alone. Sources run whenever a run is shown, so they must be cheap.
 PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
+    describe_protection,
     describe_evaluation,
     describe_direction,
     check_plan_precision,
