@@ -9,6 +9,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from .extras import explain_imports
+
 __version__ = "0.1.0"
 
 __all__ = ["ArrayTask", "FoedusError", "LocalResult", "Site", "TorchTask", "TrainingJob", "simulate", "sklearn_task"]
@@ -38,4 +40,5 @@ def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that ``import foedus`` stays instant and torch optional."""
     if name not in _HOMES:
         raise AttributeError(f"module 'foedus' has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name], __name__), name)
+    with explain_imports():
+        return getattr(importlib.import_module(_HOMES[name], __name__), name)

@@ -9,6 +9,7 @@ import click
 
 from . import __version__
 from .errors import EXIT_BUG, FoedusError
+from .extras import diagnose_import
 from .output import echo, escape
 
 NOUNS = {
@@ -72,6 +73,8 @@ def main() -> None:
     except BrokenPipeError:
         sys.exit(1)
     except Exception as error:  # noqa: BLE001  (the last resort of a command)
+        if diagnosis := diagnose_import(error):
+            _fail(diagnosis)
         from .bugs import write_bug_report
 
         echo(f"foedus: a bug: {type(error).__name__}: {escape(str(error))}", err=True)

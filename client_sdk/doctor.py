@@ -16,11 +16,12 @@ from typing import Final
 from ..aggregators.kernel_choice import best_kernel
 from ..clock import Clock
 from ..configuration import load
-from ..errors import ConnectionFailed, FoedusError, ServerUnreachable
+from ..errors import ConnectionFailed, FoedusError
 from ..modelfile import model_bytes
 from ..privacy.certificates import certifies, expires, read_identity, starts, verify_issued
 from ..privacy.secagg.signing import site_id
 from ..protos.address import split_address
+from ..protos.proxy import FOLLOWED, IGNORED, describe_ignored_proxy, is_proxy_set
 from ..protos.status import TIME_KEY
 from .accounts import ledger_of
 from .calls import calling
@@ -37,7 +38,7 @@ DAY_SECONDS: Final = 86_400.0
 MAX_SKEW_SECONDS: Final = 60.0
 # At most one model, one update and one checkpoint of a task lie on the disk at a time.
 COPIES: Final = 3
-PROXIES: Final = ("grpc_proxy", "https_proxy", "http_proxy", "HTTPS_PROXY", "HTTP_PROXY")
+PROXIES: Final = (*FOLLOWED, *IGNORED)
 
 _HEALTH = "/grpc.health.v1.Health/Check"
 _SERVING = b"\x08\x01"  # HealthCheckResponse { status: SERVING }
@@ -63,7 +64,9 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
     findings += [check_key(home.key), check_certificate(credentials, clock.now())]
     findings.append(check_signing(home, required=_needs_a_roster(home.policy)))
     findings += await examine_peers(home, config.peers, credentials)
-    if not any(os.environ.get(name) for name in PROXIES):
+    if ignored := describe_ignored_proxy():
+        findings.append(Finding("proxy", True, f"warning: {ignored}"))
+    if not is_proxy_set():
         findings.append(await check_port(config.server))
     server, skew = await check_server(config.server, credentials, clock)
     return [*findings, check_clock(credentials.certificate_pem, clock.now(), skew), server]
@@ -274,9 +277,6 @@ async def check_server(address: str, credentials: Credentials, clock: Clock) -> 
                 answered = clock.now()
                 skew = measured_skew(dict(await call.trailing_metadata()).get(TIME_KEY), asked, answered)
     except FoedusError as error:
-        if isinstance(error, ServerUnreachable):
-            mend = "if the network is well, the server refused this certificate: has it expired or been revoked?"
-            return Finding("server", False, str(error), mend), None
         return bad("server", error, "" if isinstance(error, ConnectionFailed) else "ask the operator"), None
     if reply != _SERVING:
         mend = "it starts or drains; try again later"

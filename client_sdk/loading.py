@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any, cast
 
 from ..errors import ConfigError, FoedusError
+from ..extras import diagnose_import
 from .cluster.settings import ClusterSettings
 from .config import TaskEntry
 from .task import Task
@@ -198,6 +199,8 @@ def _guarded(failure: str, run: Any) -> Any:
     except FoedusError:
         raise
     except Exception as error:
+        if diagnosis := diagnose_import(error):
+            raise ConfigError(f"{failure}: {diagnosis}", hint=diagnosis.hint) from error
         raise ConfigError(f"{failure}: {type(error).__name__}: {error}") from error
 
 

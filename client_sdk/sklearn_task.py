@@ -8,8 +8,12 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from sklearn.base import clone, is_classifier
-from sklearn.metrics import log_loss, mean_squared_error
+
+from ..extras import explain_imports
+
+with explain_imports():
+    from sklearn.base import clone, is_classifier
+    from sklearn.metrics import log_loss, mean_squared_error
 
 from ..errors import ConfigError
 from ..plan import LocalTraining

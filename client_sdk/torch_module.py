@@ -12,9 +12,13 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
+
+from ..extras import explain_imports
+
+with explain_imports():
+    import torch
+    from torch import Tensor, nn
+    from torch.nn.parameter import is_lazy
 
 from ..errors import ConfigError, InvalidUpdate
 from ..layout import Layout, Role, TensorSpec

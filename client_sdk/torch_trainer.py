@@ -8,9 +8,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
+from ..extras import explain_imports
+
+with explain_imports():
+    import torch
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
 
 from ..errors import ConfigError, InvalidUpdate
 from .schedule import Indices, batches, learning_rate, must_stop, planned_steps, step_seed

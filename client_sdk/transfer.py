@@ -145,7 +145,7 @@ async def send(
 def worth_retrying(error: FoedusError) -> bool:
     """Whether the same call may succeed later.
 
-    A peer that is not trusted counts: a proxy that hangs up while the server restarts looks like one.
+    A peer that is not trusted counts: a proxy may answer with its own certificate while the server restarts.
     """
     return isinstance(error, PeerUntrusted) or error.grpc_status in (
         "UNAVAILABLE",

@@ -14,7 +14,8 @@ MAX_MESSAGE_BYTES: Final = SECURE_BYTES + 64 * 1024
 KEEPALIVE_MS: Final = 20_000
 
 # Every server certificate carries this DNS name and no other certificate does (``SERVER_NAME`` of
-# ``privacy/certificates.py``). It is asked for instead of the address that was dialled.
+# ``privacy/certificates.py``). It is asked for instead of the address that was dialled, and gRPC also sends it
+# as the TLS server name (SNI).
 SERVER_NAME: Final = "foedus.server"
 
 _MESSAGES: Final = (
@@ -26,12 +27,16 @@ _MESSAGES: Final = (
 CHANNEL_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     *_MESSAGES,
     ("grpc.ssl_target_name_override", SERVER_NAME),
+    # A fixed window: the pings that probe for bandwidth would time out behind a download on a slow link.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 4 << 20),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 10_000),  # this one ends a connection whose ping goes unanswered
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 500),
-    ("grpc.min_reconnect_backoff_ms", 500),
+    # min_reconnect_backoff_ms keeps its default of 20 s: despite its name, it is the connection timeout.
     ("grpc.max_reconnect_backoff_ms", 10_000),
     # A renewed certificate gets a connection of its own instead of an old one from the pool.
     ("grpc.use_local_subchannel_pool", 1),
@@ -45,10 +50,12 @@ SERVER_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.http2.lookahead_bytes", 1 << 20),
     *_MESSAGES,
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-    ("grpc.keepalive_timeout_ms", 10_000),
+    # Longer than the channel's, because the server's ping may wait behind the channel's larger window.
+    ("grpc.keepalive_timeout_ms", 40_000),
+    ("grpc.http2.ping_timeout_ms", 40_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
+    ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
     ("grpc.http2.max_ping_strikes", 0),
     # Two servers on one port would share its callers at random.
     ("grpc.so_reuseport", 0),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Any, Final
 from urllib.parse import quote, unquote
@@ -24,6 +25,7 @@ from ..errors import (
     VersionMismatch,
     error_classes,
 )
+from .proxy import describe_ignored_proxy
 
 CODE_KEY: Final = "foedus-code"
 HINT_KEY: Final = "foedus-hint"
@@ -50,7 +52,12 @@ _BARE: dict[grpc.StatusCode, type[FoedusError]] = {
     grpc.StatusCode.UNAVAILABLE: ServerUnreachable,
     grpc.StatusCode.UNIMPLEMENTED: VersionMismatch,
 }
-_HANDSHAKE_WORDS = ("certificate", "handshake", "ssl", "tls alert", "peer name", "verification")
+# gRPC also says "handshake", "SSL" and even "certificate" when a handshake times out, is reset or meets plain HTTP.
+_CERTIFICATE_FAILURE = re.compile(
+    r"certificate[ _]verify[ _]failed|not in peer certificate|verification check failed"
+    r"|alert[ _](\w+[ _])?(certificate|unknown[ _]ca)",
+    re.IGNORECASE,
+)
 
 
 def to_status(error: FoedusError) -> tuple[grpc.StatusCode, str, tuple[tuple[str, str], ...]]:
@@ -71,7 +78,7 @@ def from_rpc_error(error: grpc.RpcError) -> FoedusError:
     hint = unquote(metadata.get(HINT_KEY, ""))
     if named is not None:
         return named(details, hint=hint)
-    if status is grpc.StatusCode.UNAVAILABLE and any(word in details.lower() for word in _HANDSHAKE_WORDS):
+    if status is grpc.StatusCode.UNAVAILABLE and _CERTIFICATE_FAILURE.search(details):
         return PeerUntrusted(
             f"the secure connection was refused: {details}",
             hint="check that this certificate and the server belong to the same federation, and both clocks",
@@ -85,10 +92,16 @@ def from_rpc_error(error: grpc.RpcError) -> FoedusError:
 
 
 def _unreachable_hint(details: str) -> str:
-    # All that TLS 1.3 tells a client whose certificate was refused is that the connection is gone.
-    if "failed to connect" in details and "Socket closed" in details:
-        return "it hangs up at once: is our certificate expired or revoked, or is a proxy in between?"
-    return "check its address, the network and any proxy"
+    if "WRONG_VERSION_NUMBER" in details:
+        hint = "the answer was not TLS: check the port and any proxy"
+    elif "handshake" in details.lower():
+        hint = "the TLS handshake timed out or was cut off: check the server's load, and any firewall or proxy"
+    elif "failed to connect" in details and "Socket closed" in details:
+        # All that TLS 1.3 tells a client whose certificate was refused is that the connection is gone.
+        hint = "it hangs up at once: is our certificate expired or revoked, or is a proxy in between?"
+    else:
+        hint = "check its address, the network and any proxy"
+    return "; ".join(filter(None, (hint, describe_ignored_proxy())))
 
 
 def _parts(error: Any) -> tuple[grpc.StatusCode, str, dict[str, str]]:

@@ -11,7 +11,10 @@ from collections import Counter as Tally
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, generate_latest
+from ..extras import explain_imports
+
+with explain_imports():
+    from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, generate_latest
 
 from ..errors import error_classes
 from ..protos.v1 import enrolment_pb2, operations_pb2, session_pb2, transfer_pb2

@@ -8,8 +8,12 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch.utils.data import Subset, TensorDataset
+
+from ..extras import explain_imports
+
+with explain_imports():
+    import torch
+    from torch.utils.data import Subset, TensorDataset
 
 from ..client_sdk.task import Measurement
 from ..client_sdk.torch_task import TorchTask, sized

@@ -29,6 +29,7 @@ from .client import client_app
 from .grid import InProcessGrid
 from .records import arrays_of, model_of
 from .strategy import FoedusStrategy
+from .telemetry import disable_telemetry
 
 ONE_CORE = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
 
@@ -55,6 +56,7 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
         ConfigError: the plan asks for what Flower has not.
         RoundFailed: Flower ended before the run did; its log says why.
     """
+    disable_telemetry()
     plan = case.plan
     if plan.coordinator != "synchronous" or plan.site_privacy or case.fleet:
         raise ConfigError("Flower has neither a virtual clock nor other coordinators", hint="use --engine inproc")

@@ -10,7 +10,11 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from flwr.app import Array, ArrayRecord, RecordDict
+
+from ...extras import explain_imports
+
+with explain_imports():
+    from flwr.app import Array, ArrayRecord, RecordDict
 
 from ...client_sdk.claims import checked_result
 from ...client_sdk.task import LocalResult

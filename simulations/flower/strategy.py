@@ -7,9 +7,12 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
-from flwr.serverapp import Grid
-from flwr.serverapp import strategy as flower
+from ...extras import explain_imports
+
+with explain_imports():
+    from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
+    from flwr.serverapp import Grid
+    from flwr.serverapp import strategy as flower
 
 from ...aggregators.aggregator import Aggregator
 from ...client_sdk.task import LocalResult

@@ -266,3 +266,16 @@ async def test_behind_a_proxy_only_grpc_dials(federation, home, monkeypatch):
         findings = await examine(home, ManualClock(fed.now))
     assert "network" not in by_name(findings)
     assert bad(findings) == set()
+
+
+async def test_upper_case_proxy_is_pointed_out_and_the_port_is_checked(federation, home, monkeypatch):
+    fed = federation()
+    async with fed.running() as address:
+        await enrolled(fed, home, address)
+        monkeypatch.setenv("HTTPS_PROXY", f"http://user:hunter2@{address}")  # no proxy: following it would fail
+        monkeypatch.delenv("no_proxy", raising=False)
+        findings = await examine(home, ManualClock(fed.now))
+    assert by_name(findings)["network"].ok
+    assert "HTTPS_PROXY is ignored" in by_name(findings)["proxy"].detail
+    assert "hunter2" not in repr(findings)
+    assert bad(findings) == set()

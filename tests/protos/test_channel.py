@@ -1,5 +1,7 @@
+import asyncio
 import time
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import grpc
 import pytest
@@ -9,6 +11,7 @@ from foedus.privacy import certificates as c
 from foedus.privacy.identity import Identity
 from foedus.protos import channel as ch
 from foedus.protos.status import from_rpc_error, to_status
+from grpc._cython import cygrpc
 
 DAY = 86_400.0
 METHOD = "/foedus.test/Echo"
@@ -225,3 +228,28 @@ def test_the_address_is_checked_before_anything_is_dialled(house):
     key, certificate = house.certify("site")
     with pytest.raises(ConfigError):
         ch.secure_channel("dns:///x:1", authority_pem=house.pem, key_pem=key, certificate_pem=certificate)
+
+
+def test_grpc_knows_every_option():
+    """gRPC ignores a misspelt option silently."""
+    library = Path(cygrpc.__file__).read_bytes()
+    assert [name for name, _ in (*ch.CHANNEL_OPTIONS, *ch.SERVER_OPTIONS) if name.encode() not in library] == []
+
+
+@pytest.mark.parametrize("reply", [None, b"", b"HTTP/1.1 400 Bad Request\r\n\r\n"], ids=["stalled", "closed", "http"])
+async def test_unfinished_handshake_is_no_certificate_problem(house, reply, monkeypatch):
+    monkeypatch.setattr(ch, "CHANNEL_OPTIONS", (*ch.CHANNEL_OPTIONS, ("grpc.min_reconnect_backoff_ms", 500)))
+    writers = []
+
+    def accept(_reader, writer):
+        writers.append(writer)
+        if reply is not None:
+            writer.write(reply)
+            writer.write_eof()
+
+    async with await asyncio.start_server(accept, "127.0.0.1", 0) as server:
+        error = await refused(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", house.pem, house.certify("site"))
+        for writer in writers:
+            writer.close()
+    assert type(error) is ServerUnreachable
+    assert "certificate" not in error.hint
