@@ -30,7 +30,7 @@ from .findings import Finding, bad
 from .home import PIN_ROSTER_KEY, Credentials, SiteHome
 from .loading import load_tasks
 from .peers.examining import examine_peers
-from .policy import ANY_CODE, Policy
+from .policy import Policy
 from .records import read_records
 
 WAIT_SECONDS: Final = 10.0
@@ -130,7 +130,7 @@ def check_policy_file(path: Path, codes: Mapping[str, str]) -> Finding:
 
 def check_policy(policy: Policy, codes: Mapping[str, str]) -> Finding:
     """Whether the policy allows at least one installed task with the code it has now."""
-    allowed = [n for n, code in codes.items() if n in policy.tasks and policy.tasks[n].code_sha256 in (ANY_CODE, code)]
+    allowed = [n for n, code in codes.items() if n in policy.tasks and policy.tasks[n].allows(code)]
     if allowed:
         return Finding("policy", True, f"allows {', '.join(allowed)}, {policy.hours or 'at all hours'}")
     changed = [name for name in codes if name in policy.tasks]

@@ -15,6 +15,7 @@ from ..errors import BudgetExhausted, PolicyRefused, SiteVeto
 from ..plan import MIN_MASKED_SITES, PROTECTIONS, Name, Protection
 from ..privacy.secagg.descriptor import Mode
 from ..privacy.secagg.policy import SumPolicy
+from .bundled_digests import SUCCESSORS
 from .config import quoted
 from .ledger.settings import DatasetSettings
 from .query_settings import QuerySettings
@@ -38,6 +39,10 @@ class TaskPolicy(Settings):
 
     code_sha256: Annotated[str, Field(pattern=r"^(any|[0-9a-f]{64})$")]
     dataset: Name | None = None
+
+    def allows(self, code_sha256: str) -> bool:
+        """Return whether the pin covers this code, or a released version of the same bundled task."""
+        return self.code_sha256 in (ANY_CODE, code_sha256) or SUCCESSORS.get(self.code_sha256) == code_sha256
 
 
 class SumSettings(Settings):
@@ -240,7 +245,7 @@ def check(policy: Policy, request: WorkRequest) -> Refusal | None:
     allowed = policy.tasks.get(request.task)
     if allowed is None:
         return _no(SiteVeto, f"the site's policy does not allow the task {request.task}")
-    if allowed.code_sha256 not in (ANY_CODE, request.code_sha256):
+    if not allowed.allows(request.code_sha256):
         return _no(
             SiteVeto,
             f"the code of task {request.task} changed since the site allowed it: its digest is "

@@ -30,8 +30,9 @@ from ..privacy.secagg.terms import count_averaged_buffers, weighs_examples
 from ..protos.bounds import MAX_REASON_LENGTH
 from ..protos.messages import Evaluation, Heartbeat, Hello, Phase, Ready, Refusal, TaskOffer, UploadHeader, Work
 from .accounts import Accounts, ledger_of
-from .claims import checked_measurement, checked_result
+from .claims import checked_result
 from .config import SiteConfig
+from .evaluation import evaluate_task
 from .holds import words_hold
 from .home import SiteHome
 from .ledger.entries import Use
@@ -123,7 +124,9 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
             for t in received.layout.tensors
             if t.role is not Role.FROZEN
         ],
-        "evaluation": _evaluation(accounts, tasks[task], job, received, model_sha256, measures) if evaluates else None,
+        "evaluation": _evaluation(accounts, tasks[task], job, received, model_sha256, measures, wanted)
+        if evaluates
+        else None,
         "refusal": asdict(Refusal(work, TaskFailed.__name__, REASON)),
     }
     write(folder / "update.json", json.dumps(sent, indent=2) + "\n")
@@ -209,14 +212,23 @@ def _charge(accounts: Accounts, use: Use) -> dict[str, Any]:
 
 
 def _evaluation(
-    accounts: Accounts, task: InstalledTask, job: TrainingJob, model: Model, model_sha256: str, phase: Phase
+    accounts: Accounts,
+    task: InstalledTask,
+    job: TrainingJob,
+    model: Model,
+    model_sha256: str,
+    phase: Phase,
+    plan: Plan | None,
 ) -> dict[str, Any] | None:
+    settings = plan.evaluation if plan else None
     try:
-        use = accounts.ask(task, job, Phase.EVALUATE, "none")
-        measured = checked_measurement(task.task.evaluate(model))
+        use = accounts.ask(task, job, Phase.EVALUATE, "none", settings)
+        measured = evaluate_task(task.task, model, settings, job.rounds)
         accounts.require_examples(use, measured.num_examples)
     except PolicyRefused:
         return None
+    if settings is not None and settings.pooled_metrics:
+        return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, 0, {})) | {"masked": settings.pooled_metrics}
     return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, measured.num_examples, measured.metrics))
 
 

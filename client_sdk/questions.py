@@ -69,7 +69,7 @@ class Questions:
         """The server has no more use for an answer."""
         self.call_off(release.work)
         self._counted.pop(release.work, None)
-        # An evaluation has no second attempt, so its state is erased like that of an earlier round.
+        # A released evaluation has no further attempt, so its state is erased like that of an earlier round.
         self.sums.forget(release.work.run, release.work.round + bool(release.work.pooled_evaluation))
 
     def interrupt(self) -> None:

@@ -217,11 +217,13 @@ class Runs:
             self._fed.sums.forget(run.id, round.number)
         for number, part in (*at_work(self._fed, run), *waiting(self._fed, run)):
             self._fed.sessions.send(part.site, Release(order_in(run, number), outcome, reason))
+        if run.plan.evaluation.protection != "none":  # also sessions that a crash left behind
+            for number in range(1, round.number + 1 if round else 1):
+                close_session(self._fed, Work(run.id, number, Phase.EVALUATE))
         works = open_work(self._fed, run)
         if run.plan.gossip is not None and round is not None:  # who has mixed keeps its part for the next round
             works.add(Work(run.id, round.number, Phase.MIX))
         for work in works:
-            close_session(self._fed, work)
             for part in self._fed.participations.in_phase(run.id, work.round, work.phase):
                 if part.verdict in (Verdict.ASKED, Verdict.ACCEPTED):
                     self._fed.sessions.send(part.site, Release(work, outcome, reason))

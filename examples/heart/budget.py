@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 from ...client_sdk.accounts import ledger_of
 from ...client_sdk.config import LedgerPlace
 from ...client_sdk.home import SiteHome
-from ...client_sdk.ledger.entries import Charge
+from ...client_sdk.ledger.account import list_uses
+from ...client_sdk.ledger.statement import compute_guarantee
+from ...client_sdk.policy import Policy
+from ...configuration import load
 from ...plan import ExamplePrivacy
+from ...privacy.guarantee import Guarantee
 
 
 def policy_for(privacy: ExamplePrivacy | None) -> dict[str, Any]:
     """What a hospital's policy says of its patients' data: one such run may use them, and nothing else."""
     if privacy is None:
         return {}
-    return {"datasets": {"heart": {"max_epsilon": privacy.target_epsilon, "delta": privacy.delta}}}
+    # The rows are split by index. VA Long Beach has two equal rows, which the default check would count as an overlap.
+    return {"datasets": {"heart": {"max_epsilon": privacy.target_epsilon, "delta": privacy.delta, "split": "disjoint"}}}
+
+
+def read_guarantee(home: SiteHome) -> Guarantee:
+    """Return the guarantee that a hospital's ledger states for its patients."""
+    uses = list_uses(ledger_of(home, LedgerPlace()).chain.entries(), "heart")
+    return compute_guarantee(uses, load(Policy, home.policy).limits_of("heart"))
 
 
 def spent_by(home: SiteHome) -> float:
-    """The ε of all that a hospital's data were ever used for, by its ledger; infinite where something had no noise."""
-    with ledger_of(home, LedgerPlace()).chain.held() as entries:
-        found = [entry.epsilon for entry in entries if isinstance(entry, Charge)]
-    last = found[-1] if found else 0.0
-    return math.inf if last is None else last
+    """Return the largest ε of any of a hospital's patients; infinite after a release without noise."""
+    guarantee = read_guarantee(home)
+    return max(guarantee.training_epsilon, guarantee.held_out_epsilon or 0.0)

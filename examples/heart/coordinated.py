@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from ...aggregators.lookup import aggregator_for
 from ...errors import ConfigError, TooFewUpdates
 from ...named import nearest
-from ...plan import AggregatorPlan, Buffer, Gossip, Plan
+from ...plan import AggregatorPlan, Buffer, Evaluation, Gossip, Plan
 from ...server.judging import require_coherent
 
 
@@ -24,6 +24,12 @@ def coordinated(plan: Plan, coordinator: str, num_sites: int) -> Plan:
     return changed
 
 
+def remove_masks(plan: Plan) -> Plan:
+    """Return the plan without secure aggregation of updates or metrics."""
+    evaluation = plan.evaluation.model_copy(update={"protection": "none", "metrics": ()})
+    return plan.model_copy(update={"protection": "none", "evaluation": evaluation})
+
+
 def _synchronous(plan: Plan, _num_sites: int) -> Plan:
     return plan
 
@@ -35,10 +41,9 @@ def _asynchronous(plan: Plan, num_sites: int) -> Plan:
         "coordinator": "asynchronous",
         "buffer": Buffer(size=size),
         "rounds": -(-plan.rounds * num_sites // size),
-        "protection": "none",
         "cohort": plan.cohort.model_copy(update={"quorum": size}),
     }
-    return plan.model_copy(update=changes)
+    return remove_masks(plan).model_copy(update=changes)
 
 
 def _covers(plan: Plan, num_updates: int) -> bool:
@@ -51,10 +56,12 @@ def _covers(plan: Plan, num_updates: int) -> bool:
 
 def _gossip(plan: Plan, _num_sites: int) -> Plan:
     """Each site has two neighbours. A mean is what they make of their models anyway; no other rule is to be had."""
-    changes: dict[str, object] = {"coordinator": "gossip", "gossip": Gossip(topology="ring"), "protection": "none"}
+    changes: dict[str, object] = {"coordinator": "gossip", "gossip": Gossip(topology="ring")}
+    if plan.evaluation.privacy is not None:  # gossip has no private evaluation, and exact metrics must not leave
+        changes["evaluation"] = Evaluation(every=0)
     if plan.aggregator.name == AggregatorPlan().name:
         changes["aggregator"] = AggregatorPlan()
-    return plan.model_copy(update=changes)
+    return remove_masks(plan).model_copy(update=changes)
 
 
 COORDINATORS: Mapping[str, Callable[[Plan, int], Plan]] = {

@@ -28,13 +28,15 @@ from ...plan import AggregatorPlan, ExamplePrivacy, Plan
 from ...protos.v1 import common_pb2, operations_pb2
 from ...server.credentials import OperatorHome
 from ...server.judging import require_coherent
-from ...server.operator import operations
+from ...server.operator import ask, operations, show
+from ...server.report import render
+from ...server.run_told import details
 from ...simulations.local import LocalFederation
 from ..display import Progress, homes, watch
 from .attacker import ATTACKS
 from .baseline import Quality, alone, centralised, heart_plan, quality, simulated
-from .budget import policy_for, spent_by
-from .coordinated import coordinated
+from .budget import policy_for, read_guarantee, spent_by
+from .coordinated import coordinated, remove_masks
 from .data import FEATURES, HOSPITALS
 from .scaling import Scaling, expected_scaling, scaling_from, scaling_query
 from .task import initial_model
@@ -43,24 +45,18 @@ ENTRY = "foedus.examples.heart.task:task_for"
 RECORDS_ENTRY = "foedus.examples.heart.records:records_for"
 ATTACKER_ENTRY = "foedus.examples.heart.attacker:task_for"
 ATTACKER = "attacker"
-# Each hospital's own policy must allow what its default does not.
-POLICY = {"secure": {"min_sites": len(HOSPITALS), "min_survivors": len(HOSPITALS)}}
 PROTECTED = (
-    "The server sees the sum of the hospitals' updates and no single one. Four are the fewest of which that hides "
-    "anything: none of them may drop out of a round, and two who told each other theirs would be left with the sum of "
-    "the other two."
+    "The server sees the sum of the hospitals' updates and their pooled metrics, but those of no single hospital. "
+    "Two hospitals that compared their updates would be left with the sum of the other two."
 )
-UNPROTECTED = (
-    "The server sees every update: under a secure sum, a robust rule and rounds that wait for nobody take more sites "
-    "than these."
-)
+UNPROTECTED = "This run has no secure aggregation: the server sees each hospital's updates and metrics."
 AMONG_THEMSELVES = (
     "Each hospital sends its model to two others, sealed, and mixes it with theirs. The server leads the rounds and "
     "has no model but the untrained one."
 )
 PRIVATE = (
     "Each hospital trains by DP-SGD: whoever sees all models of the run can hardly tell whether a patient was in it. "
-    "Its own policy allows as much as this run costs, and no more."
+    "Metrics on its test patients are noised too. Its own policy allows as much as this run costs, and no more."
 )
 CLIP = 0.5  # no hospital's update is longer than 0.3
 ON_THEIR_OWN = ("mean", "fltrust", "foolsgold")  # what these compare is not to be mixed
@@ -99,7 +95,7 @@ def run(
     example = plan_for(rounds, attack, aggregator, private=private)
     plan = coordinated(example, coordinator, example.cohort.minimum)
     privacy = plan.example_privacy
-    policy = POLICY | policy_for(privacy) | ({"peers": {"*": "any"}} if plan.gossip else {})
+    policy = policy_for(privacy) | ({"peers": {"*": "any"}} if plan.gossip else {})
     sites = {hospital: (ENTRY, {"hospital": hospital}) for hospital in HOSPITALS}
     if attack:
         sites[ATTACKER] = (ATTACKER_ENTRY, {"attack": attack})
@@ -128,6 +124,10 @@ def run(
         federated = quality(ModelFile.open(path).read(), split)
         counted, left_out = asyncio.run(_judged(federation, id))
         spent = {hospital: spent_by(SiteHome(folder / hospital)) for hospital in HOSPITALS} if privacy else {}
+        ledgers = {hospital: read_guarantee(SiteHome(folder / hospital)) for hospital in spent}
+        shown = details(ask(federation.operator, lambda stub: show(stub, id)))
+        if keep:
+            write(folder / "report.html", render(shown))
     with console.status("training the models to compare with"):
         ordinary = example.model_copy(update={"privacy": None})
         without_privacy = quality(simulated(split, ordinary), split) if privacy else None
@@ -141,8 +141,10 @@ def run(
     for site, rounds_left_out in left_out.items():
         print(f"{NAMES[site]} was left out in {len(rounds_left_out)} of {finished.round} rounds")
     if privacy:
-        used = ", ".join(f"{NAMES[hospital]} {epsilon:.2f}" for hospital, epsilon in spent.items())
-        print(f"spent of a budget of ε = {privacy.target_epsilon:g} at δ = {privacy.delta:g}: {used}")
+        print(f"\nrun: {shown['privacy']}")
+        for hospital, guarantee in ledgers.items():
+            print(f"ledger of {NAMES[hospital]}: {guarantee}")
+        print("The table is computed from the public data outside the federation, without noise.")
     if json_file:
         result = _result(finished.round, federated, pooled, own, sha256, seconds) | {
             "coordinator": plan.coordinator,
@@ -153,6 +155,7 @@ def run(
             "attack": attack,
             "attacker": ATTACKER if attack else None,
             "left_out": left_out,
+            "evaluation": shown["rounds"][-1]["evaluation_metrics"],
             "privacy": _privacy(privacy, without_privacy, spent),
         }
         write(json_file, json.dumps(result, indent=2) + "\n")
@@ -184,7 +187,7 @@ def plan_for(rounds: int | None, attack: str | None, aggregator: str | None, *, 
             "reference": HOSPITALS[0] if aggregator == "fltrust" else None,
         }
         robust = configuration.validate(AggregatorPlan, wanted, "the aggregator")
-        changed = changed.model_copy(update={"aggregator": robust, "protection": "none"})
+        changed = remove_masks(changed).model_copy(update={"aggregator": robust})
     require_coherent(changed)
     return changed
 

@@ -40,6 +40,7 @@ def heart_task(training: Patients, test: Patients, scaling: Scaling = UNSCALED) 
         name="heart",
         model=lambda: HeartModel(scaling),
         loss=loss,
+        example_losses=example_losses,
         train_data=lambda: dataset(training),
         test_data=lambda: dataset(test),
         metrics=metrics,
@@ -56,6 +57,12 @@ def loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
     """Mean binary cross-entropy of a batch of (features, disease)."""
     features_BF, disease_B = batch
     return binary_cross_entropy_with_logits(model(features_BF), disease_B)
+
+
+def example_losses(model: nn.Module, batch: list[Tensor]) -> Tensor:
+    """Return each patient's binary cross-entropy, which lets DP-SGD process whole batches."""
+    features_BF, disease_B = batch
+    return binary_cross_entropy_with_logits(model(features_BF), disease_B, reduction="none")
 
 
 def metrics(model: nn.Module, batches: Iterable[Any]) -> Mapping[str, float]:

@@ -49,6 +49,7 @@ def _task(characters_C: Tensor, width: int, depth: int, dropped: float) -> Torch
         name="shakespeare",
         model=partial(CharacterGPT, len(ALPHABET), length=LENGTH, width=width, depth=depth, dropped=dropped),
         loss=loss,
+        example_losses=example_losses,
         train_data=lambda: training,
         test_data=lambda: test,
         metrics=metrics,
@@ -59,6 +60,13 @@ def loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
     """Mean cross-entropy of a batch of (characters, those that follow), in nats."""
     characters_BS, following_BS = batch
     return cross_entropy(model(characters_BS).flatten(0, 1), following_BS.flatten())
+
+
+def example_losses(model: nn.Module, batch: list[Tensor]) -> Tensor:
+    """Return each sequence's mean cross-entropy, which lets DP-SGD process whole batches."""
+    characters_BS, following_BS = batch
+    losses = cross_entropy(model(characters_BS).flatten(0, 1), following_BS.flatten(), reduction="none")
+    return losses.view_as(following_BS).mean(1)
 
 
 def metrics(model: nn.Module, batches: Iterable[Any]) -> Mapping[str, float]:

@@ -29,6 +29,8 @@ from ..sum_state import as_it_is
 from ..sums import Session
 from .phases import collect_answers, lead
 
+MAX_ATTEMPTS = 2
+
 
 async def pool_metrics(fed: Federation, run: Run, round: Round) -> dict[str, float]:
     """Return the means over the ready sites. If aggregation fails, record a warning and return no metrics."""
@@ -60,22 +62,45 @@ def list_open_requests(fed: Federation, site: str) -> Iterator[Question]:
 
 async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float]:
     evaluation = Work(run.id, round.number, Phase.EVALUATE)
+    work = evaluation.pooling
+    session = fed.sums.find(work) or _open_session(fed, run, round, work, attempt=1)
+    while True:
+        silent: set[str] = set()
+        try:
+            session = await _run_phases(fed, run, evaluation, session, silent)
+            break
+        except SecureSumFailed as error:  # nothing was unmasked, so the remaining sites may try again
+            if session.attempt >= MAX_ATTEMPTS:
+                raise
+            blamed = {session.names[id] for id in error.blamed}
+            _exclude(fed, evaluation, _find_ready(fed, round) & (silent | blamed))
+            session = _open_session(fed, run, round, work, session.attempt + 1)
+    rows, state = fed.sums.words(work), as_it_is(session.state)
+    assert isinstance(state, SumCollection)  # noqa: S101  (integers are summed under masks)
+    total = await asyncio.to_thread(lambda: add_up(state.descriptor, open_sum(state), rows))
+    _exclude(fed, evaluation, _find_ready(fed, round) - session.masked)
+    return decode_metrics(total.sum_D, run.plan.evaluation.pooled_metrics)
+
+
+async def _run_phases(fed: Federation, run: Run, evaluation: Work, session: Session, silent: set[str]) -> Session:
+    """Lead one attempt through its last phase, adding the sites that miss a phase to ``silent``."""
     work, seconds = evaluation.pooling, run.plan.cohort.deadline_seconds
-    session = fed.sums.find(work) or _open_session(fed, run, round, work)
     for site in session.names.values():
         fed.sessions.send(site, _build_request(work, session))
 
     async def wait(session: Session) -> None:
-        asked = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
+        asked = fed.participations.in_phase(run.id, evaluation.round, Phase.EVALUATE)
         await collect_answers(fed, work, session, asked, silence_seconds=seconds, seconds=seconds)
+        silent.update(fed.sums.current(work).waiting)
 
-    session = await lead(fed, work, let_go=lambda _: None, answers=wait)
-    rows, state = fed.sums.words(work), as_it_is(session.state)
-    assert isinstance(state, SumCollection)  # noqa: S101  (integers are summed under masks)
-    total = await asyncio.to_thread(lambda: add_up(state.descriptor, open_sum(state), rows))
-    for site in _find_ready(fed, round) - session.masked:
-        fed.participations.settle(evaluation, site, Verdict.ABSENT, reason="the metrics were pooled without this site")
-    return decode_metrics(total.sum_D, run.plan.evaluation.pooled_metrics)
+    return await lead(fed, work, let_go=lambda _: None, answers=wait)
+
+
+def _exclude(fed: Federation, evaluation: Work, sites: set[str]) -> None:
+    reason = "not in the secure aggregation of the metrics"
+    for site in sorted(sites):
+        fed.participations.settle(evaluation, site, Verdict.ABSENT, reason=reason)
+        fed.sessions.send(site, Release(evaluation.pooling, Outcome.LATE, reason))
 
 
 def _find_ready(fed: Federation, round: Round) -> set[str]:
@@ -87,7 +112,7 @@ def _build_request(work: Work, session: Session) -> Question:
     return Question(work, session.descriptor.config_digest.hex(), session.descriptor.num_sites)
 
 
-def _open_session(fed: Federation, run: Run, round: Round, work: Work) -> Session:
+def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: int) -> Session:
     plan, roster, keys = run.plan, fed.rosters.latest(), fed.registry.signing_keys()
     if roster is None:
         raise ConfigError("there is no roster", hint="sign one with 'foedus roster sign'")
@@ -105,7 +130,7 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work) -> Sessio
         federation=roster.federation,
         run=work.run,
         round=work.round,
-        attempt=1,
+        attempt=attempt,
         roster_digest=roster.digest,
         participants=tuple(sorted(ready)),
         degree=terms.degree,
@@ -117,4 +142,4 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work) -> Sessio
         deadlines_seconds=(math.ceil(plan.cohort.deadline_seconds),) * NUM_DEADLINES,
         **session_fields(plan.evaluation.pooled_metrics, request_sha256),
     )
-    return fed.sums.open(work, 1, descriptor, roster)
+    return fed.sums.open(work, attempt, descriptor, roster)

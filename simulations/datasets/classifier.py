@@ -37,6 +37,7 @@ def classifier(*, source: str, hidden: Sequence[int] = (200, 200)) -> TorchTask:
         name="images",
         model=model,
         loss=lambda model, batch: cross_entropy(model(batch[0]), batch[1]),
+        example_losses=lambda model, batch: cross_entropy(model(batch[0]), batch[1], reduction="none"),
         train_data=lambda: train,
         test_data=lambda: test,
         metrics=_accuracy,

@@ -1,7 +1,7 @@
 """A server that kills itself around a chosen transaction of a query.
 
 Run as ``python query_server.py ORDERS server up HOME``. The file ``kill`` in the folder ORDERS, read and removed when a
-query is created, holds a JSON list: a part of the transaction's name, the how manieth such one since then (from 0), and
+query or run is created, holds a JSON list: a part of the transaction's name, its index since then (from 0), and
 whether the process gets SIGKILL "before" or "after" it is durable. Each answer is kept in ORDERS before it is recorded.
 """
 
@@ -37,7 +37,7 @@ def watch_transactions() -> None:
 
     @contextmanager
     def watched(self: store.Store, name: str) -> Iterator[sqlite3.Connection]:
-        if name == "creating a query" and (ORDERS / "kill").exists():
+        if name in ("creating a query", "creating a run") and (ORDERS / "kill").exists():
             WANTED[:] = json.loads((ORDERS / "kill").read_text())
             (ORDERS / "kill").unlink()
         with real(self, name) as db:
