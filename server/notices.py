@@ -10,6 +10,7 @@ from .federation import Federation
 from .history import Notice, RoundState, Run, RunState
 from .metric_notices import check_reported, describe_direction
 from .precision import check_plan_precision
+from .secagg_notices import describe_protection
 
 # Each source derives notices from the plan alone. Sources run whenever a run is shown, so they must be cheap.
 PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
