@@ -31,7 +31,7 @@ _TYPE_RULES = {
     "model_type": "a table",
     "model_attributes_type": "a table",
     "dict_type": "a table",
-    "tuple_type": "a list in square brackets, or tables with double brackets",
+    "tuple_type": "a list, […] or [[table]]",
     "string_type": "text in quotation marks",
 }
 
@@ -124,6 +124,9 @@ def _explain(model: type[BaseModel], error: ValidationError, source: str) -> Con
         return ConfigError(f"{source}: {key}: the key {context['discriminator']} is missing")
     rule = _PATTERN_RULES.get(context.get("pattern", "")) or _TYPE_RULES.get(fault["type"])
     reason = f"expected {rule}" if rule else fault["msg"].removeprefix("Value error, ")[:1000].replace("\n", r"\n")
+    for other in faults[1:]:  # the other member of a union, such as "any"
+        if other["type"] == "literal_error" and other["loc"][:-1] == fault["loc"][:-1] and "[" in str(other["loc"][-1]):
+            reason += f", or {other['ctx']['expected']}"
     seen = fault.get("input")
     shown = "" if isinstance(seen, Mapping) or seen is None else f" (got {seen!r:.80})"
     hint = f'for example "{make_name(str(seen))}"' if rule == _NAME_RULE else ""

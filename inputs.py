@@ -87,13 +87,14 @@ def read_json(path: Path) -> Any:
     """Read the saved output of a command's ``--json``.
 
     Raises:
-        ConfigError: as ``read_text``.
-        ValueError: the text is not JSON, or is nested too deeply to parse.
+        ConfigError: as ``read_text``, or the text is not JSON or is nested too deeply to parse.
     """
     try:
         return json.loads(read_text(path, MAX_EXPORT_BYTES))
     except RecursionError:
-        raise ValueError("the JSON is nested too deeply") from None
+        raise ConfigError(f"{path} is nested too deeply") from None
+    except ValueError as error:
+        raise ConfigError(f"{path} is not JSON: {error}", hint="save the command's --json output unedited") from None
 
 
 def _detect_encoding(content: bytes) -> str:

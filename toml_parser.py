@@ -21,6 +21,7 @@ _TOKEN = re.compile(r"[\[\]{}]|[\w. \t-]+")
 _POSITION = re.compile(r"\(at line (\d+), column (\d+)\)$")
 _CURLY_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb"
 _HINTS = (  # for a line whose strings and comments are removed
+    (r"^\s*```", "remove the Markdown code fence (```)"),
     (r"^\{\\rtf", "this is rich text: save it as plain text"),
     (r"^\s*(\{|---|[\w-]+\s*:)", "write key = value: JSON and YAML are not read"),
     (r"=\s*(True|False|TRUE|FALSE)\s*$", "write true and false in lower case"),

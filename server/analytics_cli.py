@@ -78,7 +78,9 @@ def _emit(shown: Any, as_json: bool) -> None:
     lines = [f"query {shown.id} ({shown.name}) is {shown.state}" + (f": {shown.reason}" if shown.reason else "")]
     if answer is not None:
         lines += ["", _numbers(answer), "", _terms(answer), *_list_caveats(answer)]
-    groups = group_sites((s.site, (s.verdict, s.code, s.reason)) for s in shown.sites if s.verdict != "accepted")
+    groups = group_sites(
+        (s.site, (s.verdict, s.code, s.reason)) for s in shown.sites if s.verdict != "accepted" or s.reason
+    )
     if others := [(names, *reason) for names, reason in groups]:
         lines += ["", table(("SITE", "VERDICT", "CODE", "REASON"), others)]
     emit(data, "\n".join([escape(lines[0]), *lines[1:]]), as_json=as_json)
@@ -105,7 +107,7 @@ def _list_unmatched(found: dict[str, Any]) -> list[dict[str, Any]]:
 def _list_caveats(answer: dict[str, Any]) -> list[str]:
     lines = [
         f"warning: some values of {found['column']!r} matched no category, so the counts may be too low; "
-        "'foedus site preview --query' lists them at a site. Sites with an older foedus match the exact spelling only"
+        "'foedus site preview --query' lists them at a site"
         for found in answer["answers"]
         if any(one["low"] != 0 for one in _list_unmatched(found))
     ]

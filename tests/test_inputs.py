@@ -13,7 +13,7 @@ from foedus.client_sdk.peers.ledger_files import read_ledger
 from foedus.client_sdk.policy import Policy
 from foedus.configuration import load
 from foedus.errors import ConfigError
-from foedus.inputs import read_pem
+from foedus.inputs import read_json, read_pem
 from foedus.modelfile import ModelFile
 from foedus.output import echo, table
 from foedus.plan import Plan
@@ -33,6 +33,7 @@ READERS = {
     "invitation": lambda path: read_invitation(str(path)),
     "roster key": read_roster_key,
     "certificate": partial(read_pem, label="CERTIFICATE"),
+    "json": read_json,
     "model": ModelFile.open,
     "merge ledger": read_ledger,
 }
@@ -45,6 +46,7 @@ UNUSABLE = {
     "mixed": b"a = " + (b"{" + b"a." * 30 + b"a = ") * 30 + b"1" + b"}" * 30,
     "decimal": b"seed = " + b"9" * 5000,
     "hexadecimal": b"seed = 0x" + b"f" * 5000,
+    "json": b"[" * 100_000,
     "other": b"cases = 3",
 }
 

@@ -29,6 +29,9 @@ from .phases import collect_answers, lead
 MAX_ATTEMPTS = 2
 GATHER_SECONDS = 5.0  # how long sites that are not connected are waited for, where those that are would do
 NOT_IN_IT = "the answer was given without this site"
+OLDER_RULES = (
+    "older foedus: matches categories and person IDs by exact spelling, and counts a cell of spaces as a value"
+)
 
 
 async def answer_query(fed: Federation, id: str) -> StoredQuery:
@@ -140,10 +143,16 @@ def _let_go(fed: Federation, work: Work, session: Session) -> None:
     stays, masked = {session.names[id] for id in session.outgoing}, session.masked
     for asked in fed.queries.asked(work.run):
         if asked.verdict is Verdict.ASKED and asked.site in masked:
-            fed.queries.settle(work.run, asked.site, Verdict.ACCEPTED)
+            fed.queries.settle(work.run, asked.site, Verdict.ACCEPTED, reason=_describe_rules(fed, asked.site))
         elif asked.verdict is Verdict.ASKED and asked.site not in stays:
             fed.queries.settle(work.run, asked.site, Verdict.ABSENT, reason=NOT_IN_IT)
             fed.sessions.send(asked.site, Release(work, Outcome.LATE, NOT_IN_IT))
+
+
+def _describe_rules(fed: Federation, site: str) -> str:
+    """Return a caveat for a site that does not normalise cells. Such sites also send no ``secagg_version``."""
+    live = fed.sessions.get(site)
+    return OLDER_RULES if live is not None and not live.hello.secagg_version else ""
 
 
 async def _opened(fed: Federation, stored: StoredQuery, work: Work, session: Session) -> Answers:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pytest
-from query_federation import ages_of, query_trial
+from query_federation import ages_of, query_trial, sexes_of
 from real_sites import serving
 from shell import Shell
 
@@ -26,6 +27,39 @@ column = "age"
 edges = [0, 60, 120]
 """
 NOISE = "\n[noise]\nmultiplier = 2.0\n"
+
+
+async def test_answer_points_out_unmatched_values_coarse_quantiles_and_older_sites(tmp_path):
+    (tmp_path / "q.toml").write_text(
+        'name = "a\\u001b\\nb"\nquestions = [{kind = "top", column = "sex", categories = ["f", "m"]},'
+        '{kind = "quantile", column = "age", low = 0, high = 128}]'
+    )
+    async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
+        live = trial.local.fed.sessions.get("site-0")
+        live.hello = replace(live.hello, secagg_version=0)
+        out, err = await Shell(tmp_path, trial.local.home.operator).run("analytics", "run", "q.toml")
+    words = " ".join(out.split())
+    assert r"(a\x1b\nb) is answered" in words
+    assert f"top (no category) sex {sum(sexes_of(place).count('x') for place in range(5))} " in words
+    assert "warning: some values of 'sex' matched no category" in words
+    median = np.quantile(np.concatenate([ages_of(place) for place in range(5)]), 0.5, method="inverted_cdf")
+    assert f"quantile 0.5 age {median // 4 * 4 + 2:g} " in words
+    assert "coarser quantiles" in err
+    assert "site-0 accepted older foedus" in words
+    assert "site-1" not in words
+
+
+async def test_preview_quotes_clipped_values_on_the_terminal_only(tmp_path):
+    (tmp_path / "ages.toml").write_text(QUERY)
+    async with query_trial(tmp_path, 1, signed=False) as trial:
+        home = trial.homes[0].path
+        (home / "records.py").write_text("def records(**_):\n    return {'age': [30] * 5 + ['', 999.5]}\n")
+        shell = Shell(tmp_path, trial.local.home.operator)
+        out, err = await shell.run("site", "preview", "--query", "ages.toml", "--home", home)
+    mean, bins = json.loads(out)["counters"]
+    assert (mean["num_missing"], mean["num_clipped"], bins["num_unmatched"]) == (1, 1, 1)
+    assert "first in row 7; most frequent: '999.5'" in err
+    assert "999.5" not in (tmp_path / "preview" / "query.json").read_text()
 
 
 async def test_asked_listed_and_shown(tmp_path):
