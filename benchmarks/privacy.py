@@ -4,9 +4,9 @@
 
 On one thread, every step in turn, medians. A step is all that a batch takes: forward, backward, clipping, noise and
 the optimizer. The limit is plain SGD written by hand (targets: 2.5 times its time for the CNN, 1.8 times for the
-transformer, 1.5 times its memory). "foedus" is the client's own clipper, "hooks" and "ghost" the client with Opacus'
-clippers, and their peer is Opacus by itself, whose noise is torch's own and not secret; the peer of "foedus" is
-Opacus' ghost clipping. "noise" is what the client's noise takes of its steps, and its limit the same from torch.
+transformer, 1.5 times its memory). The targets apply to "foedus", the batched path with layer rules. "default" runs
+one example at a time, and "hooks" is the batched path with Opacus' hooks. Their peer is Opacus by itself, whose noise
+is not cryptographically secure. "noise" compares the client's noise generation with torch's.
 Memory is what a step allocates beside the model, the first not counted.
 """
 
@@ -25,10 +25,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from foedus.client_sdk.private.clipper import Clipper, OnePass
+from foedus.client_sdk.private.clipper import Clipper, OnePass, SingleExample
 from foedus.client_sdk.private.dp_sgd import DpSgd
 from foedus.client_sdk.private.noise import Noise
-from foedus.client_sdk.private.opacus_modes import Ghost, PerExample
+from foedus.client_sdk.private.opacus_modes import PerExample
 from foedus.client_sdk.private.planned import Terms
 from foedus.client_sdk.torch_trainer import Batches
 from foedus.plan import ExamplePrivacy
@@ -110,7 +110,7 @@ SUBJECTS = {
 CLIPPERS: dict[str, Callable[[nn.Module], Clipper]] = {
     "foedus": OnePass,
     "hooks": lambda model: PerExample(model, "hooks"),
-    "ghost": Ghost,
+    "default": SingleExample,
 }
 
 
@@ -135,7 +135,7 @@ def private(model: nn.Module, data: Batches, clipper: Clipper) -> Work:
     def losses(module: nn.Module, batch: Sample) -> Tensor:
         return functional.cross_entropy(module(batch[0]), batch[1], reduction="none")
 
-    method = DpSgd(model, data, losses, losses, terms, clipper)
+    method = DpSgd(model, data, losses, losses, terms, clipper, 1 if isinstance(clipper, SingleExample) else None)
 
     def step() -> None:
         optimizer.zero_grad()
@@ -230,7 +230,8 @@ def measured(name: str, repeats: int) -> list[dict[str, Any]]:
     return [
         row("plain", limit=None),
         row("foedus", peer="opacus ghost"),
-        *(row(mode, peer=f"opacus {mode}") for mode in ("hooks", "ghost")),
+        row("default", peer="opacus hooks"),
+        row("hooks", peer="opacus hooks"),
         *(row(f"opacus {mode}") for mode in ("hooks", "ghost")),
         row("noise", limit="torch's noise"),
     ]

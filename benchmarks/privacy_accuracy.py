@@ -24,6 +24,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import Task
 from foedus.client_sdk.torch_task import TorchTask
 from foedus.examples.heart.baseline import averaged, heart_plan, quality, simulated
@@ -32,7 +33,6 @@ from foedus.simulations.datasets.images import CLASSES, Images, Labelled
 from foedus.simulations.partitions import iid
 from foedus.simulations.partitions.sharing import Indices
 from torch import nn
-from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -104,7 +104,7 @@ def task_for(images: Images, share_N: Indices) -> TorchTask:
     return TorchTask(
         name="images",
         model=lambda: nn.Sequential(nn.Linear(own.pixels_NP.shape[1], 64), nn.Tanh(), nn.Linear(64, CLASSES)),
-        loss=lambda model, batch: functional.cross_entropy(model(batch[0]), batch[1]),
+        loss=ClassificationLoss(),
         train_data=lambda: dataset(own),
         test_data=lambda: dataset(images.test),
         metrics=accuracy,

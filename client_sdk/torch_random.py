@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 import threading
 from collections.abc import Iterator, Mapping
@@ -12,6 +13,7 @@ import numpy as np
 import torch
 
 _TURN = threading.RLock()
+_TWISTER = slice(24, 24 + 624 * 8)  # the Mersenne Twister's words in the state of a CPU generator
 
 
 @contextmanager
@@ -27,7 +29,7 @@ def isolated_randomness(seed: int, device: torch.device) -> Iterator[None]:
         python_state, numpy_state = random.getstate(), np.random.get_state()
         try:
             with torch.random.fork_rng(devices=devices):
-                _seed_everything(seed, device)
+                seed_everything(seed, device)
                 yield
         finally:
             random.setstate(python_state)
@@ -55,11 +57,27 @@ def set_random_state(state: Mapping[str, Any]) -> None:
     random.setstate(state["python"])
 
 
-def _seed_everything(seed: int, device: torch.device) -> None:
-    """Seed torch (on the CPU and on ``device``), numpy and ``random``, and no other device."""
-    torch.default_generator.manual_seed(seed)
+def seed_everything(seed: int, device: torch.device) -> None:
+    """Seed torch, numpy and ``random``. A seed wider than 64 bits is used in full, as in ``seed_torch``."""
+    seed_torch(seed, device)
+    random.seed(seed)
+    np.random.seed(np.frombuffer(_expand(seed, 32), np.uint32) if seed >= 1 << 64 else seed % (1 << 32))
+
+
+def seed_torch(seed: int, device: torch.device) -> None:
+    """Seed torch on the CPU and on ``device``, and on no other device.
+
+    The CPU generator uses only 32 bits of a seed, too few for a secret. A seed wider than 64 bits fills its state.
+    """
+    torch.default_generator.manual_seed(seed % (1 << 64))
+    if seed >= 1 << 64:
+        state = torch.get_rng_state()
+        state.numpy()[_TWISTER] = np.frombuffer(_expand(seed, _TWISTER.stop - _TWISTER.start), np.uint8)
+        torch.set_rng_state(state)
     if device.type == "cuda":
         with torch.cuda.device(device):
-            torch.cuda.manual_seed(seed)
-    random.seed(seed)
-    np.random.seed(seed % (1 << 32))
+            torch.cuda.manual_seed(seed % (1 << 64))
+
+
+def _expand(seed: int, size: int) -> bytes:
+    return hashlib.shake_256(str(seed).encode()).digest(size)

@@ -14,8 +14,7 @@ from torch.utils.data import default_collate
 from ..errors import ConfigError
 from ..layout import Layout
 from ..modelfile import Model
-from .private.checks import tried_clipper
-from .private.choice import clipper_for
+from .private.choice import choose_path
 from .private.dp_sgd import DpSgd
 from .private.losses import Losses
 from .private.planned import Terms, terms_of
@@ -63,9 +62,10 @@ class TorchTask:
             each metric; a metric that is undefined here (an AUC on one class) is left out, and
             sites that leave it out do not count in its mean. The mean loss is always added as "loss".
         collate: makes a batch of a list of examples.
-        example_losses: ``example_losses(model, batch)``, every example's own loss, [B]; DP-SGD takes them where they
-            are given, and ``loss`` times the number of examples otherwise.
-        examples_at_once: how many examples DP-SGD puts through the module together; None: a step's all.
+        example_losses: ``example_losses(model, batch)``, one loss per example, [B], used by DP-SGD instead of
+            ``loss``. Passing it declares that neither the model nor this function mixes the examples of a batch, and
+            enables batched clipping. By default DP-SGD runs one example at a time, which is safe for any model.
+        examples_at_once: the largest number of examples in one pass of batched DP-SGD; None for no limit.
         train_function: replaces the SDK's loop: ``train_function(model, data, job)`` trains the
             module in place, calls ``job.report(steps)`` as it goes (the last value is the number of
             steps) and returns the number of examples and the metrics. It has to honour
@@ -151,15 +151,15 @@ class TorchTask:
         """As ``train``, by DP-SGD as ``job.privacy`` says (Abadi et al. 2016). No loss is told, since none is noised.
 
         Raises:
-            ConfigError: as ``private_terms``; or examples cannot be told apart in this model or loss, or it keeps
-                statistics of them.
+            ConfigError: as ``private_terms``; or the task keeps state between examples that cannot be restored.
         """
         terms = self.private_terms(job)
 
         def dp_sgd(module: nn.Module, data: Batches) -> Method:
-            tried_clipper(self.fresh().to(data.device), data, Losses(self.loss, self.example_losses), terms.privacy)
-            clipper = clipper_for(module, terms.privacy)
-            return DpSgd(module, data, self.loss, self.example_losses, terms, clipper, self.examples_at_once)
+            losses = Losses(self.loss, self.example_losses)
+            path = choose_path(self.fresh().to(data.device), data, losses, terms.privacy, self.examples_at_once)
+            clipper, per_example = path.build(module), path.losses.example_losses
+            return DpSgd(module, data, self.loss, per_example, terms, clipper, path.at_once, seed=job.seed)
 
         return self._trained(received, job, dp_sgd)
 

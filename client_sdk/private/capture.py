@@ -15,6 +15,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from ...errors import ConfigError
 from .gradients import Gradient, combined
+from .precision import full_precision
 from .rules import gradient, has_rule, require_separate
 
 _HALF = (torch.float16, torch.bfloat16)
@@ -81,8 +82,10 @@ def captured(
     with _watching(model, names, uses, size, view):
         summed = losses().sum()
     _check_uses(summed, names, uses)
+    if not uses or not summed.requires_grad:
+        return {}
     grads = torch.autograd.grad(summed, [use.edge for use in uses], allow_unused=True)
-    with torch.no_grad():
+    with torch.no_grad(), full_precision(summed.device):
         found = _gradients(uses, grads, size, view)
         return {name: combined(rules) for name, rules in found.items()}
 
@@ -113,7 +116,7 @@ def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: i
                 first = next(iter(own.values()))
                 raise ConfigError(
                     f"{first!r} lies in layer {path!r}, a {type(module).__name__}, which has no rule for DP-SGD",
-                    hint='freeze it, replace it, or set clipper = "functorch"',
+                    hint='freeze it, replace it, or use clipper = "auto" without shard and tp',
                 )
             if isinstance(module, nn.Embedding):
                 handles.append(module.register_forward_pre_hook(spread))

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from .gradients import Gradient, Nothing
+from .precision import full_precision
 
 Total = Callable[[Tensor], Tensor]
 
@@ -47,22 +48,27 @@ def clipped(
     ``total`` adds squared norms, [B] or with ``per_layer`` [K, B], over the ranks that hold shards of the same
     parameters. An example whose gradient is not finite counts as zero.
     """
-    with torch.no_grad():
-        one = next(iter(parameters.values()))
+    one = next(iter(parameters.values()))
+    with torch.no_grad(), full_precision(one.device):
         zeros_B = torch.zeros(size, device=one.device, dtype=torch.promote_types(one.dtype, torch.float32))
         found = {name: gradients.get(name) or Nothing(zeros_B, p.shape) for name, p in parameters.items()}
         squared = [gradient.squared() for gradient in found.values()]
         squared_KB = torch.stack(squared) if bound.per_layer else sum(squared, zeros_B)[None]
         norms_KB = total(squared_KB if bound.per_layer else squared_KB[0]).reshape(squared_KB.shape).sqrt()
-        finite_B = norms_KB.isfinite().all(0)
-        limit = bound.clip_norm / math.sqrt(len(norms_KB))
-        factors_KB = torch.where(finite_B, (limit / norms_KB).clamp(max=1), 0)
+        factors_KB, finite_B = clip_factors(norms_KB, bound)
         factors = factors_KB.expand(len(found), -1)
         sums = {
             name: _sum(gradient, factors_B, finite_B)
             for (name, gradient), factors_B in zip(found.items(), factors, strict=True)
         }
         return Clipped(sums, torch.linalg.vector_norm(norms_KB, dim=0))
+
+
+def clip_factors(norms_KB: Tensor, bound: Bound) -> tuple[Tensor, Tensor]:
+    """Return the factors for K groups of tensors that share the bound, [K, B], and which examples are finite, [B]."""
+    finite_B = norms_KB.isfinite().all(0)
+    limit = bound.clip_norm / math.sqrt(len(norms_KB))
+    return torch.where(finite_B, (limit / norms_KB).clamp(max=1), 0), finite_B
 
 
 def _sum(gradient: Gradient, factors_B: Tensor, finite_B: Tensor) -> Tensor:

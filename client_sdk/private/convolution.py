@@ -39,15 +39,13 @@ class Convolved:
         return torch.cat([_squared(patches_BGIT, grad_BGOT) for patches_BGIT, grad_BGOT in self._chunks()])
 
     def weighted(self, factors_B: Tensor) -> Tensor:
-        layer, dims = self.layer, self.grad_B.dim() - 2
-        grad_B = self.grad_B * factors_B.reshape(-1, *[1] * (dims + 1))
-        # the padding is in the input, and nothing was transposed
-        places = (layer.stride, [0] * dims, layer.dilation, False, [0] * dims, layer.groups)
-        weight = self.grad_B.new_empty(layer.weight.shape)
-        sums: Tensor = torch.ops.aten.convolution_backward(
-            grad_B, _padded(layer, self.input_B), weight, None, *places, [False, True, False]
-        )[1]
-        return sums
+        # Use the same patches as the norm. Convolution kernels may round differently (TF32, Winograd, FFT).
+        shape, groups = self.layer.weight.shape, self.layer.groups
+        sums_GOI = self.grad_B.new_zeros(groups, shape[0] // groups, shape[1:].numel())
+        scaled = replace(self, grad_B=self.grad_B * factors_B.reshape(-1, *[1] * (self.grad_B.dim() - 1)))
+        for patches_BGIT, grad_BGOT in scaled._chunks():
+            sums_GOI.baddbmm_(grad_BGOT.movedim(0, 2).flatten(2), patches_BGIT.movedim(0, 2).flatten(2).mT)
+        return sums_GOI.reshape(shape)
 
     def only(self, kept_B: Tensor) -> Convolved:
         return replace(self, input_B=self.input_B[kept_B], grad_B=self.grad_B[kept_B])
@@ -56,7 +54,7 @@ class Convolved:
         """Patches [b, groups, I, T] and output gradients [b, groups, O, T], some examples at a time."""
         groups = self.layer.groups
         kernel = self.layer.weight[0].numel() * groups
-        size = max(1, _CHUNK // max(1, kernel * self.grad_B[0, 0].numel()))
+        size = max(1, _CHUNK // max(1, kernel * self.grad_B.shape[2:].numel()))
         for start in range(0, len(self.grad_B), size):
             grad_B = self.grad_B[start : start + size]
             padded_B = _padded(self.layer, self.input_B[start : start + size])

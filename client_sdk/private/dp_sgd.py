@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
-import torch
 from torch import Tensor, nn
 
-from ..schedule import Indices
+from ..schedule import Indices, step_seed
 from ..torch_checkpoint import Progress
+from ..torch_random import isolated_randomness, seed_everything
 from ..torch_trainer import Batches, Loss
-from .checks import kept_buffers, require_unchanged
+from .accumulator import accumulate
+from .batching import MicroBatch, micro_batches
 from .clipper import Clipper, trainable
+from .clipping import Bound, Clipped
 from .losses import Losses
 from .mechanism import Mechanism
 from .noise import Noise
 from .planned import Terms
-from .sampling import PoissonSampler, virtual_batches
+from .sampling import PoissonSampler
 
 
 @dataclass(slots=True)
@@ -27,17 +29,19 @@ class DpSgd:
     """One round's steps: a Poisson sample, clipped gradients in parts, noise, and the public batch size below.
 
     Samples and noise come from the operating system, anew for each round and wherever training goes on from a
-    checkpoint; everything else random is the job's, as in plain training. Whatever follows, the optimizer and the
+    checkpoint; ``batching`` seeds dropout and data augmentation. Whatever follows, the optimizer and the
     proximal term, knows of the examples by the noised gradient alone.
 
     Attributes:
         module: in which all but its gradients is as the server knows it.
         data: the examples.
-        loss: the mean over a batch of the examples' own losses.
-        losses: the examples' own losses, [B], which then count instead; or None.
+        loss: the scalar loss of a batch.
+        losses: one loss per example, [B], used instead. Without it, examples are processed one at a time.
         terms: what the site agreed to.
         clipper: computes sums of clipped gradients.
         at_once: how many examples go through the module together; None: all that were drawn.
+        noise: the secret noise source.
+        seed: the job's public seed.
     """
 
     module: nn.Module
@@ -48,12 +52,11 @@ class DpSgd:
     clipper: Clipper
     at_once: int | None = None
     noise: Noise = field(default_factory=Noise)
+    seed: int = 0
     _mechanism: Mechanism = field(init=False)
-    _buffers: dict[str, Tensor] = field(init=False)
 
     def __post_init__(self) -> None:
         self._mechanism = Mechanism(self.terms, self.noise)
-        self._buffers = kept_buffers(self.module)
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
         """The steps that were charged for, each with a sample."""
@@ -66,11 +69,10 @@ class DpSgd:
         """The noised gradient; always 0 for the loss, which nothing noises.
 
         Raises:
-            ConfigError: training changes a buffer that leaves with the model, or the loss has a wrong shape.
+            ConfigError: the model writes state that cannot be restored, or the loss has a wrong shape.
         """
         parameters = trainable(self.module)
-        sums, within = self._clipped_sums(indices)
-        require_unchanged(self.module, self._buffers)
+        sums, within = self._clipped_sums(step, indices)
         deviation = self._mechanism.deviation(sum(parameter.numel() for parameter in parameters.values()))
         for name, parameter in parameters.items():
             gradient = self._mechanism.gradient(sums[name], deviation, step=step, name=name)
@@ -82,20 +84,15 @@ class DpSgd:
         """The bound of the next step."""
         return self._mechanism.clip_norm
 
-    def _clipped_sums(self, indices: Indices) -> tuple[dict[str, Tensor], int]:
-        """Over the parts of a step; how many gradients were within the bound."""
-        sums = {
-            name: torch.zeros_like(p, dtype=torch.promote_types(p.dtype, torch.float32))
-            for name, p in trainable(self.module).items()
-        }
-        bound, within = self._mechanism.bound, 0
-        for part in virtual_batches(indices, self.at_once or max(1, len(indices))):
-            batch, size = self.data.batch(part.tolist()), len(part)
-            clipped = self.clipper(partial(self._losses, batch, size), size, bound)
-            within += int((clipped.norms_B <= bound.clip_norm).sum())
-            for name, value in clipped.sums.items():
-                sums[name] += value
-        return sums, within
+    def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:
+        losses, device = Losses(self.loss, self.losses), self.data.device
 
-    def _losses(self, batch: Any, size: int) -> Tensor:
-        return Losses(self.loss, self.losses)(self.module, batch, size)
+        def clip(part: MicroBatch, bound: Bound) -> Clipped:
+            seed_everything(part.seed, device)
+            return self.clipper(partial(losses, self.module, part.batch, part.size), part.size, bound)
+
+        limit = 1 if self.losses is None else self.at_once or sys.maxsize
+        seed = step_seed(self.seed, step)
+        with isolated_randomness(seed, device):
+            parts = micro_batches(self.data, indices, limit, self.noise.secret, seed)
+            return accumulate(self.module, losses, trainable(self.module), parts, clip, self._mechanism.bound)

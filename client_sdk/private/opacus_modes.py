@@ -9,14 +9,16 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 import torch
-from opacus.grad_sample import GradSampleHooks, GradSampleHooksFastGradientClipping
+from opacus.grad_sample import GradSampleHooks
 from torch import Tensor, nn
 
 from ...errors import ConfigError
-from .clipper import trainable
+from .capture import single
+from .clipper import OnePass, trainable
 from .clipping import Bound, Clipped, clipped
 from .gradients import Gradient, Held
-from .rules import gradient, require_separate
+from .rules import require_separate
+from .state import frozen_statistics
 
 _FAILURES = (RuntimeError, ValueError, TypeError, AttributeError)
 _RECURRENT = (nn.RNNBase, nn.RNNCellBase, nn.MultiheadAttention)
@@ -35,8 +37,8 @@ class PerExample:
     _hooks: GradSampleHooks = field(init=False)
 
     def __post_init__(self) -> None:
-        _require_right(self.model, self.mode)
-        with _explained(self.mode):
+        with frozen_statistics(self.model), _explained(self.mode):
+            _require_right(self.model, self.mode)
             self._hooks = GradSampleHooks(self.model, loss_reduction="sum", force_functorch=self.mode == "functorch")
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: Bound) -> Clipped:
@@ -58,67 +60,13 @@ class PerExample:
                 raise ConfigError(
                     f"the layer of {name!r} does not see {size} rows for {size} examples: give it one each"
                 )
-            gradients[name] = Held(examples_B)
+            gradients[name] = Held(single(examples_B))
         return clipped(parameters, gradients, size, bound)
 
 
-@dataclass(slots=True)
-class Ghost:
-    """Norms from a first backward pass, and clipped sums from a second, of losses times factors (arXiv 2110.05679).
-
-    Raises:
-        ConfigError: Opacus refuses a layer, or is known to clip it wrongly.
-    """
-
-    model: nn.Module
-    _hooks: GradSampleHooksFastGradientClipping = field(init=False)
-
-    def __post_init__(self) -> None:
-        _require_right(self.model, "ghost")
-        with _explained("ghost"):
-            self._hooks = GradSampleHooksFastGradientClipping(self.model, loss_reduction="sum")
-        # Opacus' own norms of these are lost in rounding where gradients nearly cancel.
-        self._hooks.NORM_SAMPLERS = dict.fromkeys((nn.Linear, nn.Embedding, nn.Conv1d, nn.Conv2d, nn.Conv3d), _norms)
-
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: Bound) -> Clipped:
-        """Of ``size`` examples; ``losses`` runs the model and returns each one's loss, [B].
-
-        Raises:
-            ConfigError: ``losses`` gives their sum, Opacus cannot clip the model, or a gradient is not finite.
-        """
-        parameters = trainable(self.model)
-        with _explained("ghost"):
-            self._hooks.enable_hooks()
-            losses_B = losses()
-            if losses_B.shape != (size,):
-                raise ConfigError(
-                    'clipper "ghost" weighs every example\'s own loss: give the task example_losses',
-                    hint='or set clipper = "foedus"',
-                )
-            losses_B.sum().backward(retain_graph=True)  # type: ignore[no-untyped-call]
-            norms_B = self._hooks.get_norm_sample()
-            self._hooks.disable_hooks()
-        for parameter in parameters.values():
-            parameter.grad = None
-            vars(parameter).pop("_norm_sample", None)  # so that none is ever left over from a step before
-        factors_B = (bound.clip_norm / norms_B).clamp(max=1)
-        with _explained("ghost"):
-            (losses_B * factors_B).sum().backward()
-        sums = {}
-        for name, parameter in parameters.items():
-            sums[name], parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad, None
-            if not sums[name].isfinite().all():
-                raise ConfigError(
-                    f"the gradient of {name!r} is not finite, and ghost clipping cannot leave out an example",
-                    hint='set clipper = "foedus"',
-                )
-        return Clipped(sums, norms_B.detach())
-
-
-def _norms(layer: nn.Module, inputs: list[Tensor], grads: Tensor) -> dict[nn.Parameter, Tensor]:
-    """The norms of each example's gradients, [B], by foedus' rules."""
-    own = {name: parameter for name, parameter in layer.named_parameters(recurse=False) if parameter.requires_grad}
-    return {parameter: gradient(layer, name, inputs[0], grads).squared().sqrt() for name, parameter in own.items()}
+# Opacus' ghost clipping takes norms and sums from two backward passes, which round differently, and cannot drop a
+# non-finite example. OnePass computes both from the same pass.
+Ghost = OnePass
 
 
 def _require_right(model: nn.Module, mode: str) -> None:

@@ -9,9 +9,10 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from ...errors import ConfigError
 from .convolution import kernel_gradient
 from .gradients import Gradient, Held, Outer, Rows
+from .state import has_statistics
 
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
-_RULED = (nn.Linear, *_CONVOLUTIONS, nn.Embedding, nn.LayerNorm, nn.RMSNorm, nn.GroupNorm)
+_RULED = (nn.Linear, *_CONVOLUTIONS, nn.Embedding, nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _BatchNorm)
 _FORWARDS = {layer.forward for layer in _RULED}
 
 
@@ -44,6 +45,10 @@ def gradient(module: nn.Module, name: str, input_B: Tensor, grad_B: Tensor) -> G
         case nn.GroupNorm():
             normal = functional.group_norm(input_B, module.num_groups, eps=module.eps)
             return _scale(name, normal.movedim(1, -1), grad_B.movedim(1, -1), 1)
+        case _BatchNorm() if module.running_mean is not None and module.running_var is not None:
+            mean, variance = module.running_mean.to(input_B), module.running_var.to(input_B)
+            normal = functional.batch_norm(input_B, mean, variance, eps=module.eps)
+            return _scale(name, normal.movedim(1, -1), grad_B.movedim(1, -1), 1)
         case _:
             raise ConfigError(f"{type(module).__name__} has no rule for DP-SGD")
 
@@ -55,6 +60,8 @@ def require_separate(model: nn.Module) -> None:
         ConfigError: there is one.
     """
     for path, module in model.named_modules():
+        if has_statistics(module) and not module.training:
+            continue
         if isinstance(module, _BatchNorm):
             raise ConfigError(f"layer {path!r} is {type(module).__name__}, which mixes examples: use GroupNorm")
         if getattr(module, "track_running_stats", False):

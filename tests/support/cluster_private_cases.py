@@ -49,6 +49,7 @@ class Case:
     by_sequence: bool = False
     mistake: Mistake | None = None
     clipping: Clipping = "flat"
+    batched: bool = True
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,7 @@ class Group:
     def of(case: Case, num: int = NUM) -> Group:
         work = task(case.model, num)
         work = replace(work, tensor_parallel=BY_SEQUENCE) if case.by_sequence else work
+        work = replace(work, example_losses=example_losses) if case.batched else work
         data = Batches(work.train_data(), EXPECTED, work.collate, CPU)
         settings, mesh = ClusterSettings(micro_batch_size=AT_ONCE), make_mesh(case.layout, "cpu")
         return Group(work, build(work, mesh, settings, TRAINING, CPU, data.batch(range(2))), data)
@@ -89,6 +91,12 @@ class Group:
     @property
     def parameters(self) -> dict[str, torch.nn.Parameter]:
         return trainable(self.model.parts[0])
+
+
+def example_losses(model, batch):
+    logits, targets = model(batch[0]), batch[1]
+    losses = torch.nn.functional.cross_entropy(logits.flatten(0, -2), targets.flatten(), reduction="none")
+    return losses.view(len(targets), -1).mean(1)
 
 
 def found(cases: list[Case]) -> list[Found]:
@@ -126,12 +134,13 @@ def trained_on_few(layouts: list[ParallelLayout]) -> list[dict[str, np.ndarray]]
 def one_at_a_time(name: ModelName, clipping: Clipping) -> list[dict[str, np.ndarray]]:
     """The sums in one process, by autograd."""
     work = task(name)
-    model, examples = work.fresh(), work.train_data()
-    parameters = {key: p for key, p in model.named_parameters() if p.requires_grad}
+    examples, parameters = work.train_data(), trainable(work.fresh())
     sums = []
     for sample in SAMPLES:
         total = {key: np.zeros(tuple(p.shape)) for key, p in parameters.items()}
         for index in sample:
+            model = work.fresh().train(name != "cnn")  # BatchNorm uses its running statistics
+            parameters = trainable(model)
             grads = torch.autograd.grad(work.loss(model, work.collate([examples[index]])), list(parameters.values()))
             norms = np.array([float(grad.norm()) for grad in grads])
             limits = CLIP_NORM / (len(norms) ** 0.5 * norms if clipping == "per-layer" else np.linalg.norm(norms))

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-import random
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
+
+from ...torch_random import seed_everything, seed_torch
 
 
 def micro_seed(seed: int, step: int, micro_batch: int, what: str) -> int:
@@ -25,14 +25,12 @@ def micro_seed(seed: int, step: int, micro_batch: int, what: str) -> int:
 
 def block_seed(seed: int, block: int) -> int:
     """The seed of one block of the model in a micro-batch whose own seed is ``seed``."""
-    return _hashed(f"foedus/block-seed/{seed}/{block}")
+    return _hashed(f"foedus/block-seed/{seed}/{block}") | (seed >> 64 << 64)  # a wide secret seed stays wide
 
 
 def seed_process(seed: int, device: torch.device) -> None:
     """Seed torch, numpy and ``random``: a rank's process has no other user of them."""
-    _seed_torch(seed, device)
-    random.seed(seed)
-    np.random.seed(seed % (1 << 32))
+    seed_everything(seed, device)
 
 
 class BlockRandomness:
@@ -55,7 +53,7 @@ class BlockRandomness:
         """A micro-batch begins; with None, nothing is seeded."""
         self._seed, self._next = seed, self._first
         if seed is not None:
-            _seed_torch(seed, self._device)
+            seed_torch(seed, self._device)
 
     def block(self) -> int:
         """The number of the block that is being run; before any of this rank's, one less than the first."""
@@ -63,14 +61,8 @@ class BlockRandomness:
 
     def _enter(self, _block: nn.Module, _args: Any) -> None:
         if self._seed is not None:
-            _seed_torch(block_seed(self._seed, self._next), self._device)
+            seed_torch(block_seed(self._seed, self._next), self._device)
         self._next += 1
-
-
-def _seed_torch(seed: int, device: torch.device) -> None:
-    torch.default_generator.manual_seed(seed)
-    if device.type == "cuda":
-        torch.cuda.manual_seed(seed)
 
 
 def _hashed(text: str) -> int:

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from ....errors import ConfigError
 from ....plan import LocalTraining
+from ...private.state import ModelState
 from ...torch_optimizer import make_optimizer
 from ...torch_task import TorchTask
 from ..mesh import Mesh, make_mesh
@@ -54,7 +55,10 @@ def build(
     """
     _refuse(settings, mesh)
     model = task.fresh()
+    state = ModelState(model)
     blocks = find_blocks(model, task.blocks, model_inputs(task.loss, sample))
+    state.restore()  # under DP-SGD the sample must leave no trace in the model
+    del state
     sharing = Sharing()
     if mesh.layout.tp > 1:
         on_cpu = mesh if mesh.devices.device_type == "cpu" else make_mesh(mesh.layout, "cpu")

@@ -13,23 +13,24 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from ....errors import ConfigError
 from ....privacy.gaussian_noise import fresh_secret
-from ...private.checks import kept_buffers, require_unchanged, tried_clipper
-from ...private.choice import clipper_for
-from ...private.clipper import Clipper, OnePass, trainable
+from ...private.accumulator import accumulate
+from ...private.batching import MicroBatch, micro_batches
+from ...private.choice import choose_path
+from ...private.clipper import Clipper, trainable
+from ...private.clipping import Bound, Clipped
 from ...private.losses import Losses
 from ...private.mechanism import Mechanism
 from ...private.noise import Noise
 from ...private.planned import Terms
-from ...private.sampling import PoissonSampler, virtual_batches
-from ...schedule import Indices
+from ...private.sampling import PoissonSampler
+from ...schedule import Indices, step_seed
 from ...torch_checkpoint import Progress
 from ...torch_task import TorchTask
 from ...torch_trainer import Batches
 from ..agreement import from_rank_0
 from ..mesh import Mesh
-from ..model.randomness import micro_seed, seed_process
+from ..model.randomness import seed_process
 from ..monitor.observe import Advice
 from ..parallel.clip import local
 from ..parallel.clipped_parts import PartClipper, tensor_dim
@@ -52,10 +53,10 @@ class PrivateDescent:
         data: the site's examples, the same on every rank.
         seed: the job's, for all that is random but need not be secret.
         terms: what the site agreed to.
-        at_once: how many examples go through the model together.
+        at_once: the largest number of examples in one forward pass on the batched path.
 
     Raises:
-        ConfigError: the examples cannot be told apart in the model or its loss, or it cannot be clipped in this layout.
+        ConfigError: as ``choose_path``.
     """
 
     def __init__(
@@ -63,12 +64,16 @@ class PrivateDescent:
     ) -> None:
         if not isinstance(model.engine, WholeModel):
             raise AssertionError("pipelines are refused before they are laid out")
-        self._engine, self._mesh, self._data, self._seed, self._at_once = model.engine, model.mesh, data, seed, at_once
+        self._engine, self._mesh, self._data, self._seed = model.engine, model.mesh, data, seed
         self._module = model.parts[0]
-        self._losses = Losses(task.loss, task.example_losses)
-        self._clipper = self._tried_clipper(task.fresh(), terms)
+        sharded = self._mesh.layout.tp > 1 or self._mesh.layout.shard
+        losses = Losses(task.loss, task.example_losses)
+        path = choose_path(task.fresh(), replace(data, device=CPU), losses, terms.privacy, at_once, sharded=sharded)
+        limit = torch.tensor(path.at_once)
+        dist.all_reduce(limit, dist.ReduceOp.MIN)  # the probe may round differently on different machines
+        self._losses, self._at_once = path.losses, int(limit)
+        self._clipper: Clipper = PartClipper(self._module, self._mesh) if sharded else path.build(self._module)
         self._parameters = trainable(self._module)
-        self._buffers = kept_buffers(self._module)
         sampling, noise = from_rank_0(lambda: (fresh_secret(), fresh_secret()), "drawing a secret")
         self._sampler = PoissonSampler(terms.num_examples, terms.sampling_probability, sampling)
         self._mechanism = Mechanism(terms, Noise(noise))
@@ -84,10 +89,9 @@ class PrivateDescent:
         """As ``Method``; always 0 for the loss, which nothing noises.
 
         Raises:
-            ConfigError: training changes a buffer that leaves with the model.
+            ConfigError: the model writes state that cannot be restored.
         """
         sums, within = self._clipped_sums(step, indices)
-        require_unchanged(self._module, self._buffers)
         deviation = self._mechanism.deviation(sum(parameter.numel() for parameter in self._parameters.values()))
         for name, parameter in self._parameters.items():
             shard = _shard(parameter, self._mesh)
@@ -106,41 +110,38 @@ class PrivateDescent:
 
     def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:
         """This rank's pieces of the sums over all replicas; how many gradients were within the bound."""
-        sums = {
-            name: torch.zeros_like(local(p), dtype=torch.promote_types(p.dtype, torch.float32))
-            for name, p in self._parameters.items()
-        }
-        within = torch.zeros((), dtype=torch.float64, device=self._data.device)
-        bound, self.data_seconds = self._mechanism.bound, 0.0
-        for number, part in enumerate(self._parts(indices)):
-            place = number * self._mesh.layout.dp + self._mesh.dp_rank
-            losses = partial(self._forward, self._batch(step, place, part), len(part))
-            with self._engine.around():
-                self._engine.randomness.begin(micro_seed(self._seed, step, place, "model"))
-                clipped = self._clipper(losses, max(1, len(part)), bound)
-            within += (clipped.norms_B[: len(part)] <= bound.clip_norm).sum()
-            for name, value in clipped.sums.items():
-                sums[name] += value
+        shards = {name: local(parameter) for name, parameter in self._parameters.items()}
+        parts = self._parts(step, indices)
+        sums, count = accumulate(self._module, self._losses, shards, parts, self._clip, self._mechanism.bound)
+        within = torch.tensor(count, device=self._data.device)
         if self._mesh.layout.dp > 1:
             dist.all_reduce(within, group=self._mesh.dp_group)
             if not self._mesh.layout.shard:
                 _add_up(sums.values(), self._mesh.dp_group)
         return sums, int(within)
 
-    def _parts(self, indices: Indices) -> list[Indices]:
-        """This replica's share; where weights are sharded, all have as many parts, some of them empty."""
-        layout = self._mesh.layout
-        parts = virtual_batches(indices[self._mesh.dp_rank :: layout.dp], self._at_once)
-        most = len(virtual_batches(indices[:: layout.dp], self._at_once)) if layout.shard else len(parts)
-        return parts + [indices[:0]] * (most - len(parts))
+    def _parts(self, step: int, indices: Indices) -> Iterator[MicroBatch]:
+        """Yield this replica's share. With sharded weights, add empty parts until all replicas have finished."""
+        share = indices[self._mesh.dp_rank :: self._mesh.layout.dp]
+        seed = step_seed(self._seed, step)
+        load = partial(micro_batches, self._data, limit=self._at_once, secret=self._mechanism.noise.secret, seed=seed)
+        parts, self.data_seconds = load(share), 0.0
+        while True:
+            began = time.perf_counter()
+            part = next(parts, None)
+            self.data_seconds += time.perf_counter() - began
+            active = torch.tensor(int(part is not None), device=self._data.device)
+            if self._mesh.layout.shard:
+                dist.all_reduce(active, group=self._mesh.dp_group)
+            if not active:
+                return
+            yield part or replace(next(load(indices[:1])), size=0)
 
-    def _batch(self, step: int, place: int, part: Indices) -> Any:
-        """The examples of a part; of an empty one any, which is then not counted."""
-        began = time.perf_counter()
-        seed_process(micro_seed(self._seed, step, place, "data"), self._data.device)
-        batch = self._data.batch(part.tolist() or [0])
-        self.data_seconds += time.perf_counter() - began
-        return batch
+    def _clip(self, part: MicroBatch, bound: Bound) -> Clipped:
+        seed_process(part.seed, self._data.device)
+        with self._engine.around():
+            self._engine.randomness.begin(part.seed)
+            return self._clipper(partial(self._forward, part.batch, part.size), max(1, part.size), bound)
 
     def _forward(self, batch: Any, size: int) -> Tensor:
         """The examples' losses or their sum; 0 for an empty part."""
@@ -148,18 +149,6 @@ class PrivateDescent:
             losses = self._losses(self._engine.module, batch, max(1, size))
         whole = losses.full_tensor() if isinstance(losses, DTensor) else losses
         return whole if size else whole * 0
-
-    def _tried_clipper(self, whole: nn.Module, terms: Terms) -> Clipper:
-        """What clips in this layout, after trying the model in one piece."""
-        clipper = tried_clipper(whole, replace(self._data, device=CPU), self._losses, terms.privacy)
-        if self._mesh.layout.tp == 1 and not self._mesh.layout.shard:
-            return clipper_for(self._module, terms.privacy)
-        if not isinstance(clipper, OnePass):
-            raise ConfigError(
-                f"clipper = {terms.privacy.clipper!r} cannot clip this model over tp or with shard = true",
-                hint='set clipper = "auto" and freeze or replace layers without a rule, or choose a layout of dp alone',
-            )
-        return PartClipper(self._module, self._mesh)
 
 
 def _shard(parameter: nn.Parameter, mesh: Mesh) -> int:

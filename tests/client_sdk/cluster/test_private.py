@@ -32,6 +32,13 @@ OTHERS = [
     Case(L(tp=2), "cnn-grouped"),
     Case(L(dp=2, shard=True), "cnn-grouped"),
     Case(L(tp=2), clipping="per-layer"),
+    Case(L(dp=2, shard=True), "ragged"),
+    Case(L(dp=2, shard=True), "cnn"),
+    Case(L(dp=2), "cnn-counting"),
+    Case(L(dp=2), "ragged", batched=False),
+    Case(L(dp=2, shard=True), "cnn-counting", batched=False),
+    Case(L(dp=2, shard=True), "adapted", batched=False),
+    Case(L(tp=2), batched=False),
 ]
 WRONG_SUMS = [
     Case(L(tp=2), mistake="replicas of a weight counted twice"),
@@ -144,7 +151,7 @@ def site_task(site: Round) -> Task:
 
 
 def test_a_site_goes_on_by_dp_sgd_after_a_rank_was_killed_and_tells_no_loss(tmp_path: Path) -> None:
-    site = Round(tmp_path, {"dp": 2}, faults=((1, 1, "step", 20),))
+    site = Round(tmp_path, {"dp": 2}, faults=((1, 1, "step", 30),))
     task = site_task(site)
     received = task.initial(1)
     result = trained(task, received, private_job(checkpoints=tmp_path / "checkpoints"))

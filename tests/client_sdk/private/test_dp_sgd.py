@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from foedus.client_sdk.losses import RegressionLoss
 from foedus.client_sdk.private.dp_sgd import DpSgd
 from foedus.client_sdk.private.sampling import PoissonSampler
 from foedus.client_sdk.task import TrainingJob, trained
@@ -16,7 +17,7 @@ from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.privacy.accounting.prices import epsilon
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
 
 NUM, FEATURES = 40, 4
@@ -71,12 +72,12 @@ def clipped_by_hand(work: TorchTask, clip_norm: float) -> np.ndarray:
 
 @pytest.mark.parametrize("at_once", [None, 7])
 def test_a_step_is_the_sum_of_clipped_gradients_over_the_public_batch(at_once: int | None) -> None:
-    work = task(examples_at_once=at_once)
+    work = task(examples_at_once=at_once, example_losses=RegressionLoss().per_example)
     assert np.allclose(moved(work, job()), clipped_by_hand(work, 0.5), atol=1e-6)
 
 
 def test_noise_has_its_deviation_over_the_public_batch_and_is_new_each_time() -> None:
-    wide = task(model=lambda: nn.Linear(FEATURES, 1), loss=lambda model, batch: 0 * squares(model, batch))
+    wide = task(example_losses=lambda model, batch: 0 * model(batch[0])[:, 0])
     order = job({"noise_multiplier": 3.0, "clip_norm": 2.0})
     draws = np.concatenate([moved(wide, order) for _ in range(120)])
     assert draws.std() == pytest.approx(3.0 * 2.0 / NUM, rel=0.15)
@@ -188,28 +189,12 @@ def test_a_resumed_round_draws_new_noise(tmp_path: Path) -> None:
     assert not np.array_equal(*ends)
 
 
-class Remembers(nn.Module):
-    """Keeps the mean of what it saw in a buffer, which would leave with the model, or tell the next steps of it."""
-
-    def __init__(self, *, persistent: bool = True) -> None:
-        super().__init__()
-        self.head = nn.Linear(FEATURES, 1)
-        self.register_buffer("seen", torch.zeros(FEATURES), persistent)
-
-    def forward(self, x: Tensor) -> Tensor:
-        if self.training:
-            self.seen += x.mean(0).detach()
-        return self.head(x)
-
-
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"model": lambda: nn.Sequential(nn.Linear(FEATURES, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))}, "GroupNorm"),
-        ({"model": Remembers}, "buffer 'seen' changes in training"),
-        ({"model": lambda: Remembers(persistent=False)}, "buffer 'seen' changes in training"),
-        ({"loss": lambda model, batch: squares(model, batch) * len(batch[0])}, "is not the mean of each one's own"),
-        ({"loss": lambda model, batch: (model(batch[0]) - batch[1]).square().squeeze(1)}, "expected one number"),
+        ({"model": lambda: nn.BatchNorm1d(FEATURES, track_running_stats=False)}, "without running statistics"),
+        ({"loss": lambda model, batch: model(batch[0]) * batch[0]}, "expected one number"),
+        ({"example_losses": squares}, "expected one for each example"),
         ({"train_function": lambda model, data, job: (1, {})}, "trains by its own function"),
         ({"train_data": list}, "no examples"),
     ],
@@ -217,27 +202,3 @@ class Remembers(nn.Module):
 def test_what_would_silently_be_wrong_is_refused(changes: dict, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         moved(task(**changes), job())
-
-
-def noughts() -> nn.Module:
-    """A model that gives all examples the same loss."""
-    model = nn.Linear(FEATURES, 2)
-    nn.init.zeros_(model.weight)
-    nn.init.zeros_(model.bias)
-    return model
-
-
-def test_class_weights_are_refused_and_the_task_s_own_losses_taken() -> None:
-    """Normed over the batch, one example's weight changes the others' losses; also where classes come one by one."""
-    weights = torch.tensor([1.0, 20.0])
-    labels = (torch.arange(NUM) > NUM * 3 // 4).long()
-    data = TensorDataset(examples().tensors[0], labels)
-    weighted = {
-        "model": noughts,
-        "train_data": lambda: data,
-        "loss": lambda model, batch: cross_entropy(model(batch[0]), batch[1], weights),
-    }
-    with pytest.raises(ConfigError, match="mean of each one's own"):
-        moved(task(**weighted), job())
-    own = {"example_losses": lambda model, batch: cross_entropy(model(batch[0]), batch[1], weights, reduction="none")}
-    assert np.abs(moved(task(**weighted, **own), job())).max() > 0

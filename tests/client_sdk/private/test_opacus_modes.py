@@ -10,7 +10,7 @@ import torch
 from foedus.client_sdk.private.choice import clipper_for
 from foedus.client_sdk.private.clipper import OnePass
 from foedus.client_sdk.private.clipping import Bound
-from foedus.client_sdk.private.opacus_modes import Ghost, PerExample
+from foedus.client_sdk.private.opacus_modes import PerExample
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy
 from opacus.layers import DPLSTM
@@ -92,7 +92,7 @@ def test_auto_is_the_clipper_that_has_rules() -> None:
     assert isinstance(clipper_for(models.Scaled(), privacy("auto")), PerExample)
 
 
-@pytest.mark.parametrize("mode", ["hooks", "functorch"])
+@pytest.mark.parametrize("mode", ["hooks", "functorch", "ghost"])
 def test_an_example_that_is_not_finite_counts_as_zero(mode: str) -> None:
     model, inputs, labels = built(models.convolutions, IMAGES)
     inputs[2] = torch.inf
@@ -101,23 +101,14 @@ def test_an_example_that_is_not_finite_counts_as_zero(mode: str) -> None:
     assert error(got.sums, expected) <= 1e-5
 
 
-def test_ghost_fails_where_an_example_is_not_finite() -> None:
-    model, inputs, labels = built(models.convolutions, IMAGES)
-    inputs[2] = torch.inf
-    with pytest.raises(ConfigError, match="cannot leave out an example"):
-        Ghost(model)(each(model, inputs, labels), len(inputs), Bound(0.5))
-
-
 @pytest.mark.parametrize(
     ("clipper", "build", "word"),
     [
         ("hooks", models.Attention, "moves the padding row of layer 'table'"),
-        ("ghost", models.Attention, "moves the padding row of layer 'table'"),
-        ("ghost", Untied, "Parameter tying is not supported"),
         ("functorch", lambda: nn.Sequential(nn.EmbeddingBag(11, 11)), "take the mean of its rows"),
         ("auto", lambda: nn.Sequential(nn.Embedding(11, 8), nn.GRU(8, 8)), "'1' is GRU"),
         ("auto", lambda: nn.Sequential(nn.Embedding(11, 8), nn.MultiheadAttention(8, 2)), "'1' is MultiheadAttention"),
-        ("hooks", lambda: nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)), "GroupNorm"),
+        ("hooks", lambda: nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4, track_running_stats=False)), "GroupNorm"),
     ],
 )
 def test_what_would_be_wrong_is_refused_by_name(clipper: str, build: Callable[[], nn.Module], word: str) -> None:
@@ -129,11 +120,3 @@ def test_what_would_be_wrong_is_refused_by_name(clipper: str, build: Callable[[]
 def test_the_mend_for_recurrent_layers_is_one() -> None:
     fixed = ModuleValidator.fix(nn.Sequential(nn.Embedding(11, 8), nn.LSTM(8, 8)))
     assert isinstance(clipper_for(fixed, privacy("auto")), PerExample)
-
-
-def test_ghost_needs_every_loss_and_has_one_bound() -> None:
-    model, inputs, labels = built(models.convolutions, IMAGES)
-    with pytest.raises(ConfigError, match="example_losses"):
-        Ghost(model)(lambda: models.summed_loss(model, inputs, labels), len(inputs), Bound(1.0))
-    with pytest.raises(ConfigError, match="one bound"):
-        clipper_for(model, privacy("ghost", "per-layer"))

@@ -1,0 +1,98 @@
+"""Build micro-batches in which no example's input or random numbers depend on another example.
+
+Every example is collated alone, so padding and mixup in a collate function see no other example.
+
+Random numbers need the same care. If all examples drew from one stream whose seed the server knows, adding an example
+would shift the dropout masks of all later ones. A single example's forward pass is therefore seeded from its own
+contents. Loading and batched forward passes use secret seeds, which make the draws independent of position.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map
+from torch.utils.data import default_collate
+
+from ..schedule import Indices
+from ..torch_random import seed_everything
+from ..torch_trainer import Batches
+from .sampling import virtual_batches
+
+_STACKING = (default_collate, torch.tensor, torch.stack)  # collate functions known to keep examples separate
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatch:
+    """A collated batch, its number of examples, and the seed for its forward pass."""
+
+    batch: Any
+    size: int
+    seed: int
+
+
+def micro_batches(data: Batches, indices: Indices, limit: int, secret: bytes, seed: int) -> Iterator[MicroBatch]:
+    """Yield the examples in batches of equal shape. This reseeds the process's generators.
+
+    Args:
+        data: the examples and their collate function.
+        indices: the examples to load.
+        limit: the largest batch size; must not depend on the data.
+        secret: at most 64 bytes that the server does not know.
+        seed: a public number that differs from step to step.
+    """
+
+    def derive(purpose: str, index: int, size: int = 32) -> int:
+        label = f"foedus/dp-sgd/{purpose}/{seed}/{index}".encode()
+        return int.from_bytes(hashlib.blake2b(label, key=secret, digest_size=size).digest())
+
+    def load(index: int) -> Any:
+        seed_everything(derive("data", index, 8), data.device)
+        return data.batch([index])
+
+    for part in virtual_batches(indices, limit):
+        members = part.tolist()
+        if limit == 1:
+            batch = load(members[0])
+            yield MicroBatch(batch, 1, _hash_contents(batch, seed))
+        elif data.collate in _STACKING:
+            seed_everything(derive("data", members[0]), data.device)
+            yield MicroBatch(data.batch(members), len(members), derive("model", members[0]))
+        else:
+            for number, group in enumerate(group_by_shape([load(index) for index in members])):
+                yield MicroBatch(concatenate(group), len(group), derive("model", members[number]))
+
+
+def group_by_shape(singles: Sequence[Any]) -> list[list[Any]]:
+    """Group one-example batches that can be concatenated without padding."""
+    groups: dict[Hashable, list[Any]] = {}
+    for number, single in enumerate(singles):
+        leaves, structure = tree_flatten(single)
+        stackable = all(isinstance(leaf, Tensor) and leaf.shape[:1] == (1,) for leaf in leaves)
+        key = (str(structure), *((leaf.shape, leaf.dtype) for leaf in leaves)) if stackable else number
+        groups.setdefault(key, []).append(single)
+    return list(groups.values())
+
+
+def concatenate(group: Sequence[Any]) -> Any:
+    """Join one group of ``group_by_shape`` into a batch."""
+    return group[0] if len(group) == 1 else tree_map(lambda *leaves: torch.cat(leaves), *group)
+
+
+def _hash_contents(batch: Any, seed: int) -> int:
+    """Derive a seed from the batch. Contents of other types are skipped, which is safe: equal seeds leak nothing."""
+    digest = hashlib.sha256(str(seed).encode())
+    for leaf in tree_leaves([batch, getattr(batch, "__dict__", None)]):
+        if isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_nested:
+            digest.update((leaf.float() if leaf.dtype == torch.bfloat16 else leaf).numpy(force=True).tobytes())
+        elif isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
+            digest.update(leaf.tobytes())
+        elif isinstance(leaf, (str, bytes, int, float)):
+            digest.update(repr(leaf).encode())
+    return int.from_bytes(digest.digest()[:8])
