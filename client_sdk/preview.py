@@ -36,6 +36,7 @@ from .evaluation import evaluate_task
 from .holds import words_hold
 from .home import SiteHome
 from .ledger.entries import Use
+from .ledger.statement import compute_guarantee, group_private_runs
 from .loading import InstalledTask, load_tasks
 from .outbound import update_blocks
 from .peers.previewing import parcel_holds, preview_exchange
@@ -117,6 +118,7 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
         "holds": _holds(gossip, rehearsal),
         "epsilon": epsilon_of(rehearsal.session) if rehearsal else None,
         "charge": _charge(accounts, use) if use else None,
+        "privacy_report": _build_privacy_report(use, policy, wanted) if use and wanted else None,
         "ready": asdict(Ready(Work(RUN, 1, Phase.PREPARE), model_sha256)) if wanted and _prepares(wanted) else None,
         "secure": list(rehearsal.messages) if rehearsal else [],
         "tensors": [
@@ -196,6 +198,13 @@ def _upload(
     if rehearsal is None:
         return header
     return replace(header, num_examples=0, num_steps=0, metrics={}, masked=rehearsal.masked)
+
+
+def _build_privacy_report(use: Use, policy: Policy, plan: Plan) -> dict[str, Any] | None:
+    """Return the report's figures after the first training, or None if the run has no noise to report."""
+    if plan.evaluation.privacy is None and not group_private_runs([use]):
+        return None
+    return {"run": RUN, "round": 1} | compute_guarantee([use], policy.limits_of(use.dataset)).to_json()
 
 
 def _charge(accounts: Accounts, use: Use) -> dict[str, Any]:

@@ -12,10 +12,14 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
-import torch
-from torch import Tensor, nn
-from torch.nn.functional import binary_cross_entropy_with_logits
-from torch.utils.data import TensorDataset
+
+from ...extras import explain_imports
+
+with explain_imports():
+    import torch
+    from torch import Tensor, nn
+    from torch.nn.functional import binary_cross_entropy_with_logits
+    from torch.utils.data import TensorDataset
 
 from ...client_sdk.torch_task import TorchTask
 from ...modelfile import Model

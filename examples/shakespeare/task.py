@@ -14,8 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from ...extras import explain_imports
+
+with explain_imports():
+    from torch import Tensor, nn
+    from torch.nn.functional import cross_entropy
 
 from ...client_sdk.torch_task import TorchTask
 from ...simulations.datasets.shakespeare import PACKAGE, speaking_roles

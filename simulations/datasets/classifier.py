@@ -6,10 +6,13 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
-import torch
-from torch import nn
-from torch.nn.functional import cross_entropy
-from torch.utils.data import TensorDataset
+from ...extras import explain_imports
+
+with explain_imports():
+    import torch
+    from torch import nn
+    from torch.nn.functional import cross_entropy
+    from torch.utils.data import TensorDataset
 
 from ...client_sdk.torch_task import TorchTask
 from .images import CLASSES, Labelled, images

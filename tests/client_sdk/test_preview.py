@@ -18,6 +18,7 @@ from foedus.protos.messages import (
     Hello,
     ParcelTaken,
     Phase,
+    PrivacyReport,
     Ready,
     Refusal,
     SecureMessage,
@@ -85,7 +86,7 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
     """A kind of message or a field that is added later is missed here."""
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=None)
     kinds = {"hello": Hello, "heartbeat": Heartbeat, "refusal": Refusal, "evaluation": Evaluation}
-    under_other_plans = {SecureMessage, Ready, Delivery, ParcelTaken}  # the last two say who has sent what to whom
+    under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken}
     assert {*kinds.values(), *under_other_plans} == set(SiteMessage.__args__)
     for key, kind in {**kinds, "upload": UploadHeader}.items():
         assert set(shown[key]) == {field.name for field in fields(kind)}, key
@@ -188,6 +189,8 @@ def train(""",
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=plan)
     charge = shown["charge"]
     assert charge["epsilon"] == charge["epsilon_after"] == pytest.approx(0.7945, abs=1e-4)
+    assert set(shown["privacy_report"]) == {field.name for field in fields(PrivacyReport)}
+    assert shown["privacy_report"]["training_epsilon"] == charge["epsilon"]
     assert "neighbours: add or remove one" in charge["says"]
     assert shown["upload"]["metrics"] == {}
     assert shown["evaluation"] is None  # its metrics have no noise
