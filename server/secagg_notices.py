@@ -29,8 +29,9 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         "info",
     )
     visible = ["the aggregate and the models", "who took part", "each site's step count"]
-    if plan.evaluation.every:
-        visible.append("each site's evaluation metrics")
+    if plan.evaluation.every and plan.evaluation.protection == "none":
+        kind = "noised" if plan.evaluation.privacy else "exact"
+        visible.append(f"each site's {kind} evaluation metrics (see evaluation.protection)")
     yield Notice(
         "secagg_not_protected",
         f"Secure aggregation does not hide: {'; '.join(visible)}; an update that dominates the sum; the difference "

@@ -52,6 +52,11 @@ async def test_default_sites_without_roster_key_run_twice_from_one_model(trial, 
             assert ("secagg_repeated_start" in notices) == repeated
     assert ("from 2 to 3" in notices.get("secagg_plan_adjusted", "")) == (num_sites == 3)
     assert "secagg_cohort_changed" not in notices
+    assert ("secagg_mixed_models" in notices) == ("buffer" in settings)
+    assert f"only {num_sites} sites" in notices["secagg_small_cohort"]
+    report = render(details(await trial.local.ended(run)))
+    assert f"their sum over at least {num_sites} sites" in report
+    assert "does not verify the roster" in report
     assert not any(home.roster_key.exists() for home in homes)
 
 
