@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal
@@ -18,11 +18,14 @@ from .private.choice import choose_path
 from .private.dp_sgd import DpSgd
 from .private.losses import Losses
 from .private.planned import Terms, terms_of
+from .private.state import ModelState
 from .schedule import counting_steps
 from .task import LocalResult, Measurement, TrainingJob, no_check
 from .torch_checkpoint import Checkpoint
+from .torch_evaluation import evaluate_separately
 from .torch_module import layout_of_module, load_model, model_of_module
 from .torch_random import isolated_randomness
+from .torch_split import fingerprint_split
 from .torch_trainer import Batches, Collate, Descent, Examples, Loss, Method, mean_loss, mode, train_module
 
 BUILD_SEED = 0
@@ -180,6 +183,22 @@ class TorchTask:
         module = self._loaded(model)
         with mode(module, training=False), torch.no_grad():
             return self.measured(module, examples, self.checked_device, check)
+
+    def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
+        """Yield ``loss`` and ``metrics`` of each held-out example alone, for private evaluation."""
+        module, examples, device = self._loaded(model), self.test_data(), self.checked_device
+        return evaluate_separately(
+            module,
+            ModelState(module, self.loss, self.metrics),
+            () if examples is None else sized(examples, self.name),
+            lambda single: self.measured(module, single, device, no_check).metrics,
+        )
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """Return a digest of the held-out examples, or "" if one of them is also a training example."""
+        with isolated_randomness(BUILD_SEED, torch.device("cpu")):
+            held_out = self.test_data()
+            return fingerprint_split(self.train_data(), () if held_out is None else held_out, check)
 
     def measured(
         self, model: Callable[..., Any], examples: Examples, device: torch.device, check: Callable[[], None]

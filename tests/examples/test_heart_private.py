@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError
+from foedus.examples import heart
 from foedus.examples.heart.baseline import heart_plan, quality, simulated
 from foedus.examples.heart.data import HOSPITALS
 from foedus.examples.heart.demo import plan_for, run
@@ -21,10 +23,12 @@ def test_privacy_costs_hardly_any_accuracy() -> None:
     assert quality(simulated(0, plan), 0).accuracy > quality(without, 0).accuracy - 0.06
 
 
-def test_the_private_plan_is_masked_and_lets_no_metrics_out() -> None:
+def test_the_private_plan_is_masked_and_evaluates_privately() -> None:
     plan = plan_for(None, None, None, private=True)
     assert plan == heart_plan("private_plan")
-    assert (plan.protection, plan.evaluation.every) == ("masks", 0)
+    assert (plan.protection, plan.evaluation.protection) == ("masks", "masks")
+    assert plan.evaluation.privacy.target_epsilon == 8
+    assert "[secure]" not in (Path(heart.__file__).parent / "private_plan.toml").read_text()
     assert plan.example_privacy is not None
     assert (plan.example_privacy.target_epsilon, plan.example_privacy.delta) == (8.0, 1e-5)
 
@@ -37,10 +41,17 @@ def test_the_command_reads_the_environment_and_lets_no_attacker_be_private() -> 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_each_hospital_spends_its_budget_and_no_more(tmp_path: Path) -> None:
+def test_each_hospital_spends_its_budget_and_no_more(tmp_path: Path, capsys) -> None:
     path = tmp_path / "result.json"
-    run(rounds=None, split=0, keep=None, json_file=path, private=True)
+    run(rounds=None, split=0, keep=tmp_path / "homes", json_file=path, private=True)
     result = json.loads(path.read_text())
     assert result["accuracy"] > result["privacy"]["accuracy_without"] - 0.06
     assert result["privacy"]["spent"].keys() == set(HOSPITALS)
     assert all(7.9 < epsilon <= 8 for epsilon in result["privacy"]["spent"].values())
+    assert 0 < abs(result["evaluation"]["accuracy"] - result["accuracy"]) < 0.04
+    sentence = capsys.readouterr().out.partition("\nrun: ")[2].partition(" (this run")[0]
+    assert sentence.count("ε = 7.99") == 2
+    assert sentence in (tmp_path / "homes" / "report.html").read_text()
+    for home in (tmp_path / "homes" / hospital for hospital in HOSPITALS):
+        assert "secure" not in tomllib.loads((home / "policy.toml").read_text())
+        assert f"heart: {sentence}\n" in CliRunner().invoke(root, ["ledger", "show", "--home", str(home)]).stdout

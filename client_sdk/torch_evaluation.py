@@ -1,0 +1,36 @@
+"""Per-example metrics of a torch module, each independent of every other example."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+
+import torch
+from torch import nn
+
+from ..logs import log_event
+from .private.state import ModelState
+from .torch_trainer import Examples, mode
+
+log = logging.getLogger(__name__)
+
+
+def evaluate_separately(
+    module: nn.Module, state: ModelState, examples: Examples, measure: Callable[[Examples], Mapping[str, float]]
+) -> Iterator[Mapping[str, float]]:
+    """Call ``measure`` on one example at a time, restoring ``state`` after each.
+
+    An example that raises yields no metrics, since a failed evaluation would reveal it. The first error is logged.
+    """
+    failed = False
+    for index in range(len(examples)):
+        try:
+            with mode(module, training=False), torch.no_grad():
+                metrics = measure(torch.utils.data.Subset(examples, [index]))  # type: ignore[arg-type]
+        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+            if not failed:
+                log_event(log, "example_not_evaluated", logging.WARNING, error)
+            failed, metrics = True, {}
+        state.restore()
+        yield metrics
+    state.verify()
