@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import io
 import sys
 
 import click
@@ -62,8 +63,8 @@ def main() -> None:
     try:
         root.main(standalone_mode=False)
     except click.ClickException as error:
-        error.message = "\n".join(map(escape, error.message.split("\n")))
-        error.show()
+        error.show(usage := io.StringIO())
+        echo(usage.getvalue().rstrip("\n"), err=True)
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt):
         echo("stopped", err=True)

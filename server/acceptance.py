@@ -13,6 +13,8 @@ from ..privacy.site_privacy import with_noise
 from ..privacy.site_privacy_checks import require_model_for_site_privacy
 from .judging import require_coherent
 
+MAX_COUNT = (1 << 32) - 1
+
 
 def accepted_plan(plan: Plan) -> Plan:
     """The plan as it is run: with a cohort that can be masked, and the noise that its privacy asks for.
@@ -20,9 +22,18 @@ def accepted_plan(plan: Plan) -> Plan:
     Raises:
         ConfigError: it asks for what cannot be done.
     """
+    _check_counts(plan)
     plan = fit_cohort_to_masks(plan)
     require_coherent(plan)
     return with_noise(plan)
+
+
+def _check_counts(plan: Plan) -> None:
+    """Refuse counts that an assignment cannot carry. ``Plan`` accepts them, so that stored plans stay readable."""
+    for key in ("training.epochs", "training.steps", "training.batch_size", "secure.examples_per_weight"):
+        table, name = key.split(".")
+        if (count := getattr(getattr(plan, table), name) or 0) > MAX_COUNT:
+            raise ConfigError(f"{key} is {count}, expected at most {MAX_COUNT}")
 
 
 def require_model_for(plan: Plan, path: Path) -> None:

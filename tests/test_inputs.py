@@ -19,6 +19,7 @@ from foedus.output import echo, table
 from foedus.plan import Plan
 from foedus.privacy.analytics.query import Query
 from foedus.protos.invitation import Invitation, read_invitation
+from foedus.server.acceptance import accepted_plan
 from foedus.server.config import ServerConfig
 from foedus.server.roster_key import read_roster_key
 from foedus.simulations.scenarios.settings import read_scenario
@@ -94,6 +95,12 @@ def test_errors_name_the_cause(tmp_path, old, new, expected):
     with pytest.raises(ConfigError) as caught:
         load(Plan, tmp_path / "plan")
     assert expected in f"{caught.value} {caught.value.hint}"
+
+
+def test_count_too_large_for_an_assignment_is_refused_at_submission():
+    assert accepted_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32 - 1}"))).training.batch_size == 2**32 - 1
+    with pytest.raises(ConfigError, match=r"training\.batch_size is 4294967296"):
+        accepted_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32}")))
 
 
 def test_limits_ignore_strings_comments_and_long_arrays():
