@@ -35,9 +35,12 @@ class ModelState:
 
     Args:
         roots: the model, and any losses; those that are not modules or their methods are ignored.
+        parameters: False skips the values of parameters, to save memory where they are loaded afterwards.
     """
 
-    def __init__(self, *roots: object) -> None:
+    def __init__(self, *roots: object, parameters: bool = True) -> None:
+        self._parameters = parameters
+        self._scripted: list[tuple[nn.Module, str, Tensor]] = []
         self._seen: set[int] = set()
         self._containers: list[tuple[str, Any, Any]] = []
         self._arrays: list[tuple[Any, Any]] = []
@@ -61,6 +64,8 @@ class ModelState:
             if (container or saved) and _differs(container, saved):
                 container.clear()
                 (container.update if isinstance(container, (dict, set)) else container.extend)(saved)
+        for module, key, buffer in self._scripted:
+            setattr(module, key, buffer)
         for array, values in self._arrays:
             array[...] = values
         for _, tensor, storage, saved in self._copies:
@@ -71,10 +76,14 @@ class ModelState:
                 _unexpand(storage).copy_(saved)
 
     def list_changes(self) -> list[str]:
-        """Name the tensors and containers that differ from the snapshot."""
-        return [name for name, container, saved in self._containers if _differs(container, saved)] + [
-            name for name, tensor, _, saved in self._copies if not torch.equal(_values(tensor), saved)
-        ]
+        """Name the state that differs from the snapshot. New dictionary keys, usually caches, are not listed."""
+        changes = [name for name, tensor, _, saved in self._copies if not torch.equal(_values(tensor), saved)]
+        for name, container, saved in self._containers:
+            if isinstance(saved, dict):
+                changes += [f"{name}.{key}" for key, value in saved.items() if container.get(key) is not value]
+            elif _differs(container, saved):
+                changes.append(name)
+        return changes
 
     def verify(self) -> None:
         """Check the tensors that were not copied; call this before releasing any result.
@@ -91,6 +100,8 @@ class ModelState:
 
     def _visit(self, name: str, value: Any, package: str) -> None:
         if isinstance(value, _SCALARS) or id(value) in self._seen:
+            return
+        if isinstance(value, nn.Parameter) and not self._parameters:
             return
         self._seen.add(id(value))
         if isinstance(value, Tensor):
@@ -114,6 +125,10 @@ class ModelState:
                 self._containers.append((name, value, list(value)))
             for item in value:
                 self._visit(name, item, package)
+        elif isinstance(value, torch.jit.ScriptModule):  # keeps its tensors outside __dict__
+            self._scripted += [(value, key, buffer) for key, buffer in value.named_buffers(recurse=False)]
+            for key, item in (*value.named_parameters(), *value.named_buffers(), *value.named_children()):
+                self._visit(f"{name}.{key}", item, package)
         elif hasattr(value, "__dict__"):
             own = type(value).__module__.partition(".")[0]
             if isinstance(value, (nn.Module, SimpleNamespace)) or (own == package and own != "torch"):
@@ -160,11 +175,11 @@ def _unexpand(tensor: Tensor) -> Tensor:
     return tensor if all(strides) else tensor[tuple(slice(None if stride else 1) for stride in strides)]
 
 
-def _checksum(tensor: Tensor) -> Tensor:
+def _checksum(tensor: Any) -> Tensor:
     if tensor.is_quantized:
         tensor = tensor.int_repr()
     elif tensor.layout != torch.strided:
         tensor = tensor.detach().to_sparse_coo().coalesce().values()
     values = _values(tensor).flatten().contiguous()
     dtype = {1: torch.int8, 2: torch.int16, 4: torch.int32}.get(values.element_size(), torch.int64)
-    return torch.stack([chunk.sum() for chunk in values.view(dtype).split(1 << 22)])
+    return torch.stack([chunk.sum() for chunk in torch.split(values.view(dtype), 1 << 22)])

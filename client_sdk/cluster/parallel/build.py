@@ -55,10 +55,9 @@ def build(
     """
     _refuse(settings, mesh)
     model = task.fresh()
-    state = ModelState(model)
+    state = ModelState(model, parameters=False)
     blocks = find_blocks(model, task.blocks, model_inputs(task.loss, sample))
     state.restore()  # under DP-SGD the sample must leave no trace in the model
-    del state
     sharing = Sharing()
     if mesh.layout.tp > 1:
         on_cpu = mesh if mesh.devices.device_type == "cpu" else make_mesh(mesh.layout, "cpu")

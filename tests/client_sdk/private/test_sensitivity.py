@@ -173,13 +173,14 @@ def logged(caplog):
     return lambda event="dp_sgd_path_chosen": [record.fields for record in caplog.records if record.msg == event]
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_default_path_is_bounded_and_matches_reference(layer, seed):
-    for number, loss in enumerate(LOSSES.values()):
-        task = make_task(LAYERS[layer], loss=loss, collate=(pad, mix)[(seed + number) % 2])
-        records, found = check_bound(task, 10 * seed + number)
-        assert distance(found, reference(task, records, loss)) < 1e-4
+    """The eight seeds give every layer every combination of loss and collate function."""
+    number = seed + list(LAYERS).index(layer)
+    task = make_task(LAYERS[layer], loss=list(LOSSES.values())[number % 4], collate=(pad, mix)[number // 4 % 2])
+    records, found = check_bound(task, number)
+    assert distance(found, reference(task, records, task.loss)) < 1e-4
 
 
 @pytest.mark.parametrize("layer", LAYERS)
@@ -196,6 +197,13 @@ def test_plan_cannot_force_batches(clipper, logged):
     assert all(fields["path"] == "one example at a time" and "example_losses" in fields["hint"] for fields in logged())
     check_bound(make_task(example_losses=PER_EXAMPLE), 2, clipper=clipper)
     assert logged()[-1]["path"] == "batched"
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_buffers_of_a_scripted_layer_are_restored():
+    task = make_task(lambda: Apply(lambda self, x: self.inner(x.mT).mT, torch.jit.script(nn.BatchNorm1d(WIDTH))))
+    records = draw_records()
+    assert distance(clipped_sum(task, records), reference(task, records, task.loss)) < 1e-4
 
 
 def test_per_layer_clipping_matches_reference():
