@@ -67,13 +67,13 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: SecureSum, mean_nor
         yield from (_report_limit(plan, limit) for limit in Limit if limit in total.trailer.limits)
     elif supports_fixed_point(plan):
         yield _report_old_format(plan, session)
-    reference, name = mean_norm or SMALLEST_NORM, "the aggregate"
+    reference, name = mean_norm or SMALLEST_NORM, f"the aggregate's norm ({mean_norm:.2g})"
     if plan.site_privacy is not None:
         reference, name = session.clip_norm, "the clip norm"
     error = _bound_rounding_error(session, total) / reference
     if error > TOLERANCE:
         size = f"up to {error:.1%} of" if error < 1 else "as large as"
-        yield Notice("secagg_rounding", f"rounding error may be {size} {name} (L2); {_suggest_precision(plan)}")
+        yield Notice("secagg_rounding", f"rounding error may be {size} {name}; {_suggest_precision(plan)}")
 
 
 def check_norms(state: SharingCollection) -> Iterator[Notice]:

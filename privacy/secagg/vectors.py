@@ -101,7 +101,6 @@ def decode_vector(session: SessionDescriptor, total_W: Words) -> tuple[npt.NDArr
     body, trailer_TL = _split(session, total_W)
     trailer_T = read_limbs(trailer_TL)
     limits = frozenset(limit for row, limit in enumerate(Limit, 1) if trailer_T[row])
-    # In an unweighted session the caller counts the sites: a Byzantine site can forge this weight.
     trailer = Trailer(int(trailer_T[0]), limits, trailer_T[_FIRST_BUFFER:] / MAX_SCALE)
     return body.view(session.ring.signed) if body.ndim == 1 else read_limbs(body), trailer
 

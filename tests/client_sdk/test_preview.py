@@ -134,7 +134,7 @@ def test_under_masks_what_is_shown_is_a_real_sum(home, tmp_path):
     assert [said["message"] for said in shown["secure"]] == ["keys", "shares", "masked", "ack", "unmask"]
     upload, words = shown["upload"], (tmp_path / "out" / "update.bin").read_bytes()
     assert (upload["num_examples"], upload["num_steps"], upload["metrics"]) == (0, 0, {})
-    assert len(words) == upload["num_bytes"] == 4 * (4 + 1)  # and the weight, which is masked as well
+    assert len(words) == upload["num_bytes"] == 8 * 4 + 64  # the trailer with the weight is masked as well
     signed = Signed.from_bytes(bytes.fromhex(upload["masked"]))
     assert signed.body == hashlib.sha256(words).digest()
     again = preview(home, "toy", tmp_path / "out", model=None, plan=plan)

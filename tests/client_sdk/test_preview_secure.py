@@ -89,9 +89,9 @@ def previewed(home, wanted):
 @pytest.mark.parametrize(
     ("wanted", "messages", "num_values"),
     [
-        (MASKED, SUM, 10),  # with the weight
+        (MASKED, SUM, 2 * 9 + 16),  # 64-bit words and the trailer
         (NOISY, SUM, 9),
-        (IN_GROUPS, SUM, 9),
+        (IN_GROUPS, SUM, 2 * 9 + 16),
         (IN_GROUPS | {"secure": 'colluders = 2\nnoise = "discrete-gaussian"\nnoise_multiplier = 1.0'}, SUM, 9),
         (SKETCHED, ["keys", "shares", "masked", "deal", "agree", *PRODUCTS], 9 + NUM_BLINDS),
         (
@@ -137,15 +137,17 @@ def test_under_the_masks_is_this_update(home, wanted, monkeypatch):
     _, words = previewed(home, wanted)
     _, again = previewed(home, wanted)
     assert words != again
-    monkeypatch.setattr(masking, "fold", lambda *_, **__: None)  # no mask is put on
+    monkeypatch.setattr(masking, "fold_masks", lambda *_, **__: None)  # no mask is put on
     _, bare = previewed(home, wanted | {"secure": f"{wanted['secure']}\nscale = 1024"})
-    words_D = np.frombuffer(bare, "<u4").view("<i4")
+    words_D = np.frombuffer(bare, "<i8" if wanted is MASKED else "<i4")
     if wanted is SKETCHED:
         words_D = words_D[:-NUM_BLINDS]
     if wanted is NOISY:  # of deviation 10 * 1024 / 2
         assert 0 < np.abs(words_D - 1024).max() < 8 * 5120
+    elif wanted is MASKED:
+        assert words_D.tolist() == [10 * 1024] * 9 + [10] + [0] * 7  # 10 examples, no flags
     else:
-        assert words_D.tolist() == ([10 * 1024] * 9 + [10] if wanted is MASKED else [1024] * 9)  # by 10 examples
+        assert words_D.tolist() == [1024] * 9 + ([1] + [0] * 15 if wanted is IN_GROUPS else [])
 
 
 def test_in_the_shares_is_this_update(home, monkeypatch):
@@ -181,7 +183,7 @@ def test_what_a_sum_with_noise_costs_is_said(home):
 
 def test_what_the_words_hold_is_said(home):
     assert previewed(home, NOISY)[0]["holds"].startswith("this site's update and skellam noise, masked")
-    assert previewed(home, MASKED)[0]["holds"].startswith("this site's update, masked")
+    assert previewed(home, MASKED)[0]["holds"].startswith("this site's update, its weight and whether it hit a limit,")
     for wanted, what in ((SKETCHED, "sketches"), (SHARED, "updates")):
         holds = {said["message"]: said["holds"] for said in previewed(home, wanted)[0]["secure"]}
         assert f"every two sites' {what}" in holds["products"]

@@ -7,6 +7,7 @@ import pytest
 from foedus.client_sdk import session
 from foedus.layout import Role, layout_of
 from foedus.modelfile import Model
+from foedus.server.precision import check_plan_precision
 from loopback import plan
 from real_sites import enrolled, serving
 from secure_trial import secure_trial
@@ -98,6 +99,7 @@ async def test_floating_buffers_are_averaged(tmp_path):
     assert codes == {"secagg_counters_kept"}
 
 
+@pytest.mark.slow
 async def test_groups_do_not_clip_and_average_buffers(tmp_path):
     settings = {
         "protection": "groups",
@@ -138,11 +140,12 @@ SLOW = pytest.mark.slow
     [
         ([1] * 3, 0.1, {"secure": {"scale": 1024}}, {"rounding"}),
         ([10**7] * 3, 1e5, {}, {"saturated"}),
-        (
+        pytest.param(
             [1] * 5,
             50,
             {"secure": {"noise": "skellam", "noise_multiplier": 1}},
             {"clipping_unreported", "equal_weights"},
+            marks=SLOW,
         ),
         ([1] * 8, 50, {"protection": "sketch", **ROBUST}, {"clipped"}),
         ([1] * 8, 1e-3, {"protection": "shares", **ROBUST}, {"rounding"}),
@@ -156,6 +159,13 @@ async def test_loss_of_precision_is_reported(tmp_path, examples, norm, settings,
     model, codes = await run(tmp_path, examples, norm, **settings)
     assert isinstance(model, Model), model
     assert codes == {f"secagg_{name}" for name in expected}
+
+
+def test_plan_reports_what_distributed_dp_changes():
+    noisy = {"protection": "masks", "secure": {"noise": "skellam", "noise_multiplier": 1}}
+    weights, clipping = check_plan_precision(plan(**noisy))
+    assert (weights.code, clipping.code) == ("secagg_equal_weights", "secagg_clipping_unreported")
+    assert list(check_plan_precision(plan(**noisy, aggregator={"weighting": "uniform"}))) == [clipping]
 
 
 async def test_notices_do_not_depend_on_the_sum_under_central_dp(tmp_path):

@@ -38,6 +38,14 @@ def all_masks(sites: Sequence[Site]) -> list[CliqueMasks]:
     return [masks for masks in found if masks is not None]
 
 
+@pytest.mark.parametrize("deviation", [1e-7, 1e3])  # 1e-7: values of a vector of norm 1e-3 and length 1e8
+def test_masked_mean_is_within_one_percent_of_the_plain_mean(deviation: float) -> None:
+    models_ND = np.random.default_rng(0).normal(0, deviation, (3, 2000)).astype(np.float32)
+    masks = all_masks([Site(name) for name in names(3)])
+    mean_D = masks[0].opened(one.masked(model_D) for one, model_D in zip(masks, models_ND, strict=True))
+    assert np.linalg.norm(mean_D - models_ND.mean(0)) < 0.01 * np.linalg.norm(models_ND.mean(0))
+
+
 def test_everybody_learns_the_same_mean_and_words_say_nothing_by_themselves() -> None:
     models_ND = np.random.default_rng(0).standard_normal((4, 2000)).astype(np.float32)
     masks = all_masks([Site(name) for name in names(4)])

@@ -231,9 +231,9 @@ def test_negative_weights_are_a_bug(tmp_path: Path) -> None:
 def test_the_plan_names_the_rule_and_its_parameters() -> None:
     plan = AggregatorPlan(name="multi-krum", f=2, m=3, pre=("nnm", "bucketing"), buckets=3, clip_norm=2.0)
     assert aggregator_for(plan) == rule(
-        "multi-krum", f=2, m=3, max_examples=1_000_000, pre=["nnm", "bucketing"], buckets=3, clip_norm=2.0
+        "multi-krum", f=2, m=3, max_examples=10_000_000, pre=["nnm", "bucketing"], buckets=3, clip_norm=2.0
     )
-    assert aggregator_for(AggregatorPlan()) == rule("mean", weighting="examples", max_examples=1_000_000)
+    assert aggregator_for(AggregatorPlan()) == rule("mean", weighting="examples", max_examples=10_000_000)
 
 
 def test_a_coordinate_rule_takes_the_middle_of_everything(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from foedus.errors import ConfigError, SecureSumFailed
 from foedus.privacy.secagg.descriptor import Mode, Noise, SessionDescriptor
+from foedus.privacy.secagg.fixed_point import FixedPoint
 from foedus.privacy.secagg.prg import Ring, Suite
 from hypothesis import given
 from hypothesis import strategies as st
@@ -96,6 +97,7 @@ def test_every_field_is_in_the_id() -> None:
         "strict": True,
         "noise_multiplier": 2.0,
         "staleness": (1024,) * 6,
+        "fixed_point": FixedPoint(bits=32, max_weight=1, num_buffers=0, clips=True),
     }
     noisy = replace(BASE, noise=Noise.SKELLAM, noise_multiplier=1.0)
     ids = {BASE.sid, noisy.sid, replace(noisy, noise=Noise.DISCRETE_GAUSSIAN).sid}

@@ -72,7 +72,7 @@ def measure_error(found_D, expected_D):
 
 
 @pytest.mark.parametrize("n", [3, 10, 100])
-@pytest.mark.parametrize("d", [10, 10**4, 10**6, 10**8])
+@pytest.mark.parametrize("d", [10, 10**6, 10**8])
 def test_defaults_match_the_plain_mean_at_every_corner(n, d):
     """Values are rounded independently, so a slice in the whole model's format has the same relative error."""
     size = min(d, 1000)

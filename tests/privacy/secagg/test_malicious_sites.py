@@ -400,7 +400,7 @@ def test_an_ack_of_another_view_is_refused() -> None:
         (np.zeros(5, np.float32), 1, "5 coordinates, expected 6"),
         (np.zeros(6), 1, "float64"),
         (np.zeros(6, np.int64), 1, "int64"),
-        (np.zeros(6, np.float32), 1025, "weight is 1025"),
+        (np.zeros(6, np.float32), -1, "weight is -1"),
         (np.zeros(6, np.float32), 0, "weight is 0"),
         (np.zeros(6, np.float32), None, "session is weighted"),
     ],
