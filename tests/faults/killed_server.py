@@ -46,7 +46,8 @@ class Steps:
 
     def step(self, what: str) -> None:
         with self.lock:
-            if self.done is None:
+            # How often a run rewrites its waiting reason depends on when sites reconnect, and would shift later steps.
+            if self.done is None or "explaining run" in what:
                 return
             self.done += 1
             with REAL["open"](ORDERS / "steps", "a") as file:

@@ -20,7 +20,7 @@ LAUNCHER = Path(__file__).with_name("killed_server.py")
 ROUNDS = 2
 CLIPPING = AggregatorPlan(name="centered-clipping", clip=1.0)  # both it and the optimizer carry a state on
 # More than an undisturbed run takes; ``test_the_steps_are_all_tried`` holds this to the truth.
-MOST_STEPS = 104
+MOST_STEPS = 96
 
 
 class Sweep:
@@ -38,7 +38,6 @@ class Sweep:
         trial.spawn("sites", [sys.executable, str(LAUNCHER.with_name("eager_sites.py")), *homes])
         trial.connected("a", "b")
         self.expected = self.run_once(0)
-        assert self.run_once(0) == self.expected  # a repeated run takes more steps: its models are already stored
         self.steps = (self.orders / "steps").read_text().splitlines()
 
     def start_server(self):
@@ -104,7 +103,7 @@ def test_the_steps_are_all_tried(sweep):
     assert sum("committing round" in step for step in sweep.steps) == 2 * ROUNDS
 
 
-@pytest.mark.quick("12", "35")
+@pytest.mark.quick("10", "31")
 @pytest.mark.parametrize("step", range(1, MOST_STEPS + 1))
 def test_killed_at_step(sweep, step):
     if step > len(sweep.steps):

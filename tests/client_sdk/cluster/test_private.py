@@ -22,7 +22,7 @@ from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.privacy.gaussian_noise import deviation
 
-pytestmark = pytest.mark.parity
+pytestmark = [pytest.mark.parity, pytest.mark.slow]
 L = ParallelLayout
 
 BY_TWO = [Case(L(dp=2)), Case(L(dp=2, shard=True)), Case(L(tp=2)), Case(L(tp=2), by_sequence=True)]
@@ -97,6 +97,7 @@ def are_same(case: Case) -> bool:
     return all(np.array_equal(first, other) for first, *others in pieces(case).values() for other in others)
 
 
+@pytest.mark.quick(*map(str, BY_TWO))
 @pytest.mark.parametrize("case", [*BY_TWO, *BY_FOUR, *OTHERS], ids=str)
 def test_clipped_sums_are_those_of_one_process_and_the_same_bits_on_all_ranks(case: Case) -> None:
     assert far(case) < 1e-6
@@ -111,6 +112,7 @@ def test_the_comparison_notices_wrong_sums(case: Case) -> None:
     assert far(case) > 1e-3
 
 
+@pytest.mark.quick(*map(str, BY_TWO))
 @pytest.mark.parametrize("case", [*BY_TWO, *BY_FOUR], ids=str)
 def test_noise_is_the_same_on_replicas_and_has_its_deviation(case: Case) -> None:
     assert are_same(case)
@@ -119,6 +121,7 @@ def test_noise_is_the_same_on_replicas_and_has_its_deviation(case: Case) -> None
     assert drawn.std() == pytest.approx(deviation(MUCH, CLIP_NORM, 1), rel=0.01)  # a thousandth above σC
 
 
+@pytest.mark.quick
 def test_the_comparison_notices_noise_by_rank() -> None:
     assert not are_same(WRONG_NOISE)
 
@@ -160,6 +163,7 @@ def test_a_site_goes_on_by_dp_sgd_after_a_rank_was_killed_and_tells_no_loss(tmp_
     assert np.all(result.model.trainable_D != received.trainable_D)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("layout", "cluster", "words"),
     [({"pp": 2}, {}, "DP-SGD cannot train in pp = 2 stages"), ("auto", {"precision": "fp16"}, "no loss scale")],
