@@ -5,9 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+import threading
 from collections.abc import Iterator, Set
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..errors import Corrupt, NotFound
@@ -78,6 +79,9 @@ class Inbox:
     """
 
     folder: Path
+    # Round folder -> site -> its partial files. Listing the folder for each upload would be quadratic in the cohort.
+    _partials: dict[Path, dict[str, set[Path]]] = field(default_factory=dict, init=False, compare=False, repr=False)
+    _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False, repr=False)
 
     def update(self, run: str, round: int, site: str) -> Path:
         """Where a site's complete update of a round is, or will be."""
@@ -100,19 +104,34 @@ class Inbox:
         path = self.partial(run, round, site, sha256)
         with storing(f"receiving the update of {site}"):
             path.parent.mkdir(parents=True, exist_ok=True)
-            for other in path.parent.glob(f"{site}~*.part"):
-                if other != path:
+            with self._lock:
+                partials = self._index_partials(path.parent)
+                for other in partials.get(site, set()) - {path}:
                     other.unlink(missing_ok=True)
-            path.touch()
+                partials[site] = {path}
+                path.touch()
             return hashed(path)
+
+    def _index_partials(self, folder: Path) -> dict[str, set[Path]]:
+        partials = self._partials.get(folder)
+        if partials is None:
+            partials = {}
+            for path in folder.glob("*~*.part"):  # left before a restart
+                partials.setdefault(path.name.partition("~")[0], set()).add(path)
+            self._partials[folder] = partials
+        return partials
 
     def forget_round(self, run: str, round: int) -> None:
         """Remove all updates of a round."""
         shutil.rmtree(self.folder / run / str(round), ignore_errors=True)
+        self._partials.pop(self.folder / run / str(round), None)
 
     def forget_run(self, run: str) -> None:
         """Remove all updates of a run."""
         shutil.rmtree(self.folder / run, ignore_errors=True)
+        for folder in list(self._partials):
+            if folder.parent.name == run:
+                self._partials.pop(folder, None)
 
     def rounds(self) -> Iterator[tuple[str, int]]:
         """The (run, round) pairs for which anything is kept."""
