@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -35,6 +36,9 @@ def diagnose_import(error: BaseException) -> ConfigError | None:
             hint="run foedus on Linux; on Windows, use WSL 2 or a container",
         )
     if extra := EXTRAS.get(package):
+        importers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
+        if extra == "torch" and any(name.startswith("foedus.client_sdk.cluster.") for name in importers):
+            extra = "torch,cluster"
         return ConfigError(
             f"the module {error.name} is not installed; it comes with the extra foedus[{extra}]",
             hint=f"pip install 'foedus[{extra}]'",

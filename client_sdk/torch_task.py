@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal
 
-import torch
-from torch import nn
-from torch.utils.data import default_collate
+from ..extras import explain_imports
+
+with explain_imports():
+    import torch
+    from torch import nn
+    from torch.utils.data import default_collate
 
 from ..errors import ConfigError
 from ..layout import Layout

@@ -42,3 +42,15 @@ def test_engines_agree(data: dict[str, Any], on_ray: bool) -> None:
     theirs = run_in_flower(case, on_ray=on_ray)
     assert np.array_equal(theirs.model.trainable_D, ours.model.trainable_D)
     assert theirs.rounds == ours.rounds
+
+
+def test_engine_turns_telemetry_off(monkeypatch) -> None:
+    from flwr.supercore import telemetry
+
+    requests = []
+    monkeypatch.setattr("urllib.request.urlopen", lambda request, **_: requests.append(request))
+    monkeypatch.delenv("FLWR_TELEMETRY_ENABLED", raising=False)
+    monkeypatch.setattr(telemetry, "FLWR_TELEMETRY_ENABLED", "1")  # as after an import without the variable
+    run_in_flower(Case.model_validate({**DEVICES, "plan": PLAN}), on_ray=False)
+    assert telemetry.event(telemetry.EventType.PING).result() == "disabled"
+    assert requests == []
