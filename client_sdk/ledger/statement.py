@@ -55,9 +55,10 @@ class Statement:
         budget = "no limit" if self.max_epsilon is None else f"{self.max_epsilon:g} allowed"
         left = "" if self.rounds_left is None else f", which lasts {self.rounds_left} more rounds like the last"
         metrics = f"; metrics left {self.num_not_counted} times, declared non-private" if self.num_not_counted else ""
-        spent = f"{self.price}; " if math.isfinite(self.price.epsilon) else ""
+        assumed = f"neighbours: {self.price.adjacency} one; {self.price.sampling}"
+        spent = self.price if math.isfinite(self.price.epsilon) else f"exact releases cost an unbounded ε; {assumed}"
         runs = "".join(f"\n  run {one.run}: {one.guarantee}" for one in self.runs)
-        return f"{self.dataset}: {self.guarantee}\n  budget: {spent}{budget}{left}{metrics}{runs}"
+        return f"{self.dataset}: {self.guarantee}\n  budget: {spent}; {budget}{left}{metrics}{runs}"
 
 
 def statement(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> Statement:
