@@ -86,5 +86,10 @@ def test_a_home_is_private_and_says_when_it_is_not_enrolled(tmp_path):
         home.credentials()
     for path in (home.authority, home.certificate, home.key):
         path.write_bytes(path.name.encode())
-    assert home.credentials() == Credentials(b"authority.pem", b"certificate.pem", b"key.pem")
+    with pytest.raises(ConfigError, match=r"authority\.pem is not a PEM certificate"):
+        home.credentials()
+    labels = {home.authority: "CERTIFICATE", home.certificate: "CERTIFICATE", home.key: "PRIVATE KEY"}
+    for path, label in labels.items():
+        path.write_text(f"-----BEGIN {label}-----\n{path.name}\n-----END {label}-----\n")
+    assert home.credentials() == Credentials(*(path.read_bytes() for path in labels))
     assert "key.pem" not in repr(home.credentials())
