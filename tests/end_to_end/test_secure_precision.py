@@ -186,3 +186,18 @@ async def test_old_sites_are_named_if_the_model_has_buffers(tmp_path, monkeypatc
     monkeypatch.setattr(session, "FIXED_POINT_VERSION", 0)
     reason, _ = await run(tmp_path, [1] * 3, 1, buffers=True)
     assert "foedus at s0, s1, s2 is too old" in reason
+
+
+async def test_flattened_staleness_weights_are_reported(tmp_path):
+    async with secure_trial(tmp_path) as trial:
+        *_, late = await trial.enrol(1, 2, 3, 4)
+        trial.sign()
+        trial.hold(late)
+        buffer = {"size": 3, "max_lead": 1}  # the others wait for the late site after two rounds
+        wanted = plan(protection="masks", coordinator="asynchronous", buffer=buffer, cohort={"minimum": 4}, rounds=4)
+        async with serving(trial.local, *trial.homes):
+            id = await trial.submit(wanted)
+            await trial.until(lambda: trial.local.fed.rounds.find(id, 2), "a model without the late site")
+            trial.let_go(late)
+            shown = await trial.local.ended(id)
+        assert "secagg_staleness_capped" in {notice.code for notice in shown.notices}
