@@ -230,7 +230,7 @@ def _scale(plan: Plan, terms: Terms, num_sites: int, num_coordinates: int) -> fl
     if wanted.noise != "none":
         honest = _honest(plan, terms, num_sites)
         return finest_noisy_scale(num_sites, honest, wanted.fixed_clip_norm, wanted.noise_multiplier)
-    ring = Ring.W64 if supports_fixed_point(plan) and wanted.max_word_bits != Ring.W32 else Ring.W32
+    ring = Ring.W64 if supports_fixed_point(plan) and wanted.max_word_bits != 32 else Ring.W32
     return finest_scale(num_sites, wanted.fixed_clip_norm, weighted=weighs_examples(plan), ring=ring)
 
 
