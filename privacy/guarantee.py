@@ -15,7 +15,7 @@ class Guarantee:
     Attributes:
         training_epsilon: for a record that was trained on.
         held_out_epsilon: for a record that was evaluated on; None if nothing was evaluated.
-        disjoint: whether the two sets are known to share no record. If not, every release counts for both.
+        disjoint: whether the two sets are assumed to share no record. If not, every release counts for both.
     """
 
     training_epsilon: float
@@ -25,8 +25,12 @@ class Guarantee:
 
     def __str__(self) -> str:
         training, held_out = self._format(self.training_epsilon), self._format(self.held_out_epsilon)
-        overlap = not self.disjoint and self.held_out_epsilon is not None
-        note = "; the two sets may overlap, so every release counts for both" if overlap else ""
+        if self.held_out_epsilon is None:
+            note = ""
+        elif self.disjoint:
+            note = "; assuming that no record is in both sets"
+        else:
+            note = "; the two sets may overlap, so every release counts for both"
         return f"training records: {training}; held-out records: {held_out}{note}"
 
     def to_json(self) -> dict[str, Any]:

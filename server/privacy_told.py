@@ -14,7 +14,8 @@ MAX_NAMED = 10
 def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
     """Return each site's guarantee from a ``Run`` message with rounds.
 
-    A site maps to None if the server accepted work from it that its latest report does not cover.
+    A site maps to None if the server accepted work from it that its latest report does not cover, or if it has
+    no report and the server received work that was late or rejected.
     """
     from ..protos.v1.common_pb2 import PHASE_EVALUATE, PHASE_PREPARE, PHASE_TRAIN
 
@@ -37,6 +38,8 @@ def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
             current = report is not None and report.round >= number
             if not current or (part.phase == PHASE_EVALUATE and not report.HasField("held_out_epsilon")):
                 guarantees[part.site] = None
+        elif part.verdict in ("late", "rejected"):
+            guarantees.setdefault(part.site, None)
     return dict(sorted(guarantees.items()))
 
 
@@ -59,7 +62,10 @@ def _describe_site_level(plan: Mapping[str, Any], accounts: Sequence[str]) -> st
         exact = "training metrics and example counts" if plan["protection"] == "none" else ""
         outside = " or ".join(filter(None, ("evaluation" if plan["evaluation"]["every"] else "", exact)))
         account = read_account([account for account in accounts if account][-1])
-        return f"{account}; this covers the models, not {outside}" if outside else str(account)
+        text = f"{account}; this covers the models, not {outside}" if outside else str(account)
+        if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
+            text += "; it does not hold against the server, so the sites' ledgers do not count it"
+        return text
     if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
         return "each site is protected; no round has cost anything yet"
     return ""
@@ -71,9 +77,12 @@ def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
         return ""
     missing = [site for site, one in guarantees.items() if one is None]
     names = ", ".join(missing[:MAX_NAMED]) + (", …" if len(missing) > MAX_NAMED else "")
+    weakest = find_weakest(known)
+    separate = sum(one.disjoint and one.held_out_epsilon is not None for one in known)
+    mixed = f", except at {separate} of the sites, where they are assumed to be disjoint" if separate else ""
     return (
-        f"{find_weakest(known)} (this run alone, the weakest of {len(known)} sites' ledgers; "
-        "neighbours: add or remove one record; training set sizes are public)"
+        f"{weakest}{'' if weakest.disjoint else mixed} (this run alone, the weakest of {len(known)} sites' ledgers; "
+        "neighbours: add or remove one record; training set sizes and whether the sets overlap are public)"
         + (f"; unknown for {names}, whose ledgers have not reported" if missing else "")
     )
 

@@ -29,6 +29,8 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         "info",
     )
     visible = ["the aggregate and the models", "who took part", "each site's step count"]
+    if plan.privacy is not None and plan.privacy.unit == "example":
+        visible.append("each site's training set size, which the ε that it reports can reveal")
     if plan.evaluation.every and plan.evaluation.protection == "none":
         kind = "noised" if plan.evaluation.privacy else "exact"
         visible.append(f"each site's {kind} evaluation metrics (see evaluation.protection)")

@@ -6,7 +6,10 @@ import pytest
 from foedus.plan import ExamplePrivacy, PrivacyPlan
 from foedus.privacy.account import account_after, within_budget
 from foedus.privacy.events import Gaussian
-from foedus.server.privacy_told import privacy_told
+from foedus.privacy.guarantee import Guarantee
+from foedus.protos.v1.operations_pb2 import Run
+from foedus.server.privacy_told import privacy_told, read_guarantees
+from foedus.server.secagg_notices import describe_protection
 from loopback import plan
 
 
@@ -34,3 +37,30 @@ def test_the_latest_account_with_what_is_left_and_what_it_counts_on() -> None:
 def test_what_sites_promise_their_examples(privacy: ExamplePrivacy | None, promise: str) -> None:
     assert promise in told(privacy)
     assert bool(told(privacy)) == bool(promise)
+
+
+def test_sites_without_a_report_are_unknown_if_anything_left_them():
+    verdicts = {"charged": "late"} | {name: name for name in ("accepted", "late", "rejected", "refused")}
+    parts = [{"site": site, "verdict": verdict, "phase": "PHASE_TRAIN"} for site, verdict in verdicts.items()]
+    reports = {"charged": {"round": 1, "training_epsilon": 3, "delta": 1e-5}}
+    found = read_guarantees(Run(rounds=[{"number": 1, "participations": parts}], privacy_reports=reports))
+    assert found.pop("charged").training_epsilon == 3
+    assert found == dict.fromkeys(["accepted", "late", "rejected"])
+
+
+@pytest.mark.parametrize("splits", [[True], [True, False], [False]])
+def test_statement_says_when_it_assumes_disjoint_sets(splits):
+    sites = {str(one): Guarantee(training_epsilon=1, held_out_epsilon=1, delta=1e-5, disjoint=one) for one in splits}
+    assert ("assum" in privacy_told(plan().model_dump(mode="json"), [], sites)) == any(splits)
+
+
+@pytest.mark.parametrize("privacy", [None, ExamplePrivacy(target_epsilon=2)])
+def test_masks_do_not_hide_the_training_set_size_under_dp_sgd(privacy):
+    notices = describe_protection(plan(protection="masks", privacy=privacy))
+    assert any("training set size" in notice.text for notice in notices) == bool(privacy)
+
+
+def test_central_dp_says_why_the_ledgers_differ():
+    settings = plan().model_dump(mode="json") | {"privacy": {"unit": "site"}}
+    account = account_after([], (Gaussian(noise_multiplier=1.0),), 1e-5)
+    assert "does not hold against the server" in privacy_told(settings, [account.written()])
