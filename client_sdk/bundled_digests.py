@@ -10,7 +10,7 @@ DIGESTS = {
     ),
     "foedus.examples.shakespeare": (
         "dddad3f45416796929ec95bf1a87f2f4f94660d57c10015f93328b2c46348fbf",
-        "811b3b1be4c7f544d4915e7877850b8a6e8be30eb40904b3bdc1306e17b4d4bf",
+        "4e6ecb3b591f2a9e58163ca8966a3829a2d8a97ac00b856aa748aaf961566a4b",
     ),
     "foedus.simulations.datasets": (
         "cead2c8988899daae8f8ae7b6cdd32d592125d24af89ef8b15ad3c83e48eeabf",

@@ -42,6 +42,7 @@ def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, droppe
     """
     console, begun = Console(stderr=True), time.monotonic()
     plan = shakespeare_plan(rounds)
+    plan = plan.model_copy(update={"evaluation": plan.evaluation.model_copy(update={"protection": "masks"})})
     with homes(keep, "foedus-shakespeare-") as folder, LocalFederation(folder, name="players") as federation:
         with console.status("starting a server and four sites"):
             federation.start_server()
@@ -50,6 +51,7 @@ def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, droppe
                 parameters = {"role": role, "dropped": dropped}
                 federation.add_site(role, ENTRY, parameters, layout=LAYOUTS[role], cluster=cluster)
                 federation.start_site(role)
+            federation.sign_roster()
         id = federation.submit(plan, task_for(role=ROLES[0]).initial(plan.seed))
         finished = asyncio.run(watch(federation.operator, id, Progress(plan.rounds, NAMES, "role"), console))
         path = folder / "model.safetensors"

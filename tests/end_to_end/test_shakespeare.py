@@ -15,9 +15,10 @@ from foedus.modelfile import ModelFile
 pytestmark = [pytest.mark.parity, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def test_four_layouts_train_as_four_single_processes_do(tmp_path: Path) -> None:
+def test_four_layouts_train_as_four_single_processes_do(tmp_path: Path, capsys) -> None:
     # Without dropout, since the client's own loop has one draw for a whole batch and ranks one for each micro-batch.
     run(rounds=1, keep=tmp_path / "spread", json_file=None, dropped=0.0)
+    assert "round 1/1  bits_per_character" in capsys.readouterr().err  # pooled by secure aggregation
     spread_D = ModelFile.open(tmp_path / "spread" / "model.safetensors").read().trainable_D
     plan = shakespeare_plan()
     start = task_for(role=ROLES[0]).initial(plan.seed)
