@@ -1,4 +1,4 @@
-"""Infer from a metric's name whether lower or higher values are better."""
+"""Infer from a metric's name whether lower or higher values are better, and whether it is a mean over examples."""
 
 from __future__ import annotations
 
@@ -29,6 +29,14 @@ _HIGHER = _compile(
     ndcg mrr hit_rate psnr ssim reward (?:log)?likelihood
     """
 )
+_NOT_MEANS = _compile(
+    """
+    n?rmse rmsle rmsd rmspe root_mean median medae wape wmape mase perplexity ppl wer cer eer ece fpr fnr fid
+    auc auroc auprc aupr roc_auc pr_auc f1 f_beta f_score f_measure precision recall sensitivity specificity
+    tpr tnr ppv npv m?ap miou bacc balanced macro r2 r_squared explained_variance mcc matthews kappa
+    pearsonr? spearmanr? correlation c_index concordance (?:sacre)?bleu
+    """
+)
 _NEGATED = re.compile(r"^(?:(?:val|valid|validation|eval|test|train|dev|mean|avg)_)*(?:neg|negative)_")
 # These words can reverse the meaning of a known name, as in "accuracy_drop" or "loss_reduction".
 _AMBIGUOUS = _compile(
@@ -42,8 +50,7 @@ _AMBIGUOUS = _compile(
 @lru_cache(maxsize=256)
 def infer_goal(metric: str) -> Literal["min", "max"] | None:
     """Return the direction of a well-known metric, or None if the name is unknown or ambiguous."""
-    camel_split = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", metric.replace("IoU", "Iou"))
-    name, negated = _NEGATED.subn("", re.sub(r"[^a-z0-9]+", "_", camel_split.lower()))
+    name, negated = _NEGATED.subn("", _to_snake_case(metric))
     if _AMBIGUOUS.search(_HIGHER.sub("", _LOWER.sub("", name))):
         return None
     lower = bool(_LOWER.search(name))
@@ -53,3 +60,13 @@ def infer_goal(metric: str) -> Literal["min", "max"] | None:
     if negated and not re.search("likelihood|log_loss|error|deviance|brier|mse|mae", name):
         return None  # "negative_recall" may be the recall of the negative class
     return "min" if lower != bool(negated) else "max"
+
+
+def needs_whole_dataset(metric: str) -> bool:
+    """Return whether the name is that of a well-known metric that is not a mean over examples."""
+    return bool(_NOT_MEANS.search(_to_snake_case(metric)))
+
+
+def _to_snake_case(metric: str) -> str:
+    camel_split = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", metric.replace("IoU", "Iou"))
+    return re.sub(r"[^a-z0-9]+", "_", camel_split.lower())

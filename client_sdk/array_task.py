@@ -45,6 +45,7 @@ class ArrayTask:
             metrics; or None.
         evaluate_examples: for private evaluation, ``evaluate_examples(arrays)`` returns the metrics of each held-out
             example, which must not depend on any other example; or None.
+        fingerprint_split: as ``SplitTask.fingerprint_split``; or None.
         roles: where an array is not what its dtype says (floats trainable, integers counters).
     """
 
@@ -57,6 +58,7 @@ class ArrayTask:
         evaluate: Callable[[dict[str, npt.NDArray[Any]]], tuple[int, Mapping[str, float]]] | None = None,
         roles: Mapping[str, Role] | None = None,
         evaluate_examples: Callable[[dict[str, npt.NDArray[Any]]], Iterable[Mapping[str, float]]] | None = None,
+        fingerprint_split: Callable[[Callable[[], None]], str] | None = None,
     ) -> None:
         self._name = name
         self._initial = initial
@@ -65,6 +67,8 @@ class ArrayTask:
         self._roles = dict(roles or {})
         if evaluate_examples is not None:  # only then is this a PerExampleTask
             self.evaluate_examples = lambda model: evaluate_examples(self._arrays(model))
+        if fingerprint_split is not None:
+            self.fingerprint_split = fingerprint_split
 
     @property
     def name(self) -> str:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Protocol, runtime_checkable
 
 from ..errors import ConfigError
 from ..modelfile import Model
-from ..plan import Evaluation
+from ..plan import Evaluation, EvaluationPrivacy
 from ..privacy.evaluation import calibrate, release_means
 from .claims import checked_measurement
 from .task import Measurement, Task, evaluated, no_check
+
+log = logging.getLogger(__name__)
+
+_NOTABLE_SHARE = 0.05
 
 
 @runtime_checkable
@@ -65,5 +72,24 @@ def evaluate_task(
             check()
             yield example
 
-    count, means = release_means(examples(), evaluation.privacy, calibrate(evaluation, rounds))
+    watched = _warn_of_bias(examples(), evaluation.privacy)
+    count, means = release_means(watched, evaluation.privacy, calibrate(evaluation, rounds))
     return checked_measurement(Measurement(num_examples=count, metrics=means))
+
+
+def _warn_of_bias(examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy) -> Iterator[Mapping[str, float]]:
+    """Pass the examples on, then log the metrics that are often clipped or missing. This must stay at the site."""
+    total, within = 0, Counter[str]()
+    for example in examples:
+        total += 1
+        for name, (low, high) in privacy.bounds.items():
+            with suppress(KeyError, TypeError, ValueError, OverflowError):
+                within[name] += low <= float(example[name]) <= high
+        yield example
+    if names := [name for name in privacy.bounds if total - within[name] > _NOTABLE_SHARE * total]:
+        log.warning(
+            "private evaluation is biased: over %.0f%% of the values of %s are missing or outside "
+            "evaluation.privacy.bounds",
+            100 * _NOTABLE_SHARE,
+            ", ".join(names),
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -64,6 +65,7 @@ def sklearn_task(
         train=lambda arrays, job: linear.train(arrays, data(), job),
         evaluate=None if test_data is None else lambda arrays: linear.evaluate(arrays, test_data()),
         evaluate_examples=lambda arrays: () if test_data is None else linear.evaluate_rows(arrays, test_data()),
+        fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
     )
 
 
@@ -147,6 +149,18 @@ class _Linear:
                 yield self.measure(fitted, x[row : row + 1], y[row : row + 1])
             except ValueError:  # NaN or an unknown label; a failed evaluation would reveal the row
                 yield {}
+
+    def fingerprint(self, training: Table, held_out: Table, check: Callable[[], None]) -> str:
+        """Return the SHA-256 of the held-out rows, or "" if one of them is also a training row."""
+
+        def hash_rows(table: Table) -> Iterator[bytes]:
+            for features, target in zip(*self.checked(table), strict=True):
+                check()
+                label = target if self.classes is None else (*self.classes, target).index(target)
+                yield hashlib.sha256(np.append(features, label).astype(np.float32).tobytes()).digest()
+
+        digests = set(hash_rows(held_out))
+        return hashlib.sha256(b"".join(sorted(digests))).hexdigest() if digests.isdisjoint(hash_rows(training)) else ""
 
     def measure(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:
         if not is_classifier(fitted):

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from ..logs import log_event
+from .private.losses import NEEDS_BATCH
 from .private.state import ModelState
 from .torch_trainer import Examples, mode
 
@@ -22,15 +23,27 @@ def evaluate_separately(
 
     An example that raises yields no metrics, since a failed evaluation would reveal it. The first error is logged.
     """
+
+    def measure_copies(index: int, copies: int) -> Mapping[str, float]:
+        try:
+            with mode(module, training=False), torch.no_grad():
+                return measure(torch.utils.data.Subset(examples, [index] * copies))  # type: ignore[arg-type]
+        finally:
+            state.restore()
+
     failed = False
     for index in range(len(examples)):
         try:
-            with mode(module, training=False), torch.no_grad():
-                metrics = measure(torch.utils.data.Subset(examples, [index]))  # type: ignore[arg-type]
+            try:
+                metrics = measure_copies(index, 1)
+            except (ValueError, IndexError, RuntimeError, TypeError) as error:
+                if NEEDS_BATCH in str(error):  # BatchNorm would normalize two copies to zero
+                    raise
+                # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.
+                metrics = measure_copies(index, 2)
         except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
             if not failed:
                 log_event(log, "example_not_evaluated", logging.WARNING, error)
             failed, metrics = True, {}
-        state.restore()
         yield metrics
     state.verify()

@@ -25,6 +25,7 @@ LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a sess
 
 _STEPS = 1 << 30  # per unit of a normalised value; integer sums have no rounding error
 _SIGNIFICANT = 5  # standard deviations
+_MAX_SKIPPED = 0.05  # share of examples; skipping often depends on the label, and then biases every metric
 _SCALE = 1 << 40  # fixed-point steps per unit of a metric's total
 _WORD = 1 << 48  # a total takes two words of this size, and 10,000 sites' words fit 64 bits
 _COUNTERS_PER_METRIC = 3
@@ -73,7 +74,7 @@ def release_means(
     The means may lie outside their bounds. Clamping them before they are pooled would bias the pooled mean.
 
     Raises:
-        TaskFailed: the noisy counts show that most examples lack a metric.
+        TaskFailed: the noisy counts show that too many examples lack a metric.
     """
     sums_K = sum_clipped(examples, privacy)
     deviation = gaussian_noise.deviation(event.noise_multiplier, sensitivity(privacy), len(sums_K))
@@ -81,10 +82,11 @@ def release_means(
     gaussian_noise.add_noise(sums_K, gaussian_noise.fresh_secret(), "evaluation")
     gaussian_noise.from_grid(sums_K, deviation)
     skipped, counted, *totals_M = sums_K.tolist()
-    if skipped > max(_SIGNIFICANT * deviation, counted * sensitivity(privacy)):
+    if skipped > max(_SIGNIFICANT * deviation, _MAX_SKIPPED * (skipped + counted * sensitivity(privacy))):
         raise TaskFailed(
-            f"most held-out examples have no value for one of {', '.join(sorted(privacy.bounds))}",
-            hint="evaluation.privacy.bounds may name only metrics that the task computes for a single example",
+            f"over {_MAX_SKIPPED:.0%} of the held-out examples have no value for one of "
+            f"{', '.join(sorted(privacy.bounds))}",
+            hint="the task must compute every metric in evaluation.privacy.bounds for any single example",
         )
     count = max(1, round(counted))
     return count, {

@@ -6,6 +6,7 @@ import logging
 from dataclasses import replace
 
 from ..plan import Plan
+from ..server.evaluation_checks import check_bounds, describe_private_metrics
 from ..server.metric_notices import check_reported, describe_direction
 from .history import History
 
@@ -14,7 +15,8 @@ log = logging.getLogger(__name__)
 
 def attach_notices(plan: Plan, history: History) -> History:
     """Return the history with its notices, and log the warnings among them."""
-    notices = list(describe_direction(plan))
+    notices = [*describe_direction(plan), *describe_private_metrics(plan)]
+    notices += [notice for round in history.rounds for notice in check_bounds(plan, round.metrics)][:1]
     # A simulation selects no best model, so the default metric is unused unless there is a target.
     if plan.evaluation.target is not None or "metric" in plan.evaluation.model_fields_set:
         notices += check_reported(plan, {name for round in history.rounds for name in round.metrics})

@@ -12,7 +12,7 @@ from ...errors import ConfigError
 from ..torch_trainer import Loss
 from .batching import concatenate, group_by_shape
 
-_NEEDS_BATCH = "more than 1 value per channel"  # from BatchNorm's error message
+NEEDS_BATCH = "more than 1 value per channel"  # from BatchNorm's error message
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Losses:
         try:
             return self._compute(model, batch, size)
         except ValueError as error:
-            if _NEEDS_BATCH not in str(error):
+            if NEEDS_BATCH not in str(error):
                 raise
             raise ConfigError(
                 "a BatchNorm layer without running statistics cannot normalize a single example",
@@ -52,7 +52,7 @@ class Losses:
         try:
             value = self.loss(model, batch)
         except (ValueError, IndexError, RuntimeError) as error:
-            fatal = _NEEDS_BATCH in str(error) or isinstance(error, torch.cuda.OutOfMemoryError)
+            fatal = NEEDS_BATCH in str(error) or isinstance(error, torch.cuda.OutOfMemoryError)
             if fatal or size != 1 or len(group_by_shape([batch, batch])) > 1:
                 raise
             # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.

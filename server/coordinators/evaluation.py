@@ -12,8 +12,10 @@ from ...protos.messages import Outcome, Phase, Release, Work
 from ..buffer import busy, combined
 from ..collection import Collection
 from ..ending import is_over
+from ..evaluation_checks import check_bounds
 from ..federation import Federation
 from ..history import Round, RoundState, Run, Verdict
+from ..notices import record_notice
 from ..planner import over_sites
 from .answers import ask
 from .secure_evaluation import close_session, pool_metrics
@@ -105,6 +107,8 @@ def _conclude(
     parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
     answers = [(p.num_examples, p.metrics) for p in parts if p.verdict is Verdict.ACCEPTED]
     metrics = clamp_metrics(over_sites(run.plan, answers) if pooled is None else pooled, plan)
+    for notice in check_bounds(run.plan, metrics):
+        record_notice(fed, run.id, notice, round.number)
     value = metrics.get(plan.metric) if by_all else None
     improved = value is not None and plan.improves(value, fed.runs.find(run.id).best_value)
     best = (round.model_sha256, value) if improved and round.model_sha256 and value is not None else None

@@ -6,10 +6,14 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask, simulate
+from foedus.client_sdk.cluster.settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.cluster.task import ClusterTask
+from foedus.client_sdk.evaluation import evaluate_task
 from foedus.client_sdk.sklearn_task import sklearn_task
 from foedus.client_sdk.task import no_check
+from foedus.plan import Evaluation
 from foedus.simulations.virtual.fleet import AT_ONCE
-from sklearn.linear_model import SGDRegressor
+from sklearn.linear_model import SGDClassifier, SGDRegressor
 from torch.utils.data import Subset
 
 DATA = torch.linspace(0, 1, 400).reshape(-1, 1)
@@ -78,3 +82,61 @@ def test_simulated_metrics_are_clipped_and_noisy(protection, fleet):
     first, second = simulate(TASK, sites=3, rounds=2, evaluation=evaluation, fleet=fleet).rounds
     assert first.metrics != second.metrics
     assert first.metrics == pytest.approx({"value": DATA[100:].clamp(max=0.6).mean().item()}, abs=0.015)
+
+
+def simulate_privately(task, **bounds):
+    evaluation = {"metric": next(iter(bounds)), "privacy": {"bounds": bounds, "noise_multiplier": 0.001}}
+    history = simulate(task, sites=1, rounds=1, evaluation=evaluation)
+    return {notice.code for notice in history.notices}
+
+
+@pytest.mark.parametrize("name", ["rmse", "valAUC", "macro_f1", "r2", "perplexity", "mse", "accuracy", "mape"])
+def test_metrics_that_are_not_means_get_a_warning(name):
+    task = replace(TASK, metrics=lambda *_: {name: 0.1}, test_data=lambda: DATA[-3:])
+    warned = "evaluation_not_a_mean" in simulate_privately(task, **{name: [0, 1]})
+    assert warned == (name not in ("mse", "accuracy", "mape"))
+
+
+@pytest.mark.parametrize(("high", "warned"), [(0.5, True), (2, False)])
+def test_tight_bounds_get_a_warning(caplog, high, warned):
+    task = replace(TASK, metrics=lambda _, batches: {"mae": torch.cat(list(batches)).mean()})
+    assert ("evaluation_near_bound" in simulate_privately(task, mae=[0, high])) == warned
+    assert ("private evaluation is biased" in caplog.text) == warned
+
+
+def test_a_loss_that_squeezes_the_batch_dimension_is_evaluated():
+    criterion = torch.nn.BCEWithLogitsLoss()
+    task = replace(TASK, loss=lambda model, x: criterion(model(x).squeeze(), x[:, 0]), test_data=lambda: DATA[::50])
+    losses = [example["loss"] for example in task.evaluate_examples(task.initial(0))]
+    assert np.mean(losses) == pytest.approx(task.evaluate(task.initial(0)).metrics["loss"])
+
+
+def test_task_with_a_cluster_layout_is_evaluated_privately(tmp_path):
+    task = ClusterTask(
+        task=TASK,
+        entry=None,
+        code_sha256="",
+        base_folder=tmp_path,
+        parallel=ParallelLayout(dp=2),
+        settings=ClusterSettings(),
+        folder=tmp_path,
+    )
+    evaluation = Evaluation(privacy={"bounds": {"loss": [0, 4], "value": [0, 1]}, "noise_multiplier": 0.001})
+    found = evaluate_task(task, task.initial(0), evaluation, 1)
+    assert found.metrics == pytest.approx(TASK.evaluate(TASK.initial(0)).metrics, abs=1e-3)
+    assert task.fingerprint_split(no_check) == TASK.fingerprint_split(no_check) != ""
+
+
+@pytest.mark.parametrize(("estimator", "classes"), [(SGDRegressor(), None), (SGDClassifier(), ["no", "yes"])])
+@pytest.mark.parametrize(("feature", "disjoint"), [(0.2, False), (0.3, True)])
+def test_sklearn_overlap_is_found(estimator, classes, feature, disjoint):
+    labels = classes or [0, 1]
+    task = sklearn_task(
+        name="toy",
+        estimator=estimator,
+        num_features=1,
+        classes=classes,
+        data=lambda: ([[0.1], [0.2]], labels),
+        test_data=lambda: (np.float32([[feature]]), labels[1:]),
+    )
+    assert bool(task.fingerprint_split(no_check)) == disjoint

@@ -165,3 +165,19 @@ async def test_site_that_ignores_the_new_fields_refuses(tmp_path, monkeypatch, e
     async with federation(tmp_path, SOURCES[:1]) as trial:
         assert "UPGRADE" in in_words(await finish(trial, evaluation=evaluation))
     assert count_evaluations(trial.homes[0].path) == 0
+
+
+async def test_each_run_on_one_ledger_shows_its_own_epsilon(tmp_path):
+    async with federation(tmp_path, [TORCH_TASK.format(20)]) as trial:
+        runs = [await finish(trial, evaluation=PRIVATE) for _ in range(2)]
+    home = trial.homes[0].path
+    assert ledger(home, "show", "--json")[0]["guarantee"]["held_out_epsilon"] == pytest.approx(2.953, abs=0.01)
+    for shown in runs:
+        assert details(shown)["privacy_by_site"]["site-0"]["held_out_epsilon"] == pytest.approx(2, abs=0.01)
+        assert ledger(home, "show").split(f"run {shown.id}: ")[1].splitlines()[0] in in_words(shown)
+
+
+async def test_run_warns_of_a_loss_near_its_upper_bound(tmp_path):
+    async with federation(tmp_path, [ARRAY_TASK.format(1000, 7.0)]) as trial:
+        shown = await finish(trial, evaluation=PRIVATE)
+    assert "evaluation_near_bound" in {notice.code for notice in shown.notices}

@@ -69,3 +69,11 @@ def test_a_total_that_would_wrap_is_refused():
 def test_invalid_settings_name_the_cause(settings, named):
     with pytest.raises(ValueError, match=named):
         Evaluation(**settings)
+
+
+def test_skipping_a_class_of_examples_is_an_error_but_a_few_are_tolerated():
+    valid, undefined = {"accuracy": 1, "loss": 0}, {"accuracy": 0, "loss": math.nan}
+    event = Gaussian(noise_multiplier=1)
+    assert release_means([valid] * 980 + [undefined] * 20, PRIVACY, event)[0] == pytest.approx(980, abs=10)
+    with pytest.raises(TaskFailed, match="5%"):
+        release_means([valid] * 600 + [undefined] * 400, PRIVACY, event)
