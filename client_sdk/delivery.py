@@ -6,6 +6,7 @@ import asyncio
 import logging
 from dataclasses import dataclass, replace
 
+from ..configuration import load
 from ..errors import FoedusError, InvalidUpdate, StaleRound
 from ..logs import log_event
 from ..privacy.secagg.descriptor import SessionDescriptor
@@ -14,6 +15,7 @@ from .backoff import Backoff
 from .job import Interrupted, Job
 from .outbox import Outbox
 from .parcel import Parcel
+from .policy import Policy
 from .prepared import update_for
 from .privacy_reporter import PrivacyReporter
 from .sum_steps import Update
@@ -109,7 +111,10 @@ class Delivery:
             await self.reporter.report(job.work.run)
         # It enters the sum of this round, whenever it was prepared.
         header = replace(parcel.header, round=job.work.round, model_sha256=job.assignment.model_sha256)
-        summed = replace(parcel, header=header)
+        policy = await asyncio.to_thread(load, Policy, self.sums.home.policy)
+        dp_sgd_task = job.assignment.task if job.assignment.privacy else None
+        limits = policy.for_updates(step.state.descriptor.mode, dp_sgd_task=dp_sgd_task)
+        summed = replace(parcel, header=replace(header, allows_repeats=limits.repeats == "always"))
         if step.words is None:
             return summed.shared(self.sums.path_of(step.state, step.reply), step.reply)
         return summed.masked(step.words.data.cast("B"), step.reply)

@@ -55,6 +55,7 @@ class Parcel:
             num_examples=0,
             num_steps=0,
             masked=message,
+            allows_repeats=self.header.allows_repeats,
         )
 
     def pieces(self, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes | memoryview]:

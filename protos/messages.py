@@ -297,6 +297,7 @@ class UploadHeader:
     num_steps: int
     metrics: Mapping[str, float] = field(default_factory=dict)
     masked: bytes = field(default=b"", repr=False)
+    allows_repeats: bool = False  # other cohorts may aggregate updates of the same model
 
     @property
     def work(self) -> Work:

@@ -249,6 +249,7 @@ def upload_header_to_pb(header: UploadHeader) -> transfer_pb2.UploadHeader:
         num_steps=header.num_steps,
         metrics=dict(header.metrics),
         masked=header.masked,
+        allows_repeats=header.allows_repeats,
     )
 
 
@@ -269,6 +270,7 @@ def upload_header_from_pb(message: transfer_pb2.UploadHeader) -> UploadHeader:
         num_steps=min(message.num_steps, MAX_EXAMPLES),
         metrics=metrics(message.metrics),
         masked=bounded(message.masked, MAX_MASKED_BYTES, "the message about masked words"),
+        allows_repeats=message.allows_repeats,
     )
 
 

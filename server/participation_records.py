@@ -99,19 +99,30 @@ class ParticipationRecords:
         )
         return {row["site"] for row in rows}
 
-    def find_masked_cohorts(self, base_sha256: str, *, except_run: str) -> dict[str, set[str]]:
-        """Return the sites whose updates of a model entered secure aggregation, by run, oldest first."""
+    def find_masked_cohorts(self, base_sha256: str, *, except_run: str) -> dict[Work, set[str]]:
+        """Return the sites in each secure aggregate of a model that may have been unmasked, oldest first.
+
+        An attempt that failed, or that still awaits an update, has not been unmasked.
+        """
         rows = self.store.query(
-            "SELECT r.run, p.site FROM rounds r JOIN participations p ON p.run = r.run AND p.round = r.number "
+            "SELECT r.run, r.number, p.site FROM rounds r "
+            "JOIN participations p ON p.run = r.run AND p.round = r.number "
             "WHERE r.base_sha256 = ? AND r.run != ? AND r.protection != 'none' AND p.phase = 'train' "
-            "AND p.verdict = 'accepted' ORDER BY r.started",
+            "AND (p.verdict = 'accepted' OR p.summed) AND (r.state != 'collecting' OR r.reason = '' AND NOT EXISTS ("
+            "SELECT 1 FROM participations WHERE run = r.run AND round = r.number AND phase = 'train' "
+            "AND verdict = 'asked')) ORDER BY r.started",
             base_sha256,
             except_run,
         )
-        cohorts: dict[str, set[str]] = {}
+        cohorts: dict[Work, set[str]] = {}
         for row in rows:
-            cohorts.setdefault(row["run"], set()).add(row["site"])
+            cohorts.setdefault(Work(row["run"], row["number"], Phase.TRAIN), set()).add(row["site"])
         return cohorts
+
+    def find_allowing_repeats(self, work: Work) -> set[str]:
+        """Return the sites whose upload allowed other cohorts to start from the same model."""
+        sql = "SELECT site FROM participations WHERE run = ? AND round = ? AND phase = ? AND allows_repeats"
+        return {row["site"] for row in self.store.query(sql, work.run, work.round, work.phase)}
 
     def settle(
         self,
@@ -136,7 +147,8 @@ class ParticipationRecords:
         with self.store.transaction(f"recording {site} in {work}") as db:
             db.execute(
                 "UPDATE participations SET verdict = ?, code = ?, reason = ?, num_examples = ?, num_steps = ?, "
-                "sha256 = ?, metrics = ?, seal = ? WHERE run = ? AND round = ? AND phase = ? AND site = ?",
+                "sha256 = ?, metrics = ?, seal = ?, allows_repeats = coalesce(?, allows_repeats) "
+                "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
                 (
                     verdict,
                     code,
@@ -146,6 +158,7 @@ class ParticipationRecords:
                     sha256,
                     json.dumps(dict(metrics or {})),
                     seal,
+                    upload.allows_repeats if upload else None,
                     work.run,
                     work.round,
                     work.phase,

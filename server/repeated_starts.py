@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ..errors import RoundFailed
-from ..protos.messages import Phase
+from ..protos.messages import Phase, Work
 from .federation import Federation
 from .history import Notice, Round, Run, Verdict
 from .notices import record_notice
@@ -17,12 +17,19 @@ from .notices import record_notice
 
 def warn_of_repeated_start(fed: Federation, run: Run) -> None:
     """Record a warning if another run has securely aggregated updates of this run's initial model."""
+    earlier = fed.participations.find_masked_cohorts(run.initial_sha256, except_run=run.id)
     if run.plan.protection == "none":
-        return
-    if earlier := fed.participations.find_masked_cohorts(run.initial_sha256, except_run=run.id):
+        for work, sites in earlier.items():
+            if strict := sites - fed.participations.find_allowing_repeats(work):
+                text = (
+                    f"Run {work.run} aggregated updates of this initial model, with strict limits at "
+                    f"{', '.join(sorted(strict))}. Plain updates of the other sites can be subtracted from that sum."
+                )
+                record_notice(fed, run.id, Notice("secagg_repeated_start", text))
+    elif earlier:
         text = (
-            f"Run {list(earlier)[-1]} also aggregated updates of this initial model. If the participants, weights or "
-            "clipping differ, the server can subtract the sums and estimate a single site's update. Sites that "
+            f"Run {list(earlier)[-1].run} also aggregated updates of this initial model. If the participants, weights "
+            "or clipping differ, the server can subtract the sums and estimate a single site's update. Sites that "
             "require protection refuse unless their policy has secure.repeat_starts."
         )
         record_notice(fed, run.id, Notice("secagg_repeated_start", text))
@@ -32,10 +39,10 @@ def warn_of_changed_cohort(fed: Federation, round: Round, summed: Collection[str
     """Record which sites are exposed if the first sum of a run differs from an earlier one by one or two sites."""
     if round.number != 1:
         return
-    for run, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
+    for work, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
         if 0 < len(changed := sites ^ set(summed)) <= 2:
             text = (
-                f"This sum and that of run {run} start from the same model and differ only by "
+                f"This sum and that of run {work.run} start from the same model and differ only by "
                 f"{', '.join(sorted(changed))}. Their difference lets the server estimate those updates."
             )
             record_notice(fed, round.run, Notice("secagg_cohort_changed", text), round.number)
@@ -52,10 +59,33 @@ def require_no_repeat_refused(fed: Federation, round: Round) -> None:
     if not refused:
         return
     willing = {p.site for p in parts if p.verdict in (Verdict.ASKED, Verdict.ACCEPTED)}
-    for run, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
+    for work, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
         if sites & refused and sites & willing:
             raise RoundFailed(
-                f"{', '.join(sorted(sites & refused))} refused to train again from a model of run {run} "
+                f"{', '.join(sorted(sites & refused))} refused to train again from a model of run {work.run} "
                 "(model-reused), and a sum of the other sites would reveal their earlier updates by subtraction: "
                 "start from another model, or ask them about secure.repeat_starts"
             )
+
+
+def require_no_strict_site_exposed(fed: Federation, round: Round, uploaded: frozenset[str]) -> None:
+    """End the run before unmasking if a site with strict limits is in only one of two overlapping sums of a model.
+
+    The size of the difference does not matter, because further repeats could narrow it down. Where all sites in the
+    overlap have strict limits, they have checked the repeat themselves.
+
+    Raises:
+        RoundFailed: the difference of the sums would contain such a site's update.
+    """
+    records = fed.participations
+    allowing = records.find_allowing_repeats(Work(round.run, round.number, Phase.TRAIN))
+    for work, sites in records.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
+        missing, added = sites - uploaded - records.find_allowing_repeats(work), uploaded - sites - allowing
+        if sites & allowing and (exposed := missing | added):
+            reason = (
+                f"the difference between this sum and that of run {work.run}, from the same model, could reveal the "
+                f"update of {', '.join(sorted(exposed))} (strict limits, or not upgraded at the time): use the "
+                "participants of that run, or start from another model"
+            )
+            fed.rounds.fail(round.run, round.number, reason)
+            raise RoundFailed(reason)

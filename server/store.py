@@ -207,6 +207,9 @@ MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (run, site)
     ) STRICT;
     """,
+    """
+    ALTER TABLE participations ADD COLUMN allows_repeats INTEGER NOT NULL DEFAULT 0;
+    """,
 )
 
 

@@ -32,7 +32,7 @@ from ..noised_step import Protected, new_noise_secret
 from ..noised_sums import release_of_sum
 from ..optimizers import optimizer_for
 from ..precision import STALENESS_CAPPED
-from ..repeated_starts import require_no_repeat_refused, warn_of_changed_cohort
+from ..repeated_starts import require_no_repeat_refused, require_no_strict_site_exposed, warn_of_changed_cohort
 from ..secure_sum import open_means, require_openable
 from ..sum_descriptor import describe
 from ..sum_state import SumState, as_it_is, shares_updates, summed_in
@@ -54,7 +54,7 @@ async def collect_sum(fed: Federation, run: Run, round: Round) -> Round:
     Raises:
         QuorumNotMet: this attempt has failed and may be made again.
         SecureSumFailed: shares may have been given away, and they open no sum yet.
-        RoundFailed: as ``require_no_repeat_refused``.
+        RoundFailed: as ``require_no_repeat_refused`` and ``require_no_strict_site_exposed``.
     """
     work = Work(run.id, round.number, Phase.TRAIN)
     session = fed.sums.find(work)
@@ -274,6 +274,8 @@ async def _answers(fed: Federation, run: Run, round: Round, work: Work, session:
         enough=_enough(round, session) if trains else None,
     )
     require_no_repeat_refused(fed, round)
+    if trains:
+        require_no_strict_site_exposed(fed, round, fed.sums.current(work).masked)
 
 
 def _enough(round: Round, session: Session) -> int:

@@ -139,3 +139,37 @@ async def test_distributed_dp_needs_a_pinned_roster_key(trial):
         run = await trial.submit(secure_plan(cohort={}, secure={"noise": "skellam", "noise_multiplier": 1.0}))
         assert (await trial.local.ended(run)).state == "failed"
     assert "which distributed DP needs" in trial.reason(run, "site-0")
+
+
+@pytest.mark.parametrize("strict_first", [True, False])
+async def test_repeat_that_omits_or_adds_a_strict_site_is_not_unmasked(trial, strict_first):
+    await trial.enrol(*VALUES)
+    await trial.enrol(0.75, policy=REPEATING, names=("strict",))
+    trial.sign()
+    first, second = (6, 5) if strict_first else (5, 6)
+    values = (*VALUES, 0.75)[:first]
+
+    async def run_with(count, protection="masks"):
+        async with serving(trial.local, *trial.homes[:count]):
+            run = await trial.submit(plan(protection=protection, cohort={"minimum": count}))
+            shown = await trial.local.ended(run)
+        await trial.until(lambda: not len(trial.local.fed.sessions), "the sites have left")
+        return shown
+
+    await assert_mean(trial, (await run_with(first)).id, values)
+    shown = await run_with(second)
+    assert shown.state == "failed"
+    assert "could reveal the update of strict " in shown.reason
+    assert shown.round == 0
+    await assert_mean(trial, (await run_with(first)).id, values)  # the refused attempt does not count as a sum
+    notices = await assert_mean(trial, (await run_with(5, "none")).id, VALUES)
+    assert ("strict limits at strict." in notices.get("secagg_repeated_start", "")) == strict_first
+
+
+async def test_default_sites_repeat_without_one_of_them(trial):
+    homes = await trial.enrol(*VALUES[:4])
+    trial.sign()
+    async with serving(trial.local, *homes):
+        for count in (4, 3):
+            shown = await trial.local.ended(await trial.submit(plan(protection="masks", cohort={"count": count})))
+            assert shown.state == "finished"
