@@ -62,6 +62,7 @@ class SumSettings(Settings):
         repeat_starts: further cases in which a model may be trained from again: "same-participants" (every sum is over
             exactly the same sites) and "dp-sgd" (the training is charged against the dataset's ``max_epsilon``).
         unequal_weights: whether a sum may weigh one update more than another, which can show the whole of one.
+        example_weights: whether masks may weight updates by example counts, which can reveal one update.
         mixed_models: whether the updates in a sum may start from different models, as those of asynchronous runs do; to
             a server that is trusted not to choose models so that one update is left.
         min_noise_multiplier: least noise in a sum, in units of the clip norm.
@@ -77,6 +78,7 @@ class SumSettings(Settings):
     trainings_per_model: PositiveInt = 1
     repeat_starts: tuple[Literal["same-participants", "dp-sgd"], ...] = ()
     unequal_weights: bool = False
+    example_weights: bool = True
     mixed_models: bool = False
     min_noise_multiplier: Annotated[float, Field(ge=0)] = 0.0
     smallest_clip_norm: Annotated[float, Field(gt=0)] = 1e-6
@@ -159,6 +161,7 @@ class Policy(Settings):
             trainings_per_model=wanted.trainings_per_model,
             repeats="same-participants" if "same-participants" in wanted.repeat_starts else "never",
             unequal_weights=wanted.unequal_weights,
+            example_weights=wanted.example_weights,
             mixed_models=wanted.mixed_models,
             min_noise_multiplier=wanted.min_noise_multiplier,
             clip_norms=(wanted.smallest_clip_norm, wanted.largest_clip_norm),

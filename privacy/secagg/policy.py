@@ -36,6 +36,7 @@ class SumPolicy:
         repeats: when a model may be trained from again regardless of ``trainings_per_model``.
         unequal_weights: whether a sum may weigh one update more than another; its remainders by a common divisor of
             weights then show the others' rest: up to the whole of an update.
+        example_weights: whether masks may weight updates by example counts, which can reveal one update.
         mixed_models: whether the updates in a sum may start from different models, as those of asynchronous runs do. A
             server that lies can then give all others models that teach them nothing, and is left with one update.
         clip_norms: least and greatest clip norm.
@@ -64,6 +65,7 @@ class SumPolicy:
     clip_norms: tuple[float, float] = (1e-6, 1e6)
     scales: tuple[float, float] = (1.0, 2.0**40)
     min_noise_multiplier: float = 0.0
+    example_weights: bool = True
 
     def __post_init__(self) -> None:
         if self.min_honest < 2:
@@ -107,6 +109,10 @@ class SumPolicy:
             (
                 self.mixed_models or not session.staleness,
                 "the updates start from different models; this site does not allow mixed_models",
+            ),
+            (
+                self.example_weights or not session.weighted,
+                'this site does not allow example_weights: set aggregator.weighting = "uniform"',
             ),
         )
         self.require_mixed(session, session.participants)

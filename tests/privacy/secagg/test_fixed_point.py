@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.errors import ConfigError, InvalidUpdate
+from foedus.client_sdk.policy import Policy
+from foedus.errors import ConfigError, InvalidUpdate, SecureSumFailed
 from foedus.privacy.secagg.collect import offered
 from foedus.privacy.secagg.descriptor import Noise, SessionDescriptor
 from foedus.privacy.secagg.fixed_point import Limit
@@ -17,7 +18,7 @@ from foedus.privacy.secagg.opening import Opening, add_up
 from foedus.privacy.secagg.policy import SumPolicy
 from foedus.privacy.secagg.prg import Suite, stream
 from foedus.privacy.secagg.terms import session_of
-from foedus.privacy.secagg.vectors import fold_masks
+from foedus.privacy.secagg.vectors import decode_vector, encode_vector, fold_masks
 from foedus.privacy.secagg.wide_ring import add_limbs, fold_limbs, read_limbs, write_limbs
 from foedus.privacy.secrets import Secret
 from loopback import plan
@@ -198,3 +199,37 @@ def test_wide_ring_matches_python_integers(num_limbs):
     add_limbs(limbs, limbs.copy())
     expected = 2 * (np.array([int(value) for value in values], object) + sum(masks[:100]) - sum(masks[100:]))
     assert list(parse(limbs.tobytes())) == list(expected % 256**size)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_documented_limit_a_weight_cap_reveals_the_smallest_sites_update(version):
+    """Four sites are capped at the same weight, so the sum modulo that weight depends on the fifth alone."""
+    model_D = np.full(1000, 0.75, np.float32)
+    updates = [(model_D + draw(site, 1000, 0.003)) - model_D for site in range(5)]
+    if version == 3:  # the step is float32's spacing at 0.75
+        cap, own, step, settings = 20_000, 7001, 2.0**-24, {"aggregator": {"max_examples": 20_000}}
+    else:
+        cap, own, step, settings = 1024, 701, 2.0**-20, {"secure": {"scale": 2.0**20}}
+    session = describe(5, 1000, version=version, **settings)
+    SumPolicy().require(session)
+    total = aggregate(session, updates, [own, 21_345, 25_000, 31_007, 48_211])
+    steps_D = np.rint(total.sum_D / (total.scale * step)).astype(np.int64)
+    found_D = ((steps_D * pow(total.total_weight, -1, cap) + cap // 2) % cap - cap // 2) * step
+    np.testing.assert_allclose(found_D, updates[0], rtol=0, atol=0 if version == 3 else step)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_site_can_refuse_example_weights(version):
+    limits = Policy(secure={"example_weights": False}).for_sums()
+    limits.require(describe(5, 10, version=version, aggregator={"weighting": "uniform"}))
+    with pytest.raises(SecureSumFailed, match="example_weights"):
+        limits.require(describe(5, 10, version=version))
+
+
+def test_documented_limit_staleness_weights_reveal_a_small_update():
+    model_D, step = np.full(1000, 0.75, np.float32), 2.0**-24
+    updates = [(model_D + draw(site, 1000, 1e-4)) - model_D for site in range(5)]
+    session = describe(5, 1000, aggregator={"weighting": "uniform"})
+    rows = [encode_vector(session, updates[i], seed(i), discount=1.0 if i else 1023 / 1024) for i in range(5)]
+    steps_D = np.rint(decode_vector(session, sum(rows))[0] * 1024 / (session.scale * step))
+    np.testing.assert_array_equal(((512 - steps_D) % 1024 - 512) * step, updates[0])
