@@ -5,9 +5,9 @@ Written by the operator as TOML, validated once, immutable afterwards, the same 
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Any, Literal, get_args
 
-from pydantic import Field, PositiveInt, model_validator
+from pydantic import Field, PositiveInt, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from .configuration import Settings
 from .metric_direction import infer_goal
@@ -27,6 +27,8 @@ SEED_LIMIT = 1 << 63
 DEFAULT_CLIP_NORM = 10.0  # of the secure aggregation modes that need a bound
 MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the sum
 DEFAULT_MIN_SITES = 5  # what a site that requires protection expects
+# Leaving one of these keys out of [secure] differs from stating its default.
+_ADAPTIVE_KEYS = ("clip_norm", "examples_per_weight", "min_sites", "min_honest")
 
 
 class Cohort(Settings):
@@ -260,10 +262,10 @@ class SecureAggregation(Settings):
     its standard deviation in the sum is ``noise_multiplier`` times ``clip_norm``.
     """
 
-    clip_norm: Positive | None = None
+    clip_norm: Positive = DEFAULT_CLIP_NORM
     scale: Positive | None = None
     max_word_bits: Literal[32, 64] | None = None
-    examples_per_weight: PositiveInt | None = None
+    examples_per_weight: PositiveInt = 1
     min_sites: Annotated[int, Field(ge=2)] = DEFAULT_MIN_SITES
     min_honest: Literal[2, 3] = 3
     colluders: Annotated[int, Field(ge=0)] | None = None
@@ -278,13 +280,34 @@ class SecureAggregation(Settings):
     noise_multiplier: NonNegative = 0.0
 
     @property
-    def fixed_clip_norm(self) -> float:
-        """The clip norm of a session that needs one."""
-        return self.clip_norm or DEFAULT_CLIP_NORM
+    def explicit_clip_norm(self) -> float | None:
+        """``clip_norm`` if the plan sets it."""
+        return self.clip_norm if "clip_norm" in self.model_fields_set else None
+
+    @property
+    def exact_weights(self) -> bool:
+        """Whether the plan leaves ``examples_per_weight`` out, so that weights are not capped at 1024."""
+        return "examples_per_weight" not in self.model_fields_set
+
+    @model_serializer(mode="wrap")
+    def _list_defaulted(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """List the unset keys under "defaulted". In a stored plan without that list, every key counts as set."""
+        values: dict[str, Any] = handler(self)
+        defaulted = [key for key in _ADAPTIVE_KEYS if key in values and key not in self.model_fields_set]
+        return values | {"defaulted": defaulted} if defaulted else values
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_defaulted(cls, values: Any) -> Any:
+        """Unset the keys under "defaulted", except those that were edited after serialization."""
+        if not isinstance(values, dict) or not isinstance(listed := values.get("defaulted"), list):
+            return values
+        unset = {key for key in _ADAPTIVE_KEYS if key in listed and values.get(key) == cls.model_fields[key].default}
+        return {key: value for key, value in values.items() if key != "defaulted" and key not in unset}
 
     @model_validator(mode="after")
     def _require_range(self) -> SecureAggregation:
-        if self.max_word_bits == 32 and self.clip_norm is None and self.scale is None:
+        if self.max_word_bits == 32 and self.explicit_clip_norm is None and self.scale is None:
             raise ValueError("32-bit words cannot hold updates of every size: set clip_norm just above their norm")
         return self
 
@@ -548,7 +571,6 @@ class Plan(Settings):
 
     @model_validator(mode="after")
     def _apply_secure_defaults(self) -> Plan:
-        # Done here because serialization loses the difference between a default and an explicit value.
         object.__setattr__(self, "secure", self.resolve_secure_defaults())
         return self
 

@@ -109,6 +109,9 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
     measures = Phase.MIX if gossip else Phase.EVALUATE
     work, hello = Work(RUN, 1, Phase.TRAIN), _hello(tasks, card)
     upload = None if gossip else _upload(folder / "update.bin", received, result, model_sha256, rehearsal)
+    if upload and rehearsal:
+        limits = policy.for_updates(rehearsal.session.mode, dp_sgd_task=task if job.privacy else None)
+        upload = replace(upload, allows_repeats=limits.repeats == "always")
     sent = {
         "protection": protection,
         "hello": asdict(hello) | {"peer_card": hello.peer_card.hex()},
@@ -163,7 +166,7 @@ def _rehearsed(plan: Plan, policy: Policy, received: Model, result: LocalResult,
     num_buffers = count_averaged_buffers(plan, received.layout)
     num_values = received.layout.num_trainable + num_buffers
     floats = np.frombuffer(b"".join(update_blocks(received, result.model)), "<f4", num_values)
-    weight = weight_of(result.num_examples, plan.secure.examples_per_weight or 1) if weighs_examples(plan) else None
+    weight = weight_of(result.num_examples, plan.secure.examples_per_weight) if weighs_examples(plan) else None
     limits = policy.for_updates(Mode[plan.protection.upper()], noised=plan.secure.noise != "none")
     return rehearse(floats, weight, as_one_round(plan), limits, scratch, num_buffers)
 

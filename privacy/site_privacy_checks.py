@@ -66,7 +66,7 @@ def _under_protection(plan: Plan, privacy: SitePrivacy) -> tuple[tuple[bool, str
             "noise is added by the sites or by the server: leave secure.noise or [privacy] out",
         ),
         (
-            plan.secure.fixed_clip_norm != privacy.clip_norm,
+            plan.secure.clip_norm != privacy.clip_norm,
             f"under masks every site clips its own update: set secure.clip_norm to {privacy.clip_norm:g} too",
         ),
         (

@@ -47,7 +47,7 @@ def assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> Assignm
         seed=run.plan.seed,
         local_buffers=run.plan.aggregator.buffers == "local",
         protection=round.protection,
-        examples_per_weight=(plan.secure.examples_per_weight or 1) if weighs_examples(plan) else 0,
+        examples_per_weight=plan.secure.examples_per_weight if weighs_examples(plan) else 0,
         privacy=run.plan.example_privacy,
         evaluation=run.plan.evaluation if run.plan.evaluation.protected else None,
         peers=peers(fed, run, round, phase),

@@ -48,7 +48,7 @@ def check_plan_precision(plan: Plan) -> Iterator[Notice]:
     if plan.secure.noise != "none":
         yield Notice(
             "secagg_clipping_unreported",
-            f"distributed DP clips updates to norm {plan.secure.fixed_clip_norm:g} (secure.clip_norm); sites do not "
+            f"distributed DP clips updates to norm {plan.secure.clip_norm:g} (secure.clip_norm); sites do not "
             "report whether they clipped, because the guarantee would not cover that",
             "info",
         )
@@ -124,10 +124,10 @@ def _report_limit(plan: Plan, limit: Limit) -> Notice:
         )
     if limit is Limit.CLIP_NORM:
         bound = "the largest_clip_norm of its own policy"
-        if secure.clip_norm is not None:
+        if secure.explicit_clip_norm is not None:
             bound = f"norm {secure.clip_norm:g}; raise secure.clip_norm or leave it out"
         return Notice("secagg_clipped", f"at least one site clipped its update to {bound}")
-    if secure.examples_per_weight is None:
+    if secure.exact_weights:
         return _report_max_examples(plan)
     return Notice(
         "weight_capped",
@@ -147,7 +147,7 @@ def _report_max_examples(plan: Plan) -> Notice:
 def _report_old_format(plan: Plan, session: SessionDescriptor) -> Notice:
     limits = f"clips updates to norm {session.clip_norm:g} (secure.clip_norm)"
     if session.weighted:
-        examples = MAX_WEIGHT * (plan.secure.examples_per_weight or 1)
+        examples = MAX_WEIGHT * plan.secure.examples_per_weight
         limits += f" and caps weights at {examples:,} examples (secure.examples_per_weight)"
     return Notice(
         "secagg_old_format",

@@ -90,17 +90,17 @@ def choose_fixed_point(
     the smallest norm at weight 1, where the rounding error is at most √d / 2 steps. Both depend on public values only.
     """
     secure = plan.secure
-    cap = MAX_WEIGHT if secure.examples_per_weight else min(plan.aggregator.max_examples, LARGEST_WEIGHT)
+    cap = min(plan.aggregator.max_examples, LARGEST_WEIGHT) if secure.exact_weights else MAX_WEIGHT
     max_weight = cap if weighted else 1
-    largest = max_weight * (secure.clip_norm or LARGEST_NORM)
-    smallest = SMALLEST_NORM * min(1.0, secure.clip_norm or 1.0)
+    largest = max_weight * (secure.explicit_clip_norm or LARGEST_NORM)
+    smallest = SMALLEST_NORM * min(1.0, secure.explicit_clip_norm or 1.0)
     needed = secure.scale or min(MAX_SCALE, math.sqrt(num_coordinates) / (2 * TARGET_ERROR * smallest))
     # Without an explicit bound, 64 bits leave room above LARGEST_NORM, for example for DP-SGD noise.
-    narrowest = 16 if secure.scale else 32 if secure.clip_norm else 64
+    narrowest = 16 if secure.scale else 32 if secure.explicit_clip_norm else 64
     for bits in WORD_BITS[WORD_BITS.index(narrowest) :]:
         site_range = compute_site_range(bits, num_sites)
         scale = secure.scale or fit_scale(site_range, largest)
         if (scale >= needed and scale * largest <= site_range) or bits == secure.max_word_bits:
             break
-    clips = secure.clip_norm is not None
+    clips = secure.explicit_clip_norm is not None
     return FixedPoint(bits=bits, max_weight=max_weight, num_buffers=num_buffers, clips=clips), scale

@@ -78,9 +78,9 @@ def _scale_fault(plan: Plan, num_coordinates: int) -> str | None:
     if wanted.scale is None or protection not in ("sketch", "shares"):
         return None
     if protection == "sketch":
-        return sketched_scale_fault(wanted.scale, wanted.fixed_clip_norm, num_coordinates)
+        return sketched_scale_fault(wanted.scale, wanted.clip_norm, num_coordinates)
     packing = packing_of(plan, plan.cohort.sites_needed)
-    return shared_scale_fault(wanted.scale, wanted.fixed_clip_norm, num_coordinates, packing)
+    return shared_scale_fault(wanted.scale, wanted.clip_norm, num_coordinates, packing)
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...plan import MIN_MASKED_SITES, Plan
+from ...plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 
 
 def fit_cohort_to_masks(plan: Plan) -> Plan:
@@ -23,3 +23,14 @@ def fit_cohort_to_masks(plan: Plan) -> Plan:
             sizes = {"minimum": cohort.minimum}
         cohort = cohort.model_copy(update={key: max(MIN_MASKED_SITES, size) for key, size in sizes.items() if size})
     return plan.model_copy(update={"cohort": cohort, "buffer": buffer})
+
+
+def fit_quorum_to_federation(plan: Plan, num_sites: int) -> Plan:
+    """Set a quorum of three if asynchronous masks would by default wait for more sites than are enrolled."""
+    if plan.protection != "masks" or plan.buffer is None:
+        return plan
+    explicit = plan.cohort.quorum is not None or "min_sites" in plan.secure.model_fields_set
+    if explicit or not max(MIN_MASKED_SITES, plan.cohort.minimum) <= num_sites < DEFAULT_MIN_SITES:
+        return plan
+    plan = plan.model_copy(update={"cohort": plan.cohort.model_copy(update={"quorum": MIN_MASKED_SITES})})
+    return plan.model_copy(update={"secure": plan.resolve_secure_defaults()})

@@ -106,7 +106,7 @@ def session_of(
         config_digest=config_digest,
         ring=fixed_point.ring if fixed_point else _ring(plan, terms, n, scale),
         fixed_point=fixed_point,
-        clip_norm=wanted.fixed_clip_norm,
+        clip_norm=wanted.clip_norm,
         scale=scale,
         weighted=weighted,
         degree=terms.degree,
@@ -204,9 +204,7 @@ def _honest(plan: Plan, terms: Terms, num_sites: int) -> int:
 
 def _noise(plan: Plan, terms: Terms, num_sites: int, scale: float) -> float:
     """The standard deviation of all sites' noise together, in steps."""
-    one = (
-        plan.secure.noise_multiplier * scale * plan.secure.fixed_clip_norm / math.sqrt(_honest(plan, terms, num_sites))
-    )
+    one = plan.secure.noise_multiplier * scale * plan.secure.clip_norm / math.sqrt(_honest(plan, terms, num_sites))
     return one * math.sqrt(num_sites)
 
 
@@ -214,7 +212,7 @@ def _ring(plan: Plan, terms: Terms, num_sites: int, scale: float) -> Ring:
     if plan.protection in ("sketch", "shares"):
         return Ring.W32
     clip_norm, weighted, noise = (
-        plan.secure.fixed_clip_norm,
+        plan.secure.clip_norm,
         weighs_examples(plan),
         _noise(plan, terms, num_sites, scale),
     )
@@ -224,14 +222,14 @@ def _ring(plan: Plan, terms: Terms, num_sites: int, scale: float) -> Ring:
 def _scale(plan: Plan, terms: Terms, num_sites: int, num_coordinates: int) -> float:
     wanted = plan.secure
     if plan.protection == "sketch":
-        return finest_sketched_scale(wanted.fixed_clip_norm, num_coordinates)
+        return finest_sketched_scale(wanted.clip_norm, num_coordinates)
     if plan.protection == "shares":
-        return finest_shared_scale(wanted.fixed_clip_norm, num_coordinates, terms.packing)
+        return finest_shared_scale(wanted.clip_norm, num_coordinates, terms.packing)
     if wanted.noise != "none":
         honest = _honest(plan, terms, num_sites)
-        return finest_noisy_scale(num_sites, honest, wanted.fixed_clip_norm, wanted.noise_multiplier)
+        return finest_noisy_scale(num_sites, honest, wanted.clip_norm, wanted.noise_multiplier)
     ring = Ring.W64 if supports_fixed_point(plan) and wanted.max_word_bits != 32 else Ring.W32
-    return finest_scale(num_sites, wanted.fixed_clip_norm, weighted=weighs_examples(plan), ring=ring)
+    return finest_scale(num_sites, wanted.clip_norm, weighted=weighs_examples(plan), ring=ring)
 
 
 def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> Terms:

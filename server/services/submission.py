@@ -14,6 +14,7 @@ from ...configuration import validate_json
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...files import storing, sync_file
 from ...plan import Plan
+from ...privacy.secagg.small_cohorts import fit_quorum_to_federation
 from ...protos.bounds import digest
 from ...protos.incoming import next_in_time
 from ...protos.v1 import operations_pb2
@@ -44,7 +45,8 @@ async def take_submission(fed: Federation, requests: AsyncIterator[operations_pb
     if len(header.plan_json) > MAX_PLAN_BYTES:
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are taken")
     submitted = validate_json(Plan, header.plan_json, "the plan")
-    plan = await asyncio.to_thread(accepted_plan, submitted)
+    fitted = fit_quorum_to_federation(submitted, len(fed.registry.active_sites()))
+    plan = await asyncio.to_thread(accepted_plan, fitted)
     if plan.protection == "none" and plan.evaluation.protection != "none" and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")

@@ -72,6 +72,7 @@ def test_every_field_that_leaves_is_shown(home, tmp_path):
         "num_steps": shown["upload"]["num_steps"],
         "metrics": {"loss": 0.5},
         "masked": "",
+        "allows_repeats": False,
     }
     assert (shown["protection"], shown["secure"]) == ("none", [])
     assert shown["hello"]["version"] == __version__
@@ -134,6 +135,7 @@ def test_under_masks_what_is_shown_is_a_real_sum(home, tmp_path):
     assert [said["message"] for said in shown["secure"]] == ["keys", "shares", "masked", "ack", "unmask"]
     upload, words = shown["upload"], (tmp_path / "out" / "update.bin").read_bytes()
     assert (upload["num_examples"], upload["num_steps"], upload["metrics"]) == (0, 0, {})
+    assert upload["allows_repeats"]
     assert len(words) == upload["num_bytes"] == 8 * 4 + 64  # the trailer with the weight is masked as well
     signed = Signed.from_bytes(bytes.fromhex(upload["masked"]))
     assert signed.body == hashlib.sha256(words).digest()

@@ -6,9 +6,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.policy import Policy
 from foedus.errors import ConfigError
-from foedus.plan import Plan
+from foedus.plan import Plan, SecureAggregation
 from foedus.privacy.secagg.descriptor import Mode
 from foedus.privacy.secagg.roster import signed_roster
+from foedus.privacy.secagg.small_cohorts import fit_quorum_to_federation
 from foedus.privacy.secagg.terms import session_of
 from foedus.server.acceptance import accepted_plan
 from foedus.server.planner import select
@@ -83,3 +84,24 @@ def test_dp_sgd_repeat_needs_consent_budget_and_private_training(allowed, budget
         datasets={"t": {"max_epsilon": budget}},
     )
     assert policy.for_updates(Mode.MASKS, dp_sgd_task=task).repeats == expected
+
+
+@pytest.mark.parametrize(
+    ("num_sites", "settings", "quorum"),
+    [(4, {}, 3), (5, {}, 5), (0, {}, 5), (4, {"secure": {"min_sites": 5}}, 5), (4, {"cohort": {"minimum": 5}}, 5)],
+)
+def test_asynchronous_quorum_is_lowered_only_by_default(num_sites, settings, quorum):
+    plan = accept(coordinator="asynchronous", buffer={"size": 10}, **settings)
+    assert fit_quorum_to_federation(plan, num_sites).fewest_updates == quorum
+
+
+def test_unset_limits_read_as_numbers_and_stay_unset_through_json():
+    secure = accept().secure
+    dumped = secure.model_dump()
+    assert (secure.clip_norm, secure.examples_per_weight) == (10.0, 1)
+    assert (dumped["clip_norm"], dumped["examples_per_weight"]) == (10.0, 1)
+    assert (secure.explicit_clip_norm, secure.exact_weights) == (None, True)
+    assert SecureAggregation(**dumped | {"clip_norm": 2.0}).explicit_clip_norm == 2.0
+    assert secure.model_copy(update={"clip_norm": 10.0}).explicit_clip_norm == 10.0
+    explicit = accept(secure={"clip_norm": 10.0, "examples_per_weight": 1}).secure
+    assert (explicit.explicit_clip_norm, explicit.exact_weights) == (10.0, False)

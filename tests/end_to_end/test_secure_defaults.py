@@ -141,7 +141,7 @@ async def test_distributed_dp_needs_a_pinned_roster_key(trial):
     assert "which distributed DP needs" in trial.reason(run, "site-0")
 
 
-@pytest.mark.parametrize("strict_first", [True, False])
+@pytest.mark.parametrize("strict_first", [True, pytest.param(False, marks=pytest.mark.slow)])
 async def test_repeat_that_omits_or_adds_a_strict_site_is_not_unmasked(trial, strict_first):
     await trial.enrol(*VALUES)
     await trial.enrol(0.75, policy=REPEATING, names=("strict",))
@@ -173,3 +173,17 @@ async def test_default_sites_repeat_without_one_of_them(trial):
         for count in (4, 3):
             shown = await trial.local.ended(await trial.submit(plan(protection="masks", cohort={"count": count})))
             assert shown.state == "finished"
+
+
+@pytest.mark.parametrize("num_sites", [3, pytest.param(4, marks=pytest.mark.slow)])
+async def test_asynchronous_buffer_larger_than_the_federation_matches_plain(trial, num_sites):
+    homes = await trial.enrol(*VALUES[:num_sites])
+    trial.sign()
+    settings, models = {"rounds": 2, "cohort": {}, "coordinator": "asynchronous", "buffer": {"size": 10}}, []
+    async with serving(trial.local, *homes):
+        for protection in ("none", "masks"):
+            shown = await trial.local.ended(await trial.submit(plan(protection=protection, **settings)))
+            assert (shown.state, shown.round) == ("finished", 2)
+            models.append(np.array(trial.local.model(shown.last_sha256).trainable_D))
+    np.testing.assert_allclose(*models, rtol=1e-5)
+    assert any("Changed cohort.quorum" in notice.text for notice in shown.notices)
