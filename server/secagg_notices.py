@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from ..plan import DEFAULT_MIN_SITES, Plan
 from ..privacy.secagg.share_terms import UNEQUAL_RULES
+from ..privacy.secagg.terms import weighs_examples
 from .history import Notice
 
 _VISIBLE = {
@@ -29,6 +30,8 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         "info",
     )
     visible = ["the aggregate and the models", "who took part", "each site's step count"]
+    if weighs_examples(plan):
+        visible.append("one site's update if all others have equal or capped example counts (see aggregator.weighting)")
     if plan.privacy is not None and plan.privacy.unit == "example":
         visible.append("each site's training set size, which the ε that it reports can reveal")
     if plan.evaluation.every and plan.evaluation.protection == "none":
@@ -64,7 +67,7 @@ def describe_cohort_changes(submitted: Plan, accepted: Plan) -> Iterator[Notice]
     tables = {"cohort", "buffer"}
     before, after = submitted.model_dump(include=tables), accepted.model_dump(include=tables)
     changes = [
-        f"{table}.{key} from {before[table][key]} to {value}"
+        f"{table}.{key} from {before[table][key] or 'unset'} to {value}"
         for table, values in after.items()
         for key, value in (values or {}).items()
         if value != before[table][key]

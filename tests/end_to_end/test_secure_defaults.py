@@ -57,6 +57,7 @@ async def test_default_sites_without_roster_key_run_twice_from_one_model(trial, 
     report = render(details(await trial.local.ended(run)))
     assert f"their sum over at least {num_sites} sites" in report
     assert "does not verify the roster" in report
+    assert "equal or capped example counts" in report
     assert not any(home.roster_key.exists() for home in homes)
 
 
