@@ -76,11 +76,15 @@ class ModelState:
                 _unexpand(storage).copy_(saved)
 
     def list_changes(self) -> list[str]:
-        """Name the state that differs from the snapshot. New dictionary keys, usually caches, are not listed."""
+        """Name the state that differs from the snapshot. New keys and strings, usually caches, are not listed."""
         changes = [name for name, tensor, _, saved in self._copies if not torch.equal(_values(tensor), saved)]
         for name, container, saved in self._containers:
             if isinstance(saved, dict):
-                changes += [f"{name}.{key}" for key, value in saved.items() if container.get(key) is not value]
+                changes += [
+                    f"{name}.{key}"
+                    for key, value in saved.items()
+                    if (now := container.get(key)) is not value and not isinstance(now, str)
+                ]
             elif _differs(container, saved):
                 changes.append(name)
         return changes
