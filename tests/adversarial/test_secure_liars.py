@@ -95,6 +95,7 @@ async def test_garbage_floods_and_second_thoughts_are_refused_and_leave_no_recor
     await trial.is_the_mean_of(*VALUES)
 
 
+@pytest.mark.slow
 async def test_false_complaints_of_one_site_cost_no_dealer_its_place(trial):
     await trial.eve.hear(Kind.DELIVER)
     others = [site for site in trial.eve.site.state.dealers if site != trial.eve.site.id]

@@ -240,6 +240,7 @@ def test_a_runs_id_cannot_leave_the_folder(box, run):
         box.release(run, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.faults
 def test_a_kill_after_any_line_leaves_the_whole_parcel_or_none(tmp_path):
     script = Path(__file__).parents[1] / "support" / "outbox_crashes.py"

@@ -127,6 +127,7 @@ async def test_what_has_no_answer_says_why_and_exits_accordingly(tmp_path):
         assert "0 connected sites that the roster names would answer" in error["message"]
 
 
+@pytest.mark.slow
 async def test_a_site_sees_what_it_would_count_and_what_would_leave(tmp_path):
     (tmp_path / "ages.toml").write_text(QUERY)
     async with query_trial(tmp_path, 1, signed=False) as trial:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from foedus.modelfile import ModelFile, write_model
 from foedus.protos.channel import MAX_MESSAGE_BYTES
 from foedus.protos.messages import Phase
@@ -80,6 +81,7 @@ async def test_many_runs(tmp_path):
         assert {run.name for run in reply.runs} == {"toy"}
 
 
+@pytest.mark.slow
 async def test_one_round_of_more_sites_than_fit_into_a_message(tmp_path):
     async with loopback(tmp_path) as local:
         run, _ = await made(local, rounds=2, sites=8000)

@@ -178,6 +178,7 @@ async def test_one_survivor_too_few_opens_nothing_and_is_charged_to_those_whose_
         assert [exposure.threshold > 0 for exposure in earlier] == ([] if home is homes[0] else [True])
 
 
+@pytest.mark.slow
 async def test_means_of_groups_have_noise_each(tmp_path, operator):
     policy = "secure = { colluding_percent_in_groups = 13 }\n"
     async with loopback(tmp_path) as local:

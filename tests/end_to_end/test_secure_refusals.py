@@ -158,6 +158,7 @@ async def test_a_dealer_whose_shares_do_not_open_is_left_out_of_the_next_attempt
     assert [trial.trained(home) for home in trial.homes[:5]] == [["1"]] * 5
 
 
+@pytest.mark.slow
 async def test_over_selection_closes_without_the_slow_and_with_enough_to_open_the_sum(trial):
     homes = await trial.enrol(*VALUES, 0.75, -0.25, 8.0)
     trial.sign()
@@ -174,6 +175,7 @@ async def test_over_selection_closes_without_the_slow_and_with_enough_to_open_th
         await trial.local.ended(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", ["keys", "masked"])
 async def test_a_paused_run_goes_on_in_the_same_session(trial, phase):
     homes = await trial.enrol(*VALUES)
@@ -224,6 +226,7 @@ async def test_a_site_that_is_revoked_while_it_trains_is_not_waited_for(trial):
     assert "NotApproved" in trial.reason(run, "site-5")
 
 
+@pytest.mark.slow
 async def test_two_runs_at_once_on_the_same_sites_are_both_exact(trial):
     homes = await trial.enrol(*VALUES)
     trial.sign()
@@ -233,6 +236,7 @@ async def test_two_runs_at_once_on_the_same_sites_are_both_exact(trial):
             await trial.is_the_mean_of(run, *VALUES, start=start)
 
 
+@pytest.mark.slow
 async def test_a_sum_that_waits_for_a_site_keeps_no_desk_from_another_run(trial):
     homes = await trial.enrol(*VALUES)
     (home,) = await trial.enrol(8.0, names=("eve",))

@@ -108,6 +108,7 @@ def test_pipelines_may_be_ruled_out() -> None:
     assert [max(e.candidate.pp for e in plan.considered) for plan in plans] == [4, 1]
 
 
+@pytest.mark.slow
 def test_a_transformer_is_divided_where_its_ranks_compute_the_same() -> None:
     degrees, parts = launch(what_is_divided, 2, "transformer")[0]
     assert degrees == (2,)

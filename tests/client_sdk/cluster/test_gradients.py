@@ -36,6 +36,7 @@ def test_weights_that_only_some_examples_reach(batch_size: int) -> None:
             np.testing.assert_allclose(state[name], value, rtol=0, atol=1e-12, err_msg=name)
 
 
+@pytest.mark.slow
 def test_low_rank_gradients_resume_to_the_same_bits(low_rank: list[dict[str, Any]]) -> None:
     for facts in low_rank:
         assert facts["buckets"] > 1
@@ -43,6 +44,7 @@ def test_low_rank_gradients_resume_to_the_same_bits(low_rank: list[dict[str, Any
         assert facts["the same bits"]
 
 
+@pytest.mark.slow
 def test_low_rank_gradients_begin_anew_on_other_ranks_and_say_so(low_rank: list[dict[str, Any]]) -> None:
     assert [facts["on other ranks"] for facts in low_rank] == [(0, 0, "low_rank")] * 2
 
@@ -53,17 +55,19 @@ def test_the_errors_of_low_rank_gradients_grow_with_the_scale(low_rank: list[dic
         assert facts["far from grown"] < 1e-12
 
 
+@pytest.mark.slow
 def test_low_rank_gradients_go_on_where_a_step_does_not_reach_a_weight(low_rank: list[dict[str, Any]]) -> None:
     for facts in low_rank:
         assert facts["some unreached powersgd"] == pytest.approx(facts["some unreached none"], rel=0.02)
 
 
+@pytest.mark.slow
 def test_low_rank_gradients_go_on_after_one_that_is_not_finite(low_rank: list[dict[str, Any]]) -> None:
     for facts in low_rank:
         assert facts["after an overflow"] == [step != 6 for step in range(1, 11)]
 
 
-@pytest.mark.quick("dp-nan")
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", ["inf", "nan"])
 @pytest.mark.parametrize("layout", ["dp", "shard", "tp", "pp"])
 def test_a_norm_that_is_not_finite_clips_nothing_and_ends_training_on_all_ranks(

@@ -247,6 +247,7 @@ def test_a_third_sketch_of_one_update_is_refused() -> None:
         assert "another would show more" in site.refusal.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgetful", [False, True])
 def test_two_selections_of_two_attempts_are_not_both_summed_unless_sites_forget(
     forgetful: bool, monkeypatch: pytest.MonkeyPatch

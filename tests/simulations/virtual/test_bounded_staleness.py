@@ -48,6 +48,7 @@ def test_the_more_lead_the_more_is_trained_beside_a_slow_site() -> None:
     assert trained(history, "site-000") <= trained(history, "site-004") + 4  # 3 ahead, and the slow one is at work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "machine",
     [Machine(1.0, on_seconds=5.0, off_seconds=math.inf), Machine(1.0, on_seconds=5.0, off_seconds=500.0)],
@@ -75,6 +76,7 @@ def test_no_model_has_an_update_that_is_too_old_though_all_come_at_once(max_stal
     assert (len(delays), max(delays)) == (12, max_staleness)
 
 
+@pytest.mark.slow
 def test_no_more_models_and_updates_are_kept_than_sites_at_work_need() -> None:
     async def main() -> tuple[list[int], set[str]]:
         fleet = Fleet(Machine(1.0, drop_out=0.1, away_seconds=5.0), spread=1.0, named=SLOW)

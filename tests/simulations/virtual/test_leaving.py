@@ -89,6 +89,7 @@ def test_a_site_that_was_killed_before_it_could_mix_does_so_when_it_is_back(mixi
     np.testing.assert_allclose(history.model.trainable_D, np.full(SIZE, 15 / 4), rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_mean_is_exact_whatever_stops_dies_or_is_lost(seed: int) -> None:
     """Sites and the server, again and again, and a tenth of all parcels; everybody is back in the end."""
