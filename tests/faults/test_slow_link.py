@@ -1,5 +1,7 @@
 """Sites, peers and operators behind a link with a long round trip or little bandwidth."""
 
+import asyncio
+
 import pytest
 from foedus.client_sdk.doctor import examine
 from foedus.client_sdk.loading import load_task
@@ -46,3 +48,19 @@ async def test_round_at_600_ms_and_500_kbit_keeps_its_connection(tmp_path, monke
                 shown = await local.ended(await local.submit(plan(cohort={"count": 1}), model))
                 assert shown.state == "finished"
                 assert local.fed.sessions.get("anna") is session
+
+
+@pytest.mark.slow
+async def test_site_reconnects_when_its_link_goes_silent(tmp_path, monkeypatch, proxies):
+    async with loopback(tmp_path) as local:
+        with proxies.Proxy(local.server.port) as proxy:
+            monkeypatch.setattr(Loopback, "address", f"127.0.0.1:{proxy.port}")
+            async with serving(local, await enrolled(local, "anna")):
+                session, proxy.swallow_down = local.fed.sessions.get("anna"), True
+                async with asyncio.timeout(75):  # due after 30 s; gRPC's default would take 80 s
+                    while local.fed.sessions.get("anna") is session:
+                        await asyncio.sleep(0.1)
+                proxy.swallow_down = False
+                while local.fed.sessions.get("anna") is None:
+                    await asyncio.sleep(0.1)
+                assert local.fed.available("toy")
