@@ -101,7 +101,9 @@ def test_simulated_rounds_are_measured() -> None:
         "a round, 100 sites, 10 a round",
         "a round, 100 sites with torch, vectorised",
     ]
-    assert min(row["seconds"] for row in measured.values()) > 0
+    for name, row in measured.items():
+        # A round's time is the difference of two runs, which noise can make negative at this size.
+        assert row["limit_seconds" if name.startswith("a round") and "vectorised" not in name else "seconds"] > 0
 
 
 def test_coordinators_are_compared_under_virtual_time() -> None:

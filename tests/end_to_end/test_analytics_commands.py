@@ -120,7 +120,7 @@ async def test_what_has_no_answer_says_why_and_exits_accordingly(tmp_path):
         (one,) = await shell.json("analytics", "ls")
         out, _ = await shell.run("analytics", "show", one["id"])
         assert "is failed: 4 connected sites" in out
-        assert "site-0  refused  SiteVeto" in out
+        assert "site-0 refused SiteVeto" in " ".join(out.split())
         await shell.refused(2, "NotFound", "analytics", "show", "no such")
         (tmp_path / "soon.toml").write_text("deadline_seconds = 0.1\n" + QUERY)
         error = await shell.refused(1, "RoundFailed", "analytics", "run", "soon.toml")

@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import pytest
 
-SLOW_PARTS = 6
+SLOW_PARTS = 8
 
 
 def pytest_addoption(parser):
