@@ -76,6 +76,7 @@ async def test_after_a_dealer_is_named_at_the_opening_the_next_round_is_summed_w
     assert all(part.summed for part in parts)
 
 
+@pytest.mark.slow
 async def test_in_an_asynchronous_run_those_go_on_who_have_not_sent_an_update_of_the_model(trial, monkeypatch):
     policy = "secure = { mixed_models = true }\n"
     await trial.enrol(*HONEST, policy=policy)

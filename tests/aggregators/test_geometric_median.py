@@ -36,6 +36,7 @@ def test_it_is_the_median_of_the_rows(seed: int) -> None:
         np.testing.assert_allclose(value_D, _median(updates_ND, shares_N), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_far", [1, 4])
 @pytest.mark.parametrize("scale", [1e4, 1e6, 1e8, 1e10])
 def test_far_rows_pull_no_harder_than_their_direction(num_far: int, scale: float) -> None:

@@ -130,6 +130,7 @@ def test_the_same_bits_for_every_shape(compiled: CompiledKernel, n: int) -> None
         assert_same(compiled, *draw(n, columns))
 
 
+@pytest.mark.slow
 def test_the_same_bits_across_the_parts_that_they_work_on(compiled: CompiledKernel) -> None:
     for columns in (127, 128, 129, 16384, 16385, 40000):
         assert_same(compiled, *draw(6, columns))

@@ -27,6 +27,7 @@ POLICY = {"columns": "any", "min_sites": 4}
 COLUMNS = [f"feature{place}" for place in range(13)]
 
 
+@pytest.mark.slow
 def test_means_and_variances_of_thirteen_columns_in_one_sum(tmp_path):
     (tmp_path / "task.py").write_text(TASK)
     bounds = {"low": -10, "high": 10, "scale": 1000}

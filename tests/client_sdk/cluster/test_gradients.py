@@ -49,6 +49,7 @@ def test_low_rank_gradients_begin_anew_on_other_ranks_and_say_so(low_rank: list[
     assert [facts["on other ranks"] for facts in low_rank] == [(0, 0, "low_rank")] * 2
 
 
+@pytest.mark.slow
 def test_the_errors_of_low_rank_gradients_grow_with_the_scale(low_rank: list[dict[str, Any]]) -> None:
     for facts in low_rank:
         assert facts["grown"] == 4.0 * 2**3
@@ -78,12 +79,14 @@ def test_a_norm_that_is_not_finite_clips_nothing_and_ends_training_on_all_ranks(
     assert words.startswith(f"the training loss is nan at step {num_steps + 1}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["dp", "shard", "pp"])
 def test_float16_that_is_never_finite_ends_training_on_all_ranks(broken: dict[str, Any], layout: str) -> None:
     assert "float16 gradients are not finite even without a loss scale" in broken[f"float16 {layout}"]
     assert broken[f"unmoved {layout}"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["dp", "shard", "pp"])
 def test_a_loss_in_half_is_not_scaled_in_half(broken: dict[str, Any], layout: str) -> None:
     assert broken[f"half loss {layout}"] == 2.0**17

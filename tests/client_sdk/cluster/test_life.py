@@ -38,6 +38,7 @@ def test_an_error_of_the_task_comes_back_as_it_is_and_is_not_tried_again(tmp_pat
     assert not toy.orphans()
 
 
+@pytest.mark.slow
 def test_a_bug_in_the_task_is_tried_once_more_and_its_data_are_not_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

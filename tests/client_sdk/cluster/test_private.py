@@ -51,8 +51,10 @@ WRONG_NOISE = Case(L(dp=2), mistake="noise by rank")
 
 @cache
 def ranks(case: Case) -> list[Found]:
-    """What each rank found out; all cases of as many ranks are gone through in one launch."""
-    alike = [one for one in [*BY_TWO, *BY_FOUR, *OTHERS, *WRONG_SUMS, WRONG_NOISE] if same_size(one, case)]
+    """What each rank found out; cases of the same tier and number of ranks share one launch."""
+    quick = [*BY_TWO, WRONG_NOISE]
+    tier = quick if case in quick else [*BY_FOUR, *OTHERS, *WRONG_SUMS]
+    alike = [one for one in tier if same_size(one, case)]
     return [rank[alike.index(case)] for rank in launched(tuple(alike))]
 
 

@@ -52,6 +52,7 @@ def test_one_leaves_every_group_at_any_stage(stage: Phase, size: int) -> None:
     assert not run.collection.lost
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(data=st.data())
 def test_drawn_patterns_lose_just_the_groups_that_have_too_few(data: st.DataObject) -> None:

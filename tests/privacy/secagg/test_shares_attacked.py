@@ -73,6 +73,7 @@ def test_liars_and_drop_outs_are_named_and_everything_else_is_exact(
     run.require_exact()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lie", [products_off, everything_off])
 def test_with_one_liar_more_nothing_is_decoded_and_nobody_selected(
     lie: Callable[[ShareServer, int], Callable[[bytes], bytes]],

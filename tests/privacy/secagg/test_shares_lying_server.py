@@ -167,6 +167,7 @@ def test_who_has_acknowledged_a_selection_deals_in_no_other_attempt() -> None:
         assert "has acknowledged a selection in an earlier attempt" in again.sites[site].refusal.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgetful", [False, True])
 def test_two_attempts_that_differ_by_one_site_are_not_both_opened_unless_sites_forget(
     forgetful: bool, monkeypatch: pytest.MonkeyPatch
@@ -210,6 +211,7 @@ def test_a_server_cannot_make_a_site_forget_that_it_has_acknowledged() -> None:
     requires(site, again.collection.close()[LIAR], "policy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", [Phase.DEALS, Phase.CONFIRMATIONS, Phase.PRODUCTS])
 def test_before_that_another_attempt_is_made_once_more_and_then_no_more(phase: Phase) -> None:
     run = at(phase)

@@ -56,6 +56,7 @@ def signed_by(run: SketchServer, kind: Kind, sites: Sequence[bytes], body: bytes
 # 21: selections that do not hide
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("weights", "code"),
     [
