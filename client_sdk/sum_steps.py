@@ -66,7 +66,7 @@ class SumSteps:
         key, operator_key, policy = self.home.signer(), self.home.pinned_roster_key(), load(Policy, self.home.policy)
         if key is None:
             raise ConfigError(
-                "this site has no signing key, so it takes part in no secure sum",
+                "this site has no signing key, so it cannot take part in secure aggregation",
                 hint="join again with a new invitation",
             )
         if operator_key is None and not policy.relaxed:

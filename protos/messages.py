@@ -167,7 +167,7 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class PrivacyReport:
-    """What a run has cost a site's records through ``round``; the figures are a ``privacy.guarantee.Guarantee``."""
+    """A site's privacy loss in a run up to ``round``; the fields follow ``privacy.guarantee.Guarantee``."""
 
     run: str
     round: int

@@ -1,4 +1,4 @@
-"""What each site's ledger reports for a run. The server stores these figures and cannot verify them."""
+"""Per-run privacy reports from the sites' ledgers. The server stores them and cannot verify them."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from .settings import DatasetSettings
 
 @dataclass(frozen=True, slots=True)
 class RunStatement:
-    """What one run alone has cost, through ``round``."""
+    """The privacy loss of a single run, up to and including ``round``."""
 
     federation: str
     run: str
