@@ -7,32 +7,36 @@ through its folder (``foedus.server``, ``foedus.client_sdk``, ``foedus.aggregato
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
-from .extras import explain_imports
+from ._compat import AliasFinder
+from .core.extras import explain_imports
+
+sys.meta_path.insert(0, AliasFinder())
 
 __version__ = "0.1.0"
 
 __all__ = ["ArrayTask", "FoedusError", "LocalResult", "Site", "TorchTask", "TrainingJob", "simulate", "sklearn_task"]
 
 if TYPE_CHECKING:
-    from .client_sdk.array_task import ArrayTask
     from .client_sdk.site import Site
-    from .client_sdk.sklearn_task import sklearn_task
     from .client_sdk.task import LocalResult, TrainingJob
-    from .client_sdk.torch_task import TorchTask
+    from .client_sdk.tasks.array_task import ArrayTask
+    from .client_sdk.tasks.sklearn_task import sklearn_task
+    from .client_sdk.tasks.torch_task import TorchTask
     from .errors import FoedusError
     from .simulations.simulation import simulate
 
 _HOMES = {
-    "ArrayTask": ".client_sdk.array_task",
+    "ArrayTask": ".client_sdk.tasks.array_task",
     "FoedusError": ".errors",
     "LocalResult": ".client_sdk.task",
     "Site": ".client_sdk.site",
-    "TorchTask": ".client_sdk.torch_task",
+    "TorchTask": ".client_sdk.tasks.torch_task",
     "TrainingJob": ".client_sdk.task",
     "simulate": ".simulations.simulation",
-    "sklearn_task": ".client_sdk.sklearn_task",
+    "sklearn_task": ".client_sdk.tasks.sklearn_task",
 }
 
 

@@ -1,26 +1,46 @@
-"""The ``foedus`` command: nouns, then verbs; each noun is imported only when it is used."""
+"""The ``foedus`` command: nouns, then verbs; each noun is imported only when it is used.
+
+Where a command leaves the details of a bug, for whoever reports it.
+"""
 
 from __future__ import annotations
 
 import importlib
 import io
+import platform
 import sys
+import tempfile
+import traceback
+from pathlib import Path
 
 import click
 
 from . import __version__
+from .core.extras import diagnose_import
+from .core.output import echo, escape
 from .errors import EXIT_BUG, FoedusError
-from .extras import diagnose_import
-from .output import echo, escape
+
+
+def write_bug_report(error: BaseException) -> Path:
+    """Write the trace and the versions to a file of its own; its path."""
+    trace = "".join(traceback.format_exception(error))
+    text = f"foedus {__version__}, Python {platform.python_version()}, {platform.platform()}\n\n{trace}"
+    with tempfile.NamedTemporaryFile("w", prefix="foedus-bug-", suffix=".txt", delete=False) as file:
+        file.write(text)
+    return Path(file.name)
+
 
 NOUNS = {
-    "server": ("foedus.server.cli:server", "Run the aggregation server and admit sites."),
-    "site": ("foedus.client_sdk.cli:site", "Join a federation and take part in its runs."),
-    "ledger": ("foedus.client_sdk.ledger_cli:ledger", "See what a site's data were used for, and what that has cost."),
-    "roster": ("foedus.server.roster_cli:roster", "Say which sites may take part in secure sums (operators)."),
-    "task": ("foedus.client_sdk.task_cli:task", "Try a task: its initial model, its code's digest."),
-    "run": ("foedus.server.run_cli:run", "Submit and follow training runs (operators)."),
-    "analytics": ("foedus.server.analytics_cli:analytics", "Ask about the records of all sites (operators)."),
+    "server": ("foedus.server.commands.server:server", "Run the aggregation server and admit sites."),
+    "site": ("foedus.client_sdk.commands.site:site", "Join a federation and take part in its runs."),
+    "ledger": (
+        "foedus.client_sdk.commands.ledger:ledger",
+        "See what a site's data were used for, and what that has cost.",
+    ),
+    "roster": ("foedus.server.commands.roster:roster", "Say which sites may take part in secure sums (operators)."),
+    "task": ("foedus.client_sdk.commands.task:task", "Try a task: its initial model, its code's digest."),
+    "run": ("foedus.server.commands.run:run", "Submit and follow training runs (operators)."),
+    "analytics": ("foedus.server.commands.analytics:analytics", "Ask about the records of all sites (operators)."),
     "simulate": ("foedus.simulations.scenarios.cli:simulate", "Simulate federations, and compare published figures."),
     "audit": ("foedus.simulations.audits.cli:audit", "Attack the protections; check who merged what."),
     "demo": ("foedus.examples.cli:demo", "Watch a whole federation at work on this machine."),
@@ -76,8 +96,6 @@ def main() -> None:
     except Exception as error:  # noqa: BLE001  (the last resort of a command)
         if diagnosis := diagnose_import(error):
             _fail(diagnosis)
-        from .bugs import write_bug_report
-
         echo(f"foedus: a bug: {type(error).__name__}: {escape(str(error))}", err=True)
         echo(f"the details are in {write_bug_report(error)}; please report them", err=True)
         sys.exit(EXIT_BUG)

@@ -20,8 +20,8 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
+from .core.files import replacing, sha256_file
 from .errors import ConfigError, Corrupt, LayoutMismatch
-from .files import replacing, sha256_file
 from .layout import Layout, Role, TensorSpec, first_not_finite
 
 MAX_HEADER_BYTES = 64 << 20

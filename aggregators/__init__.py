@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Any
 __all__ = ["Aggregate", "Aggregator", "Rule", "rule"]
 
 if TYPE_CHECKING:
-    from .aggregate import Aggregate
-    from .aggregator import Aggregator
-    from .lookup import rule
+    from .aggregator import Aggregate, Aggregator
     from .protocols import Rule
+    from .registry import rule
 
-_HOMES = {"Aggregate": ".aggregate", "Aggregator": ".aggregator", "Rule": ".protocols", "rule": ".lookup"}
+_HOMES = {"Aggregate": ".aggregator", "Aggregator": ".aggregator", "Rule": ".protocols", "rule": ".registry"}
 
 
 def __getattr__(name: str) -> Any:

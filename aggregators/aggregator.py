@@ -1,6 +1,8 @@
 """A rule made ready for use: what it may believe, what is done to the updates before it looks.
 
 Shape suffixes: N updates, D parameters, M mixed rows, K the updates that the rule is shown.
+
+What a rule makes of a round's updates.
 """
 
 from __future__ import annotations
@@ -8,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Literal
 
@@ -16,15 +18,38 @@ import numpy as np
 import numpy.typing as npt
 
 from ..errors import ConfigError, InvalidUpdate, TooFewExamples, TooFewUpdates
-from .aggregate import Aggregate
+from .compute.engine import NotFinite, combine_into, rows_not_finite, squared_norms
+from .compute.kernel_numpy import NumpyKernel
+from .compute.rows import ArrayRows, Rows, chosen, stacked
+from .compute.workers import Threads, Workers
 from .decision import Combination, Decision, WeightedSum
-from .engine import NotFinite, combine_into, rows_not_finite, squared_norms
-from .kernel_numpy import NumpyKernel
-from .mixing import NearestNeighbourMixing
+from .preaggregation import NearestNeighbourMixing
 from .protocols import DistanceRule, Rule, SampleRule, expecting, require_count, require_positive
-from .rows import ArrayRows, Rows, chosen, stacked
-from .shown import Mixing, Shown
-from .workers import Threads, Workers
+from .rule_input import Mixing, Shown
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Aggregate:
+    """One update made of N.
+
+    Attributes:
+        update_D: float32, the combined update; the updates' own dtype if they were integers.
+        weights_N: float64, what each update weighed; None for a rule that has no such weights.
+        selected: indices of the updates that took part, ascending.
+        rejected: indices of those that did not.
+        scores: float64, one per update, smaller is more trusted; None for a rule without scores.
+        refused: why, for the index of each update that the rule was not even shown.
+        cliques: groups of updates that are equal in every value, where the rule measured distances.
+    """
+
+    update_D: npt.NDArray[Any]
+    weights_N: npt.NDArray[np.float64] | None
+    selected: tuple[int, ...]
+    rejected: tuple[int, ...]
+    scores: npt.NDArray[np.float64] | None = None
+    refused: Mapping[int, str] = field(default_factory=dict)
+    cliques: tuple[tuple[int, ...], ...] = ()
+
 
 NOT_FINITE = "it holds a value that is not finite"
 

@@ -1,11 +1,15 @@
 """What a rule decides, before a single value is combined.
 
 Shape suffixes: N updates, M mixed rows.
+
+From weights, or from a choice of updates, to a decision.
+
+Shape suffixes: N updates.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -90,3 +94,19 @@ class Decision:
     def weights_N(self) -> npt.NDArray[np.float64] | None:
         """What each update weighs, and each reference row behind them; None where no such weights exist."""
         return self.combination.weights_N if isinstance(self.combination, WeightedSum) else None
+
+
+def weighed(weights_N: npt.NDArray[np.float64], scores_N: npt.NDArray[np.float64]) -> Decision:
+    """The weighted sum; the updates that weigh more than nothing take part.
+
+    ``weights_N`` may go on to the reference rows; ``scores_N`` has one entry per update.
+    """
+    weighing = np.flatnonzero(weights_N[: len(scores_N)] > 0)
+    return Decision(WeightedSum(weights_N), tuple(weighing.tolist()), scores_N)
+
+
+def mean_of(chosen: Sequence[int], scores_N: npt.NDArray[np.float64]) -> Decision:
+    """The plain mean of the chosen updates."""
+    weights_N = np.zeros(len(scores_N))
+    weights_N[list(chosen)] = 1 / len(chosen)
+    return weighed(weights_N, scores_N)

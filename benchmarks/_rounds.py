@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from foedus.client_sdk.loading import load_task
+from foedus.client_sdk.task_source import load_task
 from foedus.plan import Cohort, Evaluation, LocalTraining, Plan, Protection
 from foedus.simulations.local import LocalFederation
 

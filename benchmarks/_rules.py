@@ -13,11 +13,12 @@ import numpy as np
 import numpy.typing as npt
 from _peers import peers
 from _timing import Work, in_turn, peak_mb
-from foedus.aggregators import engine, rule
-from foedus.aggregators.kernel_choice import best_kernel
-from foedus.aggregators.kernel_numpy import NumpyKernel
-from foedus.aggregators.rows import ArrayRows, Rows, chosen
-from foedus.aggregators.workers import Threads
+from foedus.aggregators import rule
+from foedus.aggregators.compute import engine
+from foedus.aggregators.compute.kernel_compiled import best_kernel
+from foedus.aggregators.compute.kernel_numpy import NumpyKernel
+from foedus.aggregators.compute.rows import ArrayRows, Rows, chosen
+from foedus.aggregators.compute.workers import Threads
 
 # Parameters beside f, which each takes but the mean.
 RULES: dict[str, dict[str, Any]] = {

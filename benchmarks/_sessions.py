@@ -13,18 +13,18 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.privacy.secagg.collect import Phase, SumCollection
-from foedus.privacy.secagg.descriptor import Mode, SessionDescriptor
-from foedus.privacy.secagg.joining import join
-from foedus.privacy.secagg.masking import mask
-from foedus.privacy.secagg.member import Local, Member
-from foedus.privacy.secagg.policy import SumPolicy
-from foedus.privacy.secagg.prg import Ring, Suite, Words
-from foedus.privacy.secagg.roster import Roster, signed_roster
-from foedus.privacy.secagg.signing import Signed, site_id
-from foedus.privacy.secagg.site import receive
-from foedus.privacy.secagg.state import SiteState, Step
-from foedus.privacy.secagg.thresholds import share_threshold
+from foedus.privacy.secagg.client.join import join
+from foedus.privacy.secagg.client.masking import mask
+from foedus.privacy.secagg.client.member import Local, Member
+from foedus.privacy.secagg.client.policy import SumPolicy
+from foedus.privacy.secagg.client.state import SiteState, Step
+from foedus.privacy.secagg.client.state_machine import receive
+from foedus.privacy.secagg.crypto.prg import Ring, Suite, Words
+from foedus.privacy.secagg.crypto.roster import Roster, signed_roster
+from foedus.privacy.secagg.crypto.signing import Signed, site_id
+from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from foedus.privacy.secagg.parameters.thresholds import share_threshold
+from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
 
 FEDERATION = "bench"
 DIGEST = hashlib.sha256(b"the same work for all").digest()

@@ -11,10 +11,10 @@ from dataclasses import replace
 
 import numpy as np
 from _timing import Work
-from foedus.privacy.secagg.dealing import Dealing, dealing_of, dealt, products, proved, shares_of, sums
-from foedus.privacy.secagg.descriptor import Mode, SessionDescriptor
-from foedus.privacy.secagg.holders import Reserves, widest_packing
-from foedus.privacy.secagg.share_terms import finest_shared_scale
+from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from foedus.privacy.secagg.parameters.share_thresholds import Reserves, widest_packing
+from foedus.privacy.secagg.protocol.dealing import Dealing, dealing_of, dealt, products, proved, shares_of, sums
+from foedus.privacy.secagg.protocol.share_sizes import finest_shared_scale
 from foedus.privacy.sharing.field import Elements, Integers
 from foedus.privacy.sharing.sums import columns_of, summed_read
 

@@ -17,7 +17,7 @@ from foedus.aggregators.aggregator import Aggregator
 from foedus.errors import InvalidUpdate
 from foedus.simulations.attacks import attack, label_flip
 from foedus.simulations.datasets.images import CLASSES, Images, Labelled
-from foedus.simulations.partitions.sharing import Indices
+from foedus.simulations.partitions.partitioners import Indices
 from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 

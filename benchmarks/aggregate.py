@@ -30,8 +30,8 @@ from _apart import apart
 from _page import fill, table
 from _rules import RULES, Size, both_passes, measure, update
 from _timing import in_turn, machine
-from foedus.aggregators.rows import FLOAT_BYTES, ArrayRows, MappedRows, Rows, Window
-from foedus.simulations.chart import log_chart
+from foedus.aggregators.compute.rows import FLOAT_BYTES, ArrayRows, MappedRows, Rows, Window
+from foedus.simulations.scenarios.chart import log_chart
 
 GROWTH_RULES = ["mean", "median", "trimmed-mean", "meamed", "multi-krum", "bulyan", "geometric-median", "mda"]
 GROWTH_N = (10, 20, 50, 100)

@@ -31,26 +31,26 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from foedus.client_sdk.cluster.jobs.choose import expected, probed_site
+from foedus.client_sdk.cluster.jobs.auto_layout import expected, probed_site
 from foedus.client_sdk.cluster.jobs.site_task import SiteTask
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import build
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
-from foedus.client_sdk.cluster.settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.cluster.state.checkpoint import Checkpoints
-from foedus.client_sdk.cluster.state.handover import install, write_trained
-from foedus.client_sdk.cluster.state.holdings import survey
 from foedus.client_sdk.cluster.state.manifest import KEY_BYTES
+from foedus.client_sdk.cluster.state.model_io import install, write_trained
+from foedus.client_sdk.cluster.state.shard_map import survey
 from foedus.client_sdk.cluster.state.storage import storage_at
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.cluster.training.trainer import train
+from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.loading import code_sha256
-from foedus.client_sdk.schedule import batches
 from foedus.client_sdk.task import TrainingJob
-from foedus.client_sdk.torch_checkpoint import Progress
-from foedus.client_sdk.torch_task import TorchTask
-from foedus.client_sdk.torch_trainer import Batches
+from foedus.client_sdk.task_source import code_sha256
+from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.checkpoint import Progress
+from foedus.client_sdk.training.schedule import batches
+from foedus.client_sdk.training.trainer import Batches
 from foedus.examples.shakespeare.model import CharacterGPT
 from foedus.examples.shakespeare.task import LENGTH, task_for
 from foedus.examples.shakespeare.text import ALPHABET

@@ -26,10 +26,10 @@ from statistics import mean
 from typing import Any
 
 import numpy as np
-from foedus.client_sdk.array_task import ArrayTask
+from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.modelfile import Model, ModelFile
 from foedus.plan import Buffer, Cohort, Evaluation, Gossip, LocalTraining, Plan
-from foedus.server.history import Run
+from foedus.server.storage.records import Run
 from foedus.simulations.datasets.images import images
 from foedus.simulations.datasets.synthetic import softmax_task
 from foedus.simulations.virtual.federation import VirtualFederation

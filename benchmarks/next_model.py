@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from foedus.aggregators.compute.engine import block_columns
+from foedus.aggregators.compute.rows import FileRows, Window
 from foedus.aggregators.decision import Combination, Coordinatewise, Middle, WeightedSum
-from foedus.aggregators.engine import block_columns
-from foedus.aggregators.rows import FileRows, Window
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.modelfile import Model, write_model
-from foedus.server.aggregation import step_model
+from foedus.server.model_update.combine import step_model
+from foedus.server.model_update.update_file import UpdateFile
 from foedus.server.optimizers import FedAdam, FedAvg, ServerOptimizer
-from foedus.server.update_file import UpdateFile
 
 sys.path.insert(0, str(Path(__file__).parent))
 from _timing import in_turn, machine, peak_mb

@@ -25,12 +25,12 @@ from typing import Any
 
 import numpy as np
 import torch
-from foedus.client_sdk.private.clipper import Clipper, OnePass, SingleExample
-from foedus.client_sdk.private.dp_sgd import DpSgd
-from foedus.client_sdk.private.noise import Noise
-from foedus.client_sdk.private.opacus_modes import PerExample
-from foedus.client_sdk.private.planned import Terms
-from foedus.client_sdk.torch_trainer import Batches
+from foedus.client_sdk.dpsgd.clipper import Clipper, OnePass, SingleExample
+from foedus.client_sdk.dpsgd.mechanism import Noise
+from foedus.client_sdk.dpsgd.opacus_clippers import PerExample
+from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.task import Terms
+from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
 from torch import Tensor, nn
 from torch.nn import functional

@@ -26,12 +26,12 @@ import numpy as np
 import torch
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import Task
-from foedus.client_sdk.torch_task import TorchTask
+from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.examples.heart.baseline import averaged, heart_plan, quality, simulated
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
 from foedus.simulations.datasets.images import CLASSES, Images, Labelled
 from foedus.simulations.partitions import iid
-from foedus.simulations.partitions.sharing import Indices
+from foedus.simulations.partitions.partitioners import Indices
 from torch import nn
 from torch.utils.data import TensorDataset
 

@@ -28,7 +28,7 @@ from foedus.aggregators.aggregator import Aggregator
 from foedus.errors import TooFewUpdates
 from foedus.simulations.datasets.images import Images
 from foedus.simulations.partitions import dirichlet, iid
-from foedus.simulations.partitions.sharing import Indices
+from foedus.simulations.partitions.partitioners import Indices
 
 sys.path.insert(0, str(Path(__file__).parent))
 from _apart import pool

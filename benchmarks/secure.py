@@ -33,12 +33,12 @@ from _rounds import Measured, foedus_rounds
 from _sessions import Session, bytes_up, collected, group, masked_state, session
 from _shares import share_works
 from _timing import Taken, Work, in_turn, machine, peak_mb
-from foedus.privacy.secagg.collect import Phase
-from foedus.privacy.secagg.joining import join
-from foedus.privacy.secagg.masking import mask
-from foedus.privacy.secagg.opening import Opening, add_up, open_sum
-from foedus.privacy.secagg.prg import PIECE_BYTES, Keystream, fold, piece_buffer
-from foedus.privacy.secagg.site import receive
+from foedus.privacy.secagg.client.join import join
+from foedus.privacy.secagg.client.masking import mask
+from foedus.privacy.secagg.client.state_machine import receive
+from foedus.privacy.secagg.crypto.prg import PIECE_BYTES, Keystream, fold, piece_buffer
+from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.unmasking import Opening, add_up, open_sum
 from foedus.privacy.secrets import Secret
 
 GONE = 3  # sites that leave once they have dealt shares

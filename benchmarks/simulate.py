@@ -27,8 +27,8 @@ from typing import Any
 
 import foedus
 import numpy as np
-from foedus.client_sdk.array_task import ArrayTask
 from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.plan import LocalTraining
 from foedus.simulations.datasets.images import images
 from foedus.simulations.datasets.synthetic import softmax_task

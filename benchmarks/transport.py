@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from foedus.privacy.certificates import issue, new_authority, new_key_pem, new_request
-from foedus.privacy.identity import Identity
+from foedus.privacy.pki.certificates import issue, new_authority, new_key_pem, new_request
+from foedus.privacy.pki.identity import Identity
 from foedus.protos.channel import CHUNK_BYTES, SERVER_OPTIONS, secure_channel
 from foedus.simulations.local import free_port
 

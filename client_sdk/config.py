@@ -8,11 +8,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, NonNegativeInt, field_validator, model_validator
 
-from ..configuration import Settings
+from ..core.configuration import Settings
 from ..errors import ConfigError
 from ..plan import Name
 from ..protos.address import split_address
-from .cluster.settings import ClusterSettings, LayoutChoice
+from .cluster_settings import ClusterSettings, LayoutChoice
 
 
 def _address(address: str) -> str:

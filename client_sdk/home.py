@@ -8,10 +8,10 @@ from pathlib import Path
 import grpc
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ..core.files import private_folder, write
+from ..core.inputs import read_pem, read_text
 from ..errors import ConfigError
-from ..files import private_folder, write
-from ..inputs import read_pem, read_text
-from ..privacy.signing_keys import public_key, read_signing_key
+from ..privacy.pki.signing_keys import public_key, read_signing_key
 from ..protos.channel import SERVER_NAME, secure_channel
 
 PIN_ROSTER_KEY = "get the output of 'foedus roster key' from the operator and run 'foedus site pin-roster-key KEY'"

@@ -15,11 +15,11 @@ import numpy as np
 import numpy.typing as npt
 
 from .. import __version__
-from ..clock import SystemClock
+from ..core.clock import SystemClock
+from ..core.logs import log_event
 from ..errors import AccessDenied, CertificateExpired, ConfigError, FoedusError, StaleRound, VersionMismatch
-from ..logs import log_event
-from ..privacy.certificates import expires, renew_at, serves_peers
-from ..privacy.secagg.descriptor import FIXED_POINT_VERSION, SessionDescriptor
+from ..privacy.pki.certificates import expires, renew_at, serves_peers
+from ..privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, SessionDescriptor
 from ..protos.messages import (
     Assignment,
     Delivery,
@@ -38,25 +38,25 @@ from ..protos.messages import (
 )
 from ..protos.v1 import session_pb2, session_pb2_grpc
 from ..protos.wire import server_message_from_pb, site_message_to_pb
-from .accounts import Accounts
-from .backoff import Backoff
-from .calls import calling
+from .analytics.responder import Questions
 from .config import PeerPlace, RecordsEntry
-from .delivery import upload_sums
-from .desk import Desk
-from .enrol import renew
-from .fetching import fetch_box
+from .enrolment import renew
+from .gossip.merge_ledger import MergeLedger, merge_ledger
+from .gossip.model_store import States
+from .gossip.peer import Peer
 from .home import SiteHome
 from .loading import InstalledTask
-from .outbox import Outbox
-from .parcel import Parcel
-from .peers.merges import MergeLedger, merge_ledger
-from .peers.peer import Peer
-from .peers.site_post import SitePost
-from .peers.states import States
-from .questions import Questions
-from .sum_store import SumStore
-from .sums import Sums, read_update
+from .peers.grpc_transport import SitePost
+from .rounds.budget import Accounts
+from .rounds.download import fetch_box
+from .rounds.upload import upload_sums
+from .secagg.client import Sums, read_update
+from .secagg.store import SumStore
+from .storage.outbox import Outbox
+from .transport.backoff import Backoff
+from .transport.payload import Parcel
+from .transport.rpc import calling
+from .worker import Desk
 
 log = logging.getLogger(__name__)
 

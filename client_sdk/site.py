@@ -13,19 +13,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..clock import SystemClock
-from ..configuration import load
+from ..core.clock import SystemClock
+from ..core.configuration import load
+from ..core.files import write
+from ..core.logs import log_event
 from ..errors import StoreError
-from ..files import write
-from ..logs import log_event
-from .accounts import Accounts, ledger_of
 from .config import SiteConfig
 from .home import SiteHome
 from .loading import InstalledTask, load_tasks
-from .outbox import Outbox
 from .policy import Policy
+from .rounds.budget import Accounts, ledger_of
+from .secagg.store import SumStore
 from .session import Line
-from .sum_store import SumStore
+from .storage.outbox import Outbox
 
 log = logging.getLogger(__name__)
 

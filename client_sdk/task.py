@@ -6,16 +6,47 @@ import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
-from ..clock import Clock, SystemClock
+from ..core.clock import Clock, SystemClock
 from ..errors import ConfigError
 from ..layout import Layout
 from ..modelfile import Model
 from ..plan import ExamplePrivacy, LocalTraining
+from ..privacy.events import Event, PoissonSampledGaussian
 
-if TYPE_CHECKING:
-    from .private.planned import Terms
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """One round of DP-SGD at a site.
+
+    Attributes:
+        privacy: the plan's.
+        num_examples: N, which is taken to be public, as in the sampling rate.
+        batch_size: L, the plan's: how many examples a step draws on average, and what its sum is divided by.
+        steps: how many are taken at the most.
+        noise_multiplier: σ, the standard deviation of the noise over the clip norm.
+    """
+
+    privacy: ExamplePrivacy
+    num_examples: int
+    batch_size: int
+    steps: int
+    noise_multiplier: float
+
+    @property
+    def sampling_probability(self) -> float:
+        """q, with which each example is drawn into a step."""
+        return self.batch_size / self.num_examples
+
+    @property
+    def events(self) -> tuple[Event, ...]:
+        """What the round does to the examples, to be charged for before it starts."""
+        return (
+            PoissonSampledGaussian(
+                noise_multiplier=self.noise_multiplier, sampling_probability=self.sampling_probability, steps=self.steps
+            ),
+        )
 
 
 def no_report(_steps: int) -> None:

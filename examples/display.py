@@ -15,8 +15,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from ..core.files import private_folder
 from ..errors import ConfigError, RoundFailed
-from ..files import private_folder
 from ..protos.v1 import operations_pb2
 from ..server.credentials import OperatorHome
 from ..server.operator import operations

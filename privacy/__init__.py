@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 __all__ = ["Gaussian", "PoissonSampledGaussian", "epsilon"]
 
 if TYPE_CHECKING:
-    from .accounting.prices import epsilon
+    from .accounting.accountant import epsilon
     from .events import Gaussian, PoissonSampledGaussian
 
-_HOMES = {"Gaussian": ".events", "PoissonSampledGaussian": ".events", "epsilon": ".accounting.prices"}
+_HOMES = {"Gaussian": ".events", "PoissonSampledGaussian": ".events", "epsilon": ".accounting.accountant"}
 
 
 def __getattr__(name: str) -> Any:

@@ -15,11 +15,11 @@ import numpy.typing as npt
 
 from ..errors import TaskFailed
 from ..plan import Evaluation, EvaluationPrivacy
-from . import gaussian_noise
-from .accounting.budget import noise_multiplier_for
+from .accounting.calibration import noise_multiplier_for
 from .events import Gaussian
-from .secagg.descriptor import WHOLE_NUMBERS, Mode, Noise
-from .secagg.prg import Ring
+from .mechanisms import gaussian as gaussian_noise
+from .secagg.crypto.prg import Ring
+from .secagg.parameters.descriptor import WHOLE_NUMBERS, Mode, Noise
 
 LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a session that aggregates metrics
 

@@ -3,15 +3,18 @@
 A release is counted against what it protects: in DP-SGD an example; with updates a site, whose whole update may be left
 out; in analytics a person, whose records may. Each kind of event says between which neighbours it is priced: "add or
 remove" is the protected one there or not there, "replace" is another in its place.
+
+Events as they are kept on the disk.
 """
 
 from __future__ import annotations
 
+import json
 import math
-from dataclasses import dataclass, replace
-from typing import ClassVar, Literal, assert_never
+from dataclasses import asdict, dataclass, replace
+from typing import Any, ClassVar, Literal, assert_never
 
-from ..errors import ConfigError
+from ..errors import ConfigError, Corrupt
 
 Adjacency = Literal["add or remove", "replace"]
 
@@ -236,3 +239,44 @@ def _require_sensitivity(name: str, value: float) -> None:
 def _require_count(name: str, value: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
         raise ConfigError(f"{name} is {value}, expected a whole number from 1 on")
+
+
+_KINDS: dict[str, type[Event]] = {
+    kind.__name__: kind
+    for kind in (
+        NoiselessRelease,
+        SkellamSum,
+        DiscreteGaussianSum,
+        Gaussian,
+        PoissonSampledGaussian,
+        FixedSizeGaussian,
+        MatrixGaussian,
+    )
+}
+
+
+def fields(event: Event) -> dict[str, Any]:
+    """An event as what JSON can hold."""
+    return {"event": type(event).__name__, **asdict(event)}
+
+
+def from_fields(found: dict[str, Any]) -> Event:
+    """What ``fields`` gave.
+
+    Raises:
+        Corrupt: no such event, as after a newer foedus.
+    """
+    kind = _KINDS.get(found.get("event", ""))
+    if kind is None:
+        raise Corrupt(f"the event {found.get('event')!r} is unknown", hint="a newer foedus wrote it: upgrade")
+    return kind(**{name: value for name, value in found.items() if name != "event"})
+
+
+def written(event: Event) -> str:
+    """An event as JSON."""
+    return json.dumps(fields(event))
+
+
+def read(text: str) -> Event:
+    """What ``written`` wrote."""
+    return from_fields(json.loads(text))

@@ -14,7 +14,7 @@ MAX_MESSAGE_BYTES: Final = SECURE_BYTES + 64 * 1024
 KEEPALIVE_MS: Final = 20_000
 
 # Every server certificate carries this DNS name and no other certificate does (``SERVER_NAME`` of
-# ``privacy/certificates.py``). It is asked for instead of the address that was dialled, and gRPC also sends it
+# ``privacy/pki/certificates.py``). It is asked for instead of the address that was dialled, and gRPC also sends it
 # as the TLS server name (SNI).
 SERVER_NAME: Final = "foedus.server"
 

@@ -23,7 +23,7 @@ from google.protobuf.descriptor_pb2 import (
     ServiceDescriptorProto,
 )
 
-from .. import files
+from ..core import files
 from .v1 import common_pb2, enrolment_pb2, operations_pb2, peers_pb2, session_pb2, transfer_pb2
 
 BASELINE = Path(__file__).with_name("baseline.binpb")

@@ -7,7 +7,7 @@ import json
 from dataclasses import asdict, replace
 from typing import Any
 
-from ..configuration import Settings
+from ..core.configuration import Settings
 from .messages import Assignment
 
 # What may change from one attempt at a round to the next, with no effect on what is trained.

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
+from ..core.files import hashed, storing
 from ..errors import CorruptTransfer, ProtocolError, StaleRound
-from ..files import hashed, storing
 from .bounds import MAX_LABEL_BYTES, bounded
 from .chunks import Piece
 from .v1 import peers_pb2, transfer_pb2

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from ..core.inputs import read_text
 from ..errors import ConfigError
-from ..inputs import read_text
 from .address import split_address
 
 PREFIX: Final = "foedus1."

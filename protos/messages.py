@@ -75,7 +75,7 @@ class TaskOffer:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """A site's first words. With ``peer_card`` other sites can exchange models with it (``privacy/peer_cards.py``)."""
+    """A site's first words. ``peer_card`` lets other sites exchange models with it (``privacy/peers/records.py``)."""
 
     version: str
     tasks: tuple[TaskOffer, ...]
@@ -255,7 +255,7 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class ParcelWaits:
-    """A parcel lies at the relay for this site; its label is as ``privacy/sealed_parcels.py`` writes it."""
+    """A parcel lies at the relay for this site; its label is as ``privacy/peers/envelopes.py`` writes it."""
 
     label: bytes = field(repr=False)
 
@@ -271,7 +271,7 @@ class ParcelTaken:
 
 @dataclass(frozen=True, slots=True)
 class PublishedRoster:
-    """The newest list of the sites' signing keys, as the operator has signed it (``privacy/secagg/roster.py``)."""
+    """The newest list of the sites' signing keys, signed by the operator (``privacy/secagg/crypto/roster.py``)."""
 
     signed: bytes = field(repr=False)
 

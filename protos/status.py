@@ -25,7 +25,7 @@ from ..errors import (
     VersionMismatch,
     error_classes,
 )
-from .proxy import describe_ignored_proxy
+from .address import describe_ignored_proxy
 
 CODE_KEY: Final = "foedus-code"
 HINT_KEY: Final = "foedus-hint"

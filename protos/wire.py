@@ -9,6 +9,7 @@ import math
 from dataclasses import asdict
 
 from ..errors import ProtocolError
+from .assignments import assignment_from_pb, assignment_to_pb, work_from_pb, work_to_pb
 from .bounds import (
     MAX_CARD_BYTES,
     MAX_EXAMPLES,
@@ -52,7 +53,6 @@ from .messages import (
     UploadHeader,
     Welcome,
 )
-from .orders import assignment_from_pb, assignment_to_pb, work_from_pb, work_to_pb
 from .v1 import common_pb2, session_pb2, transfer_pb2
 
 _OUTCOMES = {

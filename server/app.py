@@ -15,10 +15,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health  # type: ignore[attr-defined]
 
 from .. import __version__
-from ..aggregators.kernel_choice import best_kernel
-from ..clock import Clock
+from ..aggregators.compute.kernel_compiled import best_kernel
+from ..core.clock import Clock
+from ..core.logs import log_event
 from ..errors import ConfigError
-from ..logs import log_event
 from ..protos.address import split_address
 from ..protos.channel import SERVER_OPTIONS
 from ..protos.v1 import (
@@ -31,28 +31,28 @@ from ..protos.v1 import (
     session_pb2_grpc,
     transfer_pb2,
 )
-from . import notify
-from .access import Access
+from .analytics.runner import Queries
 from .assembly import assembled
-from .authority import Authority, is_loopback
 from .config import ServerConfig, ServerHome
-from .conversation import Conversation
-from .exclusion import suspend_distrusted
 from .federation import Federation
-from .gauges import metrics_page
-from .intake import Intake
-from .interceptor import Guard
+from .gossip.relay import Relay
 from .memory import share_one_heap
-from .queries import Queries
-from .relay import Relay
+from .monitoring import systemd as notify
+from .monitoring.health import HealthPages
+from .rounds.suspension import suspend_distrusted
+from .rounds.uploads import Intake
 from .runs import Runs
+from .services.access import Access
+from .services.authority import Authority, is_loopback
 from .services.enrolment import EnrolmentService
+from .services.gauges import metrics_page
+from .services.interceptor import Guard
 from .services.operations import OperationsService
 from .services.relay import RelayService
 from .services.session import SessionService
+from .services.site_messages import Conversation
 from .services.transfer import TransferService
-from .store import Store
-from .web import HealthPages
+from .storage.database import Store
 
 log = logging.getLogger(__name__)
 

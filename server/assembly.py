@@ -5,30 +5,30 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from .. import __version__
-from ..clock import Clock
-from ..files import private_folder
-from ..privacy.secagg.descriptor import SessionDescriptor
-from ..privacy.secagg.judging import Judged
-from .aggregation import workers_for
-from .blobs import Blobs, Inbox
-from .collector import Collector
+from ..core.clock import Clock
+from ..core.files import private_folder
+from ..privacy.secagg.parameters.descriptor import SessionDescriptor
+from ..privacy.secagg.server.share_verification import Judged
+from .collection import Collector
 from .config import ServerConfig, ServerHome
 from .federation import Federation
-from .feed import Feed
-from .gossip_records import GossipRecords
-from .participation_records import ParticipationRecords
-from .query_records import QueryRecords
-from .registry import Registry
-from .rosters import Rosters
-from .round_records import RoundRecords
-from .run_records import RunRecords
+from .model_update.combine import workers_for
+from .monitoring.events import Feed
+from .monitoring.metrics import new_metrics
 from .runs import verify_inbox
-from .secure_choice import selected_by
+from .secagg.selection import selected_by
+from .secagg.sessions import Sums
 from .sessions import Sessions
-from .store import Store
-from .sum_records import SumRecords
-from .sums import Sums
-from .telemetry import new_metrics
+from .storage.blobs import Blobs, Inbox
+from .storage.database import Store
+from .storage.gossip import GossipRecords
+from .storage.participations import ParticipationRecords
+from .storage.queries import QueryRecords
+from .storage.registry import Registry
+from .storage.rosters import Rosters
+from .storage.rounds import RoundRecords
+from .storage.runs import RunRecords
+from .storage.secagg import SumRecords
 
 
 def assembled(home: ServerHome, config: ServerConfig, clock: Clock, store: Store) -> Federation:

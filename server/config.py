@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, PositiveInt
 
-from ..configuration import Settings
-from ..files import lock_folder
+from ..core.configuration import Settings
+from ..core.files import lock_folder
 from ..plan import Decay, Name
 
 DAY_SECONDS = 86_400.0

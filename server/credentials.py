@@ -8,10 +8,10 @@ from pathlib import Path
 
 import grpc
 
+from ..core.files import private_folder, write, write_private
+from ..core.inputs import read_pem, read_text
 from ..errors import CertificateExpired, ConfigError
-from ..files import private_folder, write, write_private
-from ..inputs import read_pem, read_text
-from ..privacy.certificates import expires
+from ..privacy.pki.certificates import expires
 from ..protos.channel import secure_channel
 
 

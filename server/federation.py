@@ -7,24 +7,24 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
-from ..aggregators.workers import Threads, Workers
-from ..clock import Clock
+from ..aggregators.compute.workers import Threads, Workers
+from ..core.clock import Clock
 from ..layout import Layout
 from ..modelfile import ModelFile
-from .blobs import Blobs, Inbox
-from .collector import Collector
+from .collection import Collector
 from .config import ServerConfig
-from .feed import Feed
-from .gossip_records import GossipRecords
-from .participation_records import ParticipationRecords
-from .query_records import QueryRecords
-from .registry import Registry
-from .rosters import Rosters
-from .round_records import RoundRecords
-from .run_records import RunRecords
+from .monitoring.events import Feed
+from .monitoring.metrics import Metrics
+from .secagg.sessions import Sums
 from .sessions import Sessions
-from .sums import Sums
-from .telemetry import Metrics
+from .storage.blobs import Blobs, Inbox
+from .storage.gossip import GossipRecords
+from .storage.participations import ParticipationRecords
+from .storage.queries import QueryRecords
+from .storage.registry import Registry
+from .storage.rosters import Rosters
+from .storage.rounds import RoundRecords
+from .storage.runs import RunRecords
 
 
 def _nothing_to_hold(_run: str, _reason: str) -> None: ...

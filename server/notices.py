@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from ..plan import Plan
-from .evaluation_checks import describe_evaluation
 from .federation import Federation
-from .history import Notice, RoundState, Run, RunState
-from .metric_notices import check_reported, describe_direction
-from .precision import check_plan_precision
-from .secagg_notices import describe_protection
+from .notice_sources.evaluation import describe_evaluation
+from .notice_sources.metrics import check_reported, describe_direction
+from .notice_sources.precision import check_plan_precision
+from .notice_sources.secagg import describe_protection
+from .storage.records import Notice, RoundState, Run, RunState
 
 # Each source derives notices from the plan alone. Sources run whenever a run is shown, so they must be cheap.
 PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (

@@ -13,7 +13,8 @@ from typing import TypeVar
 
 import grpc
 
-from ..configuration import read_toml, validate
+from ..core.configuration import read_toml, validate
+from ..core.files import replacing, sha256_file, write
 from ..errors import (
     ConfigError,
     ConnectionFailed,
@@ -23,12 +24,11 @@ from ..errors import (
     RoundFailed,
     error_classes,
 )
-from ..files import replacing, sha256_file, write
 from ..modelfile import ModelFile
 from ..plan import Plan
 from ..privacy.analytics.answer import Answers
 from ..privacy.analytics.query import Query
-from ..privacy.certificates import new_request, renew_at
+from ..privacy.pki.certificates import new_request, renew_at
 from ..protos.channel import CHUNK_BYTES
 from ..protos.invitation import Invitation
 from ..protos.status import from_rpc_error

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from ..core.files import sha256_file
+from ..core.logs import log_event
 from ..errors import (
     Corrupt,
     FoedusError,
@@ -15,19 +17,17 @@ from ..errors import (
     SecureSumFailed,
     StoreError,
 )
-from ..files import sha256_file
-from ..logs import log_event
-from ..privacy.secagg.codes import AbortCode
+from ..privacy.secagg.abort import AbortCode
 from ..protos.messages import Outcome, Phase, Release, Work
-from .assignments import open_work
-from .best_model_upgrade import upgrade_best_models
-from .buffer import at_work, order_in, waiting
-from .coordinators.rounds import run_round
-from .coordinators.secure_evaluation import close_session
-from .ending import is_over, spent_budget
+from .coordinators.round_loop import run_round
 from .federation import Federation
-from .history import ALIVE, RoundState, Run, RunState, Verdict
-from .peers import apart
+from .rounds.assignments import open_work
+from .rounds.best_model_upgrade import upgrade_best_models
+from .rounds.buffer import at_work, order_in, waiting
+from .rounds.peers import apart
+from .rounds.secure_evaluation import close_session
+from .rounds.stopping import is_over, spent_budget
+from .storage.records import ALIVE, RoundState, Run, RunState, Verdict
 
 log = logging.getLogger(__name__)
 

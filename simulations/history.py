@@ -12,7 +12,7 @@ from ..modelfile import Model
 if TYPE_CHECKING:
     import pandas as pd
 
-    from ..server.history import Notice
+    from ..server.storage.records import Notice
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

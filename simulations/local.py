@@ -20,24 +20,23 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from ..client_sdk.cluster.settings import ParallelLayout
+from ..client_sdk.cluster_settings import ParallelLayout
 from ..client_sdk.config import RecordsEntry, TaskEntry, records_toml, toml_value
-from ..client_sdk.enrol import join
+from ..client_sdk.enrolment import join
+from ..client_sdk.gossip.model_store import States
 from ..client_sdk.home import SiteHome
-from ..client_sdk.peers.states import States
-from ..clock import SystemClock
+from ..core.clock import SystemClock
 from ..errors import ConnectionFailed, FoedusError, RoundFailed
 from ..modelfile import Model, write_model
 from ..plan import Plan
 from ..privacy.analytics.answer import Answers
 from ..privacy.analytics.query import Query
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
+from ..server.commands.init import initialise
+from ..server.commands.roster_signing import draft, make_roster_key, publish, read_roster_key
 from ..server.config import ServerHome
 from ..server.credentials import OperatorHome
-from ..server.init import initialise
 from ..server.operator import ask, ask_query, fetch, invite, show, submit
-from ..server.roster_key import make_roster_key, read_roster_key
-from ..server.roster_signing import draft, publish
 
 START_SECONDS = 60.0
 STOP_SECONDS = 30.0
@@ -267,7 +266,7 @@ class LocalFederation:
         return False
 
     def _task_name(self, task: TaskEntry, home: SiteHome) -> str:
-        from ..client_sdk.loading import load_task
+        from ..client_sdk.task_source import load_task
 
         return load_task(task.entry, task.parameters, home.path).name
 

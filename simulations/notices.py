@@ -6,8 +6,8 @@ import logging
 from dataclasses import replace
 
 from ..plan import Plan
-from ..server.evaluation_checks import check_bounds, describe_private_metrics
-from ..server.metric_notices import check_reported, describe_direction
+from ..server.notice_sources.evaluation import check_bounds, describe_private_metrics
+from ..server.notice_sources.metrics import check_reported, describe_direction
 from .history import History
 
 log = logging.getLogger(__name__)

@@ -9,19 +9,19 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ..extras import explain_imports
+from ..core.extras import explain_imports
 
 with explain_imports():
     import torch
     from torch.utils.data import Subset, TensorDataset
 
 from ..client_sdk.task import Measurement
-from ..client_sdk.torch_task import TorchTask, sized
-from ..client_sdk.torch_trainer import Examples
+from ..client_sdk.tasks.torch_task import TorchTask, sized
+from ..client_sdk.training.trainer import Examples
 from ..errors import ConfigError
 from ..modelfile import Model
 from .partitions import Holdings
-from .partitions.sharing import Indices
+from .partitions.partitioners import Indices
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,17 +7,17 @@ from typing import Any
 
 import numpy as np
 
-from .. import configuration
 from ..client_sdk.task import Task
+from ..core import configuration
 from ..errors import ConfigError, RoundFailed
 from ..plan import AggregatorPlan, Cohort, LocalTraining, Plan
-from ..server.history import RunState
-from ..server.judging import require_coherent
+from ..server.storage.records import RunState
+from ..server.validation import require_coherent
 from .history import History, Round
+from .inprocess.loop import can_be_untimed, run_untimed
 from .notices import attach_notices
 from .partitions import iid
-from .partitions.sharing import Indices, numbered
-from .untimed import can_be_untimed, run_untimed
+from .partitions.partitioners import Indices, numbered
 from .virtual.fleet import AT_ONCE, Fleet
 from .virtual.timed_run import TimedRun, num_bytes
 

@@ -85,14 +85,14 @@ def test_one_wheel_for_every_python_of_a_platform(wheel: Path) -> None:
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="there is no C compiler")
 def test_the_wheel_holds_the_compiled_kernel(wheel: Path, tmp_path: Path) -> None:
-    script = "from foedus.aggregators.kernel_choice import best_kernel; print(best_kernel().name)"
+    script = "from foedus.aggregators.compute.kernel_compiled import best_kernel; print(best_kernel().name)"
     assert run_installed(wheel, tmp_path, script).startswith("compiled (")
 
 
 def test_without_a_compiler_numpy_does_the_work(tmp_path: Path) -> None:
     wheel = build(tmp_path / "build", CC="/nonexistent/cc")
     assert not [name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(".so")]
-    script = "from foedus.aggregators.kernel_choice import best_kernel; print(best_kernel().name)"
+    script = "from foedus.aggregators.compute.kernel_compiled import best_kernel; print(best_kernel().name)"
     assert run_installed(wheel, tmp_path / "installed", script) == "numpy\n"
 
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from fractions import Fraction
 
-from .graphs import Graph
 from .means import drawn_to, mean, started, whole_models
 from .state import JOINING, Parcel, State
+from .topology import Graph
 from .weights import metropolis, pushed
 
 

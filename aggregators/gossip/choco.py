@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from .graphs import Graph
 from .means import started
 from .state import Link, Parcel, State, Values
+from .topology import Graph
 from .weights import metropolis
 
 _MOST_IDLE = 16  # rounds after which a link is forgotten; most topologies come back to a neighbour sooner

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from .graphs import Graph
 from .means import drawn_to, started, whole_models
 from .state import Parcel, State, Values
+from .topology import Graph
 from .weights import metropolis
 
 _BLOCK = 1 << 14  # values at a time, so that differences stay in the cache

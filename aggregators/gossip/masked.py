@@ -9,12 +9,12 @@ from typing import Protocol
 
 import numpy as np
 
-from .graphs import Graph
 from .state import JOINING, Parcel, State, Values, Words
+from .topology import Graph
 
 
 class Masks(Protocol):
-    """What hides the models of one exchange in their sum (``foedus.privacy.clique``)."""
+    """What hides the models of one exchange in their sum (``foedus.privacy.peers.clique_masks``)."""
 
     @property
     def members(self) -> frozenset[str]:

@@ -10,8 +10,8 @@ from fractions import Fraction
 
 import numpy as np
 
-from ..kernel_choice import best_kernel
-from ..kernel_numpy import NumpyKernel
+from ..compute.kernel_compiled import best_kernel
+from ..compute.kernel_numpy import NumpyKernel
 from .state import JOINING, Parcel, State, Values
 
 

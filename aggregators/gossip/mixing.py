@@ -12,10 +12,10 @@ from ...plan import Gossip
 from .averaging import Average, Epidemic, PushSum
 from .choco import Choco
 from .clipped import Clipped
-from .graphs import Graph
-from .handover import Handover
+from .cyclic import Handover
 from .masked import Masked, Masks
 from .state import Parcel, State
+from .topology import Graph
 
 
 class Mixing(Protocol):

@@ -12,7 +12,7 @@ from fractions import Fraction
 import numpy as np
 import numpy.typing as npt
 
-from .graphs import Graph, mutual, receivers, senders
+from .topology import Graph, mutual, receivers, senders
 
 
 def metropolis(delivered: Graph, me: str) -> dict[str, Fraction]:

@@ -14,7 +14,7 @@ from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from ...errors import ConfigError
-from .settings import ParallelLayout
+from ..cluster_settings import ParallelLayout
 
 AXES = ("rep", "shard", "pp", "tp")
 

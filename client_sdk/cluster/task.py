@@ -9,28 +9,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from ...core.files import private_folder, storing, write_private
 from ...errors import ConfigError
-from ...files import private_folder, storing, write_private
 from ...layout import Layout
 from ...modelfile import Model, write_model
 from ...plan import LocalTraining
+from ..cluster_settings import ClusterSettings, ParallelLayout, private_settings, require_private
 from ..config import TaskEntry
+from ..dpsgd.calibration import settled
 from ..home import SiteHome
-from ..private.planned import Terms, settled
-from ..task import LocalResult, Measurement, Task, TrainingJob, never, no_check
-from ..torch_task import TorchTask
-from ..torch_trainer import Examples
-from .agreement import CalledOff
+from ..task import LocalResult, Measurement, Task, Terms, TrainingJob, never, no_check
+from ..tasks.torch_task import TorchTask
+from ..training.trainer import Examples
+from .collective_errors import CalledOff
 from .elastic.job_folder import ClusterJob, JobFolder, LocalJob, Result, job_folder
 from .elastic.launch import launch
 from .elastic.scheduler import allocation, settings_here
-from .jobs.choose import choose_layout
+from .jobs.auto_layout import choose_layout
 from .jobs.site_task import SiteTask
 from .model.micro_batches import micro_batch_size
-from .privately import private_settings, require_private
-from .settings import ClusterSettings, ParallelLayout
 from .state.manifest import KEY_BYTES
-from .state.trained import read_trained
+from .state.result_file import read_trained
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,8 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
 
 from ...errors import Corrupt
-from ...privacy.event_json import fields, from_fields
-from ...privacy.events import Event
+from ...privacy.events import Event, fields, from_fields
 
 Purpose: TypeAlias = Literal["training", "evaluation", "sum", "answer"]
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 
-from ...clock import Clock
+from ...core.clock import Clock
 from ...errors import SiteVeto
-from ...privacy.accounting.prices import Price
-from .account import afforded, foreseen
+from ...privacy.accounting.accountant import Price
+from .balance import afforded, foreseen
 from .chain import Chain
 from .entries import Charge, Entry, Released, Use
 from .settings import DatasetSettings

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, NonNegativeInt
 
-from ...configuration import Settings
+from ...core.configuration import Settings
 from ...errors import BudgetExhausted
 from ...privacy.events import NoiselessRelease
 from .entries import Use

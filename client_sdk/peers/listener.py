@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import grpc
 from google.protobuf.message import DecodeError
 
+from ...core.logs import log_event
 from ...errors import AccessDenied, CertificateExpired, ConfigError, FoedusError, ProtocolError, RateLimited
-from ...logs import log_event
-from ...privacy.certificates import expires, read_identity
+from ...privacy.pki.certificates import expires, read_identity
 from ...protos.channel import SERVER_OPTIONS
 from ...protos.chunks import Piece, decode_parcel
 from ...protos.status import to_status
 from ...protos.v1 import peers_pb2, transfer_pb2
 from ..home import Credentials, SiteHome
-from .reception import Reception
+from .receiver import Reception
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]

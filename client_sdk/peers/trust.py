@@ -6,15 +6,15 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ...configuration import load
+from ...core.configuration import load
+from ...core.logs import log_event
 from ...errors import AccessDenied, ConfigError, SecureSumFailed, SiteVeto
-from ...logs import log_event
-from ...privacy.certificates import read_identity
-from ...privacy.peer_cards import PeerCard
-from ...privacy.secagg.roster import Roster
+from ...privacy.peers.records import PeerCard
+from ...privacy.pki.certificates import read_identity
+from ...privacy.secagg.crypto.roster import Roster
 from ..home import PIN_ROSTER_KEY, SiteHome
 from ..policy import Policy, check_peer
-from ..sum_store import SumStore
+from ..secagg.store import SumStore
 
 log = logging.getLogger(__name__)
 

@@ -12,14 +12,14 @@ from typing import Any
 
 import numpy as np
 
+from ...core.name_lookup import nearest
 from ...errors import ConfigError
-from ...named import nearest
 from ...simulations.attacks import Malicious, label_flip
 from ...simulations.attacks import attack as attack_called
-from ...simulations.attacks.counts import CLAIMED_EXAMPLES
+from ...simulations.attacks.ipm import sign_flip
 from ...simulations.attacks.knowledge import Attack, Knowledge, Reals
-from ...simulations.attacks.lookup import FORMULAS
-from ...simulations.attacks.opposing import sign_flip
+from ...simulations.attacks.registry import FORMULAS
+from ...simulations.attacks.simple import CLAIMED_EXAMPLES
 from .data import HOSPITALS, Patients, together, training_and_test
 from .logistic import task_for as logistic_task_for
 from .task import heart_task

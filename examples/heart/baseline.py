@@ -12,9 +12,9 @@ from importlib import resources
 import numpy as np
 import torch
 
-from ... import configuration
 from ...client_sdk.task import Task, TrainingJob, job_seed, trained
-from ...client_sdk.torch_module import load_model
+from ...client_sdk.training.conversion import load_model
+from ...core import configuration
 from ...modelfile import Model
 from ...plan import LocalTraining, Plan
 from .data import HOSPITALS, Patients, together, training_and_test

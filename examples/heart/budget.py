@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...client_sdk.accounts import ledger_of
 from ...client_sdk.config import LedgerPlace
 from ...client_sdk.home import SiteHome
-from ...client_sdk.ledger.account import list_uses
-from ...client_sdk.ledger.statement import compute_guarantee
+from ...client_sdk.ledger.balance import compute_guarantee, list_uses
 from ...client_sdk.policy import Policy
-from ...configuration import load
+from ...client_sdk.rounds.budget import ledger_of
+from ...core.configuration import load
 from ...plan import ExamplePrivacy
 from ...privacy.guarantee import Guarantee
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ...aggregators.lookup import aggregator_for
+from ...aggregators.registry import aggregator_for
+from ...core.name_lookup import nearest
 from ...errors import ConfigError, TooFewUpdates
-from ...named import nearest
 from ...plan import AggregatorPlan, Buffer, Evaluation, Gossip, Plan
-from ...server.judging import require_coherent
+from ...server.validation import require_coherent
 
 
 def coordinated(plan: Plan, coordinator: str, num_sites: int) -> Plan:

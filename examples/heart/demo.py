@@ -17,20 +17,20 @@ from typing import Any
 
 from rich.console import Console
 
-from ... import configuration
 from ...client_sdk.home import SiteHome
+from ...core import configuration
+from ...core.files import write
+from ...core.name_lookup import nearest
+from ...core.output import table
 from ...errors import ConfigError
-from ...files import write
 from ...modelfile import ModelFile, write_model
-from ...named import nearest
-from ...output import table
 from ...plan import AggregatorPlan, ExamplePrivacy, Plan
 from ...protos.v1 import common_pb2, operations_pb2
+from ...server.commands.report import render
+from ...server.commands.run_format import details
 from ...server.credentials import OperatorHome
-from ...server.judging import require_coherent
 from ...server.operator import ask, operations, show
-from ...server.report import render
-from ...server.run_told import details
+from ...server.validation import require_coherent
 from ...simulations.local import LocalFederation
 from ..display import Progress, homes, watch
 from .attacker import ATTACKS

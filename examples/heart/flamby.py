@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from torch import nn
 
-from ...client_sdk.torch_task import TorchTask
+from ...client_sdk.tasks.torch_task import TorchTask
 from .data import HOSPITALS, NUM_FEATURES, Patients, flamby_split
 from .scaling import Scaling, scaling_of
 from .task import heart_task

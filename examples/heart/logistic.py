@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ...client_sdk.array_task import ArrayTask
 from ...client_sdk.task import TrainingJob
+from ...client_sdk.tasks.array_task import ArrayTask
 from ...errors import ConfigError
 from ...layout import Role
 from .data import NUM_FEATURES, Patients, training_and_test

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from ... import configuration
+from ...core import configuration
 from ...errors import RoundFailed
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from ...extras import explain_imports
+from ...core.extras import explain_imports
 
 with explain_imports():
     import torch
@@ -21,7 +21,7 @@ with explain_imports():
     from torch.nn.functional import binary_cross_entropy_with_logits
     from torch.utils.data import TensorDataset
 
-from ...client_sdk.torch_task import TorchTask
+from ...client_sdk.tasks.torch_task import TorchTask
 from ...modelfile import Model
 from .data import NUM_FEATURES, Patients, training_and_test
 from .model import HeartModel

@@ -10,11 +10,11 @@ from typing import Any
 
 from rich.console import Console
 
-from ...client_sdk.cluster.settings import ParallelLayout
-from ...configuration import load
-from ...files import write
+from ...client_sdk.cluster_settings import ParallelLayout
+from ...core.configuration import load
+from ...core.files import write
+from ...core.output import table
 from ...modelfile import ModelFile
-from ...output import table
 from ...plan import Plan
 from ...simulations.local import LocalFederation
 from ..display import Progress, homes, watch

@@ -14,13 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ...extras import explain_imports
+from ...core.extras import explain_imports
 
 with explain_imports():
     from torch import Tensor, nn
     from torch.nn.functional import cross_entropy
 
-from ...client_sdk.torch_task import TorchTask
+from ...client_sdk.tasks.torch_task import TorchTask
 from ...simulations.datasets.shakespeare import PACKAGE, speaking_roles
 from .model import CharacterGPT
 from .text import ALPHABET, characters_of, encoded, training_and_test

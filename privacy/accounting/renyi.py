@@ -26,9 +26,8 @@ from ..events import (
     PoissonSampledGaussian,
     SkellamSum,
 )
-from .fixed_size import fixed_size_divergence
-from .neighbours import require_one_adjacency
-from .sampled import sampled_divergence
+from .adjacency import require_one_adjacency
+from .subsampling import fixed_size_divergence, sampled_divergence
 
 # Fine where ε is large, and far out where it is small.
 ORDERS: Final = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 257), *(2**power for power in range(9, 17)))

@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from ...configuration import Settings
-from ..inverse import MAX_DEVIATION
-from ..secagg.terms import HONEST_BESIDE_COLLUDERS
+from ...core.configuration import Settings
+from ..mechanisms.discrete import MAX_DEVIATION
+from ..secagg.planning.session import HONEST_BESIDE_COLLUDERS
 
 MAX_COUNTERS = 1 << 17  # of 64 bits: a mebibyte, which is what one message holds
 MAX_QUESTIONS = 1000

@@ -9,14 +9,14 @@ from typing import Any
 from ..accounting.renyi import epsilon
 from ..evaluation import LAYOUT_DIGEST
 from ..events import Event
-from ..secagg.charges import released
-from ..secagg.codes import AbortCode, Refusal, abort
-from ..secagg.descriptor import WHOLE_NUMBERS, Mode, Noise, SessionDescriptor
-from ..secagg.member import Local
-from ..secagg.noise import site_variance
-from ..secagg.opening import SecureSum
-from ..secagg.prg import Ring
-from ..secagg.state import SiteState, Stage, Step
+from ..secagg.abort import AbortCode, Refusal, abort
+from ..secagg.client.dp_events import released
+from ..secagg.client.member import Local
+from ..secagg.client.state import SiteState, Stage, Step
+from ..secagg.crypto.prg import Ring
+from ..secagg.parameters.descriptor import WHOLE_NUMBERS, Mode, Noise, SessionDescriptor
+from ..secagg.parameters.noise import site_variance
+from ..secagg.server.unmasking import SecureSum
 from .answer import Answers
 from .counters import decode
 from .differencing import Cohort, differencing_fault

@@ -1,6 +1,10 @@
 """Which holders lied: Reed-Solomon decoding of their answers.
 
 Shape suffixes: H holders who answered, A answers of each.
+
+What the holders' answers agree on, and who of them differs.
+
+Shape suffixes: H holders who answered, K blocks, A polynomials side by side.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from .field import Elements, P, Stream, inner_products, interpolation, matrix_product, uniform
+from .packing import Packing, at_data_points
 
 
 def wrong_positions(points: Sequence[int], values: Sequence[int], degree: int, errors: int) -> tuple[int, ...] | None:
@@ -119,3 +124,29 @@ def _value(polynomial: list[int], point: int) -> int:
     for coefficient in reversed(polynomial):
         value = (value * point + coefficient) % P
     return value
+
+
+def agreed_values(
+    packing: Packing, holders: Sequence[int], answers_HA: Elements, degree: int, stream: Stream
+) -> tuple[Elements, tuple[int, ...]] | None:
+    """The values at the data points, K x A, of the polynomials that all but E answers lie on, and whose lie elsewhere.
+
+    None if more than E of them are wrong.
+
+    Args:
+        packing: how the vectors were shared.
+        holders: who answered, by index.
+        answers_HA: a row of each.
+        degree: of the polynomials.
+        stream: private randomness of whoever decodes.
+
+    Raises:
+        QuorumNotMet: too few holders answered.
+    """
+    packing.require_answers(len(holders))
+    wrong = wrong_rows(packing.holder_points(holders), answers_HA, degree, packing.liars, stream)
+    if wrong is None:
+        return None
+    agreed = [position for position in range(len(holders)) if position not in wrong]
+    values_KA = at_data_points(packing, [holders[i] for i in agreed], answers_HA[agreed], degree)
+    return values_KA, tuple(holders[i] for i in wrong)

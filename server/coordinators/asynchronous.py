@@ -13,15 +13,15 @@ from itertools import groupby
 
 from ...errors import QuorumNotMet, StaleRound
 from ...protos.messages import Outcome, Release, Work
-from ..assignments import assignment
-from ..buffer import Part, Turn, at_work, last_turns, order_in, waiting, why_too_old
-from ..clocks import may_begin
 from ..collection import Collection
 from ..federation import Federation
-from ..history import Round, Run, Verdict
-from .evaluation import conclude_earlier, evaluate_model, evaluated_beside, measured_beside
+from ..rounds.assignments import assignment
+from ..rounds.buffer import Part, Turn, at_work, last_turns, order_in, waiting, why_too_old
+from ..rounds.evaluation import conclude_earlier, evaluate_model, evaluated_beside, measured_beside
+from ..rounds.summaries import shortfall
+from ..storage.records import Round, Run, Verdict
+from .bounded_staleness import may_begin
 from .secure import able
-from .told import shortfall
 
 
 async def fill_buffer(fed: Federation, run: Run, round: Round) -> Round:

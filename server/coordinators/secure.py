@@ -14,32 +14,31 @@ from pathlib import Path
 
 from ...errors import ConfigError, InvalidUpdate, QuorumNotMet, SecureSumFailed, TooFewUpdates
 from ...modelfile import ModelFile
-from ...privacy.secagg.charges import longest_update
-from ...privacy.secagg.codes import AbortCode
-from ...privacy.secagg.collect import Phase as SumPhase
-from ...privacy.secagg.collect import SumCollection
-from ...privacy.secagg.descriptor import FIXED_POINT_VERSION, FRESH
-from ...privacy.secagg.share_terms import apart
-from ...privacy.secagg.signing import site_id
+from ...privacy.secagg.abort import AbortCode
+from ...privacy.secagg.client.dp_events import longest_update
+from ...privacy.secagg.crypto.signing import site_id
+from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, FRESH
+from ...privacy.secagg.protocol.share_sizes import apart
+from ...privacy.secagg.server.state_machine import Phase as SumPhase
+from ...privacy.secagg.server.state_machine import SumCollection
 from ...protos.messages import Outcome, Phase, Release, Work
-from ..aggregation import Step, step_model
-from ..assignments import assignment
-from ..buffer import weights_for_age
-from ..exclusion import suspend_distrusted
 from ..federation import Federation
-from ..history import Judgement, NoisedRelease, Notice, Round, Run, Verdict
-from ..noised_step import Protected, new_noise_secret
-from ..noised_sums import release_of_sum
+from ..model_update.combine import Step, step_model
+from ..notice_sources.precision import STALENESS_CAPPED
 from ..optimizers import optimizer_for
-from ..precision import STALENESS_CAPPED
-from ..repeated_starts import require_no_repeat_refused, require_no_strict_site_exposed, warn_of_changed_cohort
-from ..secure_sum import open_means, require_openable
-from ..sum_descriptor import describe
-from ..sum_state import SumState, as_it_is, shares_updates, summed_in
-from ..sums import Session
-from .phases import collect_answers, lead
-from .sitting_out import SittingOut, plan_for_the_others, sitting_out
-from .told import without
+from ..rounds.assignments import assignment
+from ..rounds.buffer import weights_for_age
+from ..rounds.secagg_phases import collect_answers, lead
+from ..rounds.summaries import without
+from ..rounds.suspension import suspend_distrusted
+from ..secagg.descriptor import describe
+from ..secagg.sessions import Session
+from ..secagg.state import SumState, as_it_is, shares_updates, summed_in
+from ..secagg.unmasking import open_means, require_openable
+from ..storage.records import Judgement, NoisedRelease, Notice, Round, Run, Verdict
+from .dp_step import Protected, new_noise_secret, release_of_sum
+from .repeated_starts import require_no_repeat_refused, require_no_strict_site_exposed, warn_of_changed_cohort
+from .secure_recovery import SittingOut, plan_for_the_others, sitting_out
 
 # With these a sum that was opened, or may have been, is of no use.
 SPENDING = (AbortCode.BAD_DEALER, AbortCode.UNDECODABLE, AbortCode.SKETCH_MISMATCH)

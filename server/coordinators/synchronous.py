@@ -6,22 +6,21 @@ import asyncio
 
 from ...errors import QuorumNotMet, SecureSumFailed
 from ...protos.messages import Outcome, Phase, Release, Work
-from ..buffer import combined, forget_combined, weights_for_age
 from ..collection import State
-from ..exclusion import suspend_distrusted
 from ..federation import Federation
-from ..history import Judgement, Notice, Participation, Round, Run, Verdict
 from ..memory import give_back_memory
-from ..noised_step import new_noise_secret, protected, step_with_noise
-from ..noised_sums import release_of_sum
+from ..notice_sources.precision import check_plain_weights
 from ..notices import record_notice
-from ..plain_step import plain_step
-from ..planner import weighted_mean
-from ..precision import check_plain_weights
-from ..sum_state import as_it_is
-from .answers import collect_answers
+from ..rounds.buffer import combined, forget_combined, weights_for_age
+from ..rounds.responses import collect_answers
+from ..rounds.sampling import weighted_mean
+from ..rounds.summaries import committed, listed, shortfall
+from ..rounds.suspension import suspend_distrusted
+from ..secagg.state import as_it_is
+from ..storage.records import Judgement, Notice, Participation, Round, Run, Verdict
+from .dp_step import new_noise_secret, protected, release_of_sum, step_with_noise
+from .plain_step import plain_step
 from .secure import SPENDING, spend, step_by_sum
-from .told import committed, listed, shortfall
 
 SMALL_BYTES = 1 << 20
 

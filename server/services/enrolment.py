@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from ...errors import AccessDenied
-from ...privacy.certificates import request_key_sha256
+from ...privacy.pki.certificates import request_key_sha256
 from ...privacy.secrets import Secret
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc
-from ..access import Context, caller
-from ..authority import Authority
 from ..federation import Federation
-from ..members import MemberState
+from ..storage.members import MemberState
+from .access import Context, caller
+from .authority import Authority
 
 MAX_SECRET_LENGTH = 256
 

@@ -6,23 +6,24 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from ... import __version__
-from ...aggregators.kernel_choice import best_kernel
+from ...aggregators.compute.kernel_compiled import best_kernel
 from ...errors import ConfigError, Draining, NotFound, RunStateError
-from ...privacy.identity import Identity
+from ...privacy.pki.identity import Identity
 from ...protos.invitation import Invitation
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2, operations_pb2_grpc
-from .. import query_views, views
-from ..access import Context, caller
-from ..authority import Authority
-from ..exclusion import cut_off
+from ..analytics.runner import Queries
 from ..federation import Federation
-from ..history import Run, RunState
-from ..members import MemberState
 from ..notices import check_metric
-from ..privacy_reports import load_reports
-from ..queries import Queries
+from ..rounds.suspension import cut_off
 from ..runs import Runs
+from ..storage.members import MemberState
+from ..storage.privacy_reports import load_reports
+from ..storage.records import Run, RunState
+from . import views
+from . import views as query_views
+from .access import Context, caller
+from .authority import Authority
 from .submission import take_submission
 from .transfer import chunks
 

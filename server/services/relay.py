@@ -8,8 +8,8 @@ import grpc
 
 from ...protos.chunks import Piece, decode_parcel
 from ...protos.v1 import peers_pb2, transfer_pb2
-from ..access import Context, caller
-from ..relay import Relay
+from ..gossip.relay import Relay
+from .access import Context, caller
 
 SERVICE = peers_pb2.DESCRIPTOR.services_by_name["PeerExchange"].full_name
 

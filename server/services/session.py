@@ -10,9 +10,9 @@ from ...errors import CertificateExpired, FoedusError, NotApproved, ProtocolErro
 from ...protos.messages import Hello
 from ...protos.v1 import session_pb2, session_pb2_grpc
 from ...protos.wire import server_message_to_pb, site_message_from_pb
-from ..access import Access, Caller, Context, caller
-from ..conversation import Conversation
 from ..sessions import LiveSession
+from .access import Access, Caller, Context, caller
+from .site_messages import Conversation
 
 SILENCE_SECONDS = 60.0
 

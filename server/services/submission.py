@@ -10,20 +10,20 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
-from ...configuration import validate_json
+from ...core.configuration import validate_json
+from ...core.files import storing, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
-from ...files import storing, sync_file
 from ...plan import Plan
-from ...privacy.secagg.small_cohorts import fit_quorum_to_federation
+from ...privacy.secagg.planning.small_cohorts import fit_quorum_to_federation
 from ...protos.bounds import digest
 from ...protos.incoming import next_in_time
 from ...protos.v1 import operations_pb2
-from ..acceptance import accepted_plan, require_model_for
+from ..coordinators.repeated_starts import warn_of_repeated_start
 from ..federation import Federation
-from ..history import Run
+from ..notice_sources.secagg import describe_cohort_changes
 from ..notices import record_notice
-from ..repeated_starts import warn_of_repeated_start
-from ..secagg_notices import describe_cohort_changes
+from ..storage.records import Run
+from ..validation import accepted_plan, require_model_for
 
 MAX_PLAN_BYTES = 256 << 10
 

@@ -15,12 +15,12 @@ from ...protos.messages import Receipt
 from ...protos.pace import Pace
 from ...protos.v1 import transfer_pb2
 from ...protos.wire import receipt_to_pb, upload_header_from_pb
-from ..access import Context, caller
-from ..assignments import may_fetch
 from ..federation import Federation
-from ..intake import Intake
-from ..relay import Relay
-from ..share_files import Slice
+from ..gossip.relay import Relay
+from ..rounds.assignments import may_fetch
+from ..rounds.uploads import Intake
+from ..secagg.share_files import Slice
+from .access import Context, caller
 
 SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfer"].full_name
 

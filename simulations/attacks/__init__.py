@@ -12,18 +12,17 @@ from typing import TYPE_CHECKING, Any
 __all__ = ["Attack", "Malicious", "attack", "label_flip", "weight_inflation"]
 
 if TYPE_CHECKING:
-    from .counts import weight_inflation
     from .knowledge import Attack
-    from .labels import label_flip
-    from .lookup import attack
     from .malicious import Malicious
+    from .registry import attack
+    from .simple import label_flip, weight_inflation
 
 _HOMES = {
     "Attack": ".knowledge",
     "Malicious": ".malicious",
-    "attack": ".lookup",
-    "label_flip": ".labels",
-    "weight_inflation": ".counts",
+    "attack": ".registry",
+    "label_flip": ".simple",
+    "weight_inflation": ".simple",
 }
 
 

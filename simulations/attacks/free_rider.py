@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from .knowledge import Knowledge, Reals
-from .noise import gaussian
+from .simple import gaussian
 
 
 def free_rider(known: Knowledge, *, repeat: bool = False, noise: float = 0.0) -> Reals:

@@ -14,9 +14,8 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from ...client_sdk.private.planned import Terms
-from ...client_sdk.schedule import counting_steps
-from ...client_sdk.task import LocalResult, Measurement, Task, TrainingJob, as_private, job_seed, trained
+from ...client_sdk.task import LocalResult, Measurement, Task, Terms, TrainingJob, as_private, job_seed, trained
+from ...client_sdk.training.schedule import counting_steps
 from ...errors import ConfigError
 from ...layout import Layout
 from ...modelfile import Model

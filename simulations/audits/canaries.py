@@ -1,6 +1,8 @@
 """Canaries in DP-SGD as a site does it: records whose gradients are orthogonal, so that each can be looked for alone.
 
 Shape suffixes: M canaries, B those of a batch.
+
+What canaries say of a plan's DP-SGD, or of foedus' own where there is no plan.
 """
 
 from __future__ import annotations
@@ -8,7 +10,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any, cast
 
@@ -17,16 +19,19 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from ...client_sdk.private.choice import clipper_for
-from ...client_sdk.private.clipper import OnePass
-from ...client_sdk.private.dp_sgd import DpSgd
-from ...client_sdk.private.noise import Noise
-from ...client_sdk.private.planned import Terms
-from ...client_sdk.torch_checkpoint import Progress
-from ...client_sdk.torch_trainer import Batches
-from ...plan import ExamplePrivacy
-from ...privacy.accounting.prices import epsilon
-from .guesses import Guesses, guessed, least_epsilon
+from ...client_sdk.dpsgd.calibration import terms_of
+from ...client_sdk.dpsgd.clipper import OnePass
+from ...client_sdk.dpsgd.mechanism import Noise
+from ...client_sdk.dpsgd.step import DpSgd
+from ...client_sdk.dpsgd.validation import clipper_for
+from ...client_sdk.task import Terms
+from ...client_sdk.training.checkpoint import Progress
+from ...client_sdk.training.trainer import Batches
+from ...errors import ConfigError
+from ...plan import ExamplePrivacy, Plan
+from ...privacy.accounting.accountant import epsilon
+from .epsilon_bound import Guesses, guessed, least_epsilon
+from .finding import Finding
 
 CANARIES = 50_000
 MOST_STEPS = 1000  # an audit need not take as long as training
@@ -119,3 +124,43 @@ def _likelier(seen_M: Tensor, noise_multiplier: float, probability: float) -> Te
         return drawn_M
     absent = torch.tensor(math.log1p(-probability), dtype=torch.float64)
     return torch.logaddexp(drawn_M + math.log(probability), absent)
+
+
+def own_terms() -> Terms:
+    """Ten steps over everything for ε = 2.6: where so many guesses tell half the noise from all of it."""
+    return terms_to_audit(ExamplePrivacy(noise_multiplier=5.0), 5.0, Fraction(1), 10)
+
+
+def planned_terms(plan: Plan, num_examples: int) -> Terms:
+    """The steps of a whole run at a site with so many examples.
+
+    Raises:
+        ConfigError: the plan has no DP-SGD, or no noise meets its target.
+    """
+    privacy = plan.example_privacy
+    if privacy is None:
+        raise ConfigError(
+            f"plan {plan.name!r} has no DP-SGD to audit", hint='give it a table [privacy] with unit = "example"'
+        )
+    a_round = terms_of(privacy, plan.training, num_examples, plan.rounds)
+    rate = Fraction(a_round.batch_size, num_examples)
+    return terms_to_audit(privacy, a_round.noise_multiplier, rate, a_round.steps * plan.rounds)
+
+
+def canary_findings(terms: Terms) -> list[Finding]:
+    """Of these steps, and of the same with half the noise, which the audit ought to notice."""
+    steps = f"{terms.steps} step{'s' if terms.steps > 1 else ''}, sampling rate {terms.sampling_probability:.3g}"
+    own = f"noise multiplier {terms.noise_multiplier:.3g}, {steps}"
+    half = replace(terms, noise_multiplier=terms.noise_multiplier / 2)
+    return [_finding(own, audited(terms)), _finding("half the noise", audited(terms, half), control=True)]
+
+
+def _finding(protection: str, audit: Audit, *, control: bool = False) -> Finding:
+    return Finding(
+        attack="canaries",
+        protection=protection,
+        measure="ε at least",
+        measured=audit.least,
+        limit=audit.charged,
+        control=control,
+    )

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import click
 
-from ...client_sdk.merges_cli import verify
+from ...client_sdk.commands.audit import verify
+from ...core.output import emit, json_option, table
 from ...errors import EXIT_FAILED, ConfigError
-from ...output import emit, json_option, table
 from .finding import Finding
 
 
@@ -54,15 +54,15 @@ def privacy(plan: Path | None, examples: int | None, as_json: bool) -> None:
 
 
 def _of_plan(path: Path, examples: int) -> list[Finding]:
-    from ...configuration import load
+    from ...core.configuration import load
     from ...plan import Plan
-    from .canary_findings import canary_findings, planned_terms
+    from .canaries import canary_findings, planned_terms
 
     return canary_findings(planned_terms(load(Plan, path), examples))
 
 
 def _of_foedus() -> list[Finding]:
-    from .canary_findings import canary_findings, own_terms
+    from .canaries import canary_findings, own_terms
     from .inversion import inversion_findings
     from .membership import membership_findings
 

@@ -1,6 +1,8 @@
 """Small pictures of digits, drawn here: enough to train on, and to recognise when they come back.
 
 Shape suffixes: N pictures, P their 64 pixels.
+
+The model under attack.
 """
 
 from __future__ import annotations
@@ -8,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import pad
 
 SIDE = 8
@@ -49,3 +51,10 @@ def digits(count: int, seed: int) -> Digits:
     strength_N1 = 0.5 + 0.5 * torch.rand(count, 1, generator=draw)
     grain_NP = 0.15 * torch.randn(count, SIDE * SIDE, generator=draw)
     return Digits((torch.stack(placed) * strength_N1 + grain_NP).clamp(0, 1), labels_N)
+
+
+def network(seed: int) -> nn.Module:
+    """A small classifier of digits, whose first layer sees the whole picture."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        return nn.Sequential(nn.Linear(SIDE**2, 64), nn.Sigmoid(), nn.Linear(64, CLASSES))

@@ -6,11 +6,10 @@ from collections.abc import Callable
 
 from torch import Tensor, nn
 
-from .digits import digits
+from .digits import digits, network
 from .finding import Finding
-from .matching import by_direction, by_distance
-from .network import network
-from .seen import SITES, Gradients, Protection, averaged, clipped, masked, noised, raw
+from .gradient_matching import by_direction, by_distance
+from .server_view import SITES, Gradients, Protection, averaged, clipped, masked, noised, raw
 
 PICTURES = 20  # for the attack that takes no time
 SEARCHED = 2  # for those that search

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from .finding import Finding
-from .shadows import NOISE_MULTIPLIER, halves, plainly, privately, records
+from .shadow_models import NOISE_MULTIPLIER, halves, plainly, privately, records
 
 SHADOWS = 8
 FALSE_ALARMS = 0.01

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
-from ...extras import explain_imports
+from ...core.extras import explain_imports
 
 with explain_imports():
     import torch
@@ -14,7 +14,7 @@ with explain_imports():
     from torch.nn.functional import cross_entropy
     from torch.utils.data import TensorDataset
 
-from ...client_sdk.torch_task import TorchTask
+from ...client_sdk.tasks.torch_task import TorchTask
 from .images import CLASSES, Labelled, images
 
 

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ...client_sdk.array_task import ArrayTask
-from ...client_sdk.schedule import batches, learning_rate, must_stop, planned_steps
 from ...client_sdk.task import TrainingJob
+from ...client_sdk.tasks.array_task import ArrayTask
+from ...client_sdk.training.schedule import batches, learning_rate, must_stop, planned_steps
 
 FEATURES, CLASSES = 60, 10
 TEST_SHARE = 0.1

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...extras import explain_imports
+from ...core.extras import explain_imports
 
 with explain_imports():
     from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp
 
-from ... import configuration
-from ...client_sdk.claims import checked_measurement, checked_result
+from ...client_sdk.rounds.validation import checked_measurement, checked_result
 from ...client_sdk.task import Task, TrainingJob, job_seed, trained
+from ...core import configuration
 from ...errors import BudgetExhausted, PolicyRefused, TooFewExamples
 from ...plan import ExamplePrivacy, LocalTraining
 from .records import model_of, record_of

@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ...extras import explain_imports
+from ...core.extras import explain_imports
 
 with explain_imports():
     from flwr.app import Array, ArrayRecord, RecordDict
 
-from ...client_sdk.claims import checked_result
+from ...client_sdk.rounds.validation import checked_result
 from ...client_sdk.task import LocalResult
 from ...errors import InvalidUpdate, LayoutMismatch
 from ...layout import Layout, Role, TensorSpec, layout_of

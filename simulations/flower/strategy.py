@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ...extras import explain_imports
+from ...core.extras import explain_imports
 
 with explain_imports():
     from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
@@ -19,8 +19,8 @@ from ...client_sdk.task import LocalResult
 from ...errors import ConfigError, FoedusError, TooFewUpdates
 from ...layout import Layout
 from ...server.optimizers import FedAvg, ServerOptimizer
-from ...server.planner import middle, weighted_mean
-from ..rounds import Rounds
+from ...server.rounds.sampling import middle, weighted_mean
+from ..inprocess.step import Rounds
 from .records import model_of, record_of, result_of, told
 
 PLAIN = FedAvg()
@@ -45,7 +45,8 @@ class FoedusStrategy(flower.FedAvg):
         aggregator: such as ``foedus.aggregators.rule("median")``.
         optimizer: one of ``foedus.server.optimizers``.
         layout: which tensors are trainable, which buffers; such as ``task.layout()``, or of a torch module
-            ``foedus.client_sdk.torch_module.layout_of_module(module)``. None: floats are trainable, running means
+            ``foedus.client_sdk.training.conversion.layout_of_module(module)``. None: floats are trainable,
+            running means
             too, and integers counters.
         reference_node: the id of the node by whose update the rule "fltrust" measures the others.
         name: what the node with an id is called; in the order of names updates are summed.

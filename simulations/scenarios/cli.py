@@ -11,9 +11,9 @@ from typing import TypeVar, get_args
 
 import click
 
+from ...core.files import write
+from ...core.output import echo, emit, escape, json_option, table
 from ...errors import EXIT_FAILED, ConfigError, FoedusError
-from ...files import write
-from ...output import echo, emit, escape, json_option, table
 from .figures import figures_of
 from .outcome import Engine, Outcome, outcome_of
 from .settings import Scenario, read_scenario, shipped

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from ...errors import ConfigError
 from ...plan import Evaluation
-from ...server.history import Notice
+from ...server.storage.records import Notice
 from ..history import History
 from ..partitions import Holdings
 from ..simulation import run
@@ -80,7 +80,7 @@ def _run(case: Case, sites: Sites, engine: Engine) -> History:
     if engine in ("inproc", "vectorised"):
         return run(case.plan, sites.tasks, case.fleet, vectorised=engine == "vectorised")
     try:
-        from ..flower.engine import run_in_flower
+        from .flower_engine import run_in_flower
     except ModuleNotFoundError as error:
         raise ConfigError(
             f"engine {engine} needs the package {error.name}", hint="install foedus with its extra: foedus[simulation]"

@@ -9,7 +9,7 @@ from typing import Literal
 import jinja2
 
 from ... import __version__
-from ..chart import line_chart
+from .chart import line_chart
 from .figures import figures_of
 from .outcome import Outcome
 

@@ -12,12 +12,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, PositiveInt, model_validator
 
-from ... import configuration
-from ...configuration import Settings
+from ...core import configuration
+from ...core.configuration import Settings
+from ...core.name_lookup import nearest
+from ...core.toml_parser import parse_toml
 from ...errors import ConfigError
-from ...named import nearest
 from ...plan import NonNegative, Plan, Positive
-from ...toml_parser import parse_toml
 from ..virtual.fleet import Fleet
 
 SHIPPED = Path(__file__).parent

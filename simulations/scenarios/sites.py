@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 import numpy.typing as npt
 
-from ...client_sdk.loading import load_attribute
 from ...client_sdk.task import Task
+from ...client_sdk.task_source import load_attribute
+from ...core.name_lookup import require_parameters
 from ...errors import ConfigError
-from ...named import require_parameters
 from ..attacks import Malicious, attack
-from ..attacks.overheard import overheard
+from ..attacks.eavesdropping import overheard
 from ..partitions import Holdings, dirichlet, iid, quantities, shards
-from ..partitions.sharing import Indices, numbered
-from ..stragglers import straggling
+from ..partitions.partitioners import Indices, numbered
 from .settings import Attack, Case, Partition
+from .stragglers import straggling
 
 if TYPE_CHECKING:
-    from ...client_sdk.torch_task import TorchTask
+    from ...client_sdk.tasks.torch_task import TorchTask
 
 LABEL_FLIP = "label-flip"
 

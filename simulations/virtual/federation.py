@@ -22,20 +22,19 @@ from types import TracebackType
 from typing import Any, Self
 
 from ...client_sdk.task import Task
+from ...core.files import never_forcing, private_folder
 from ...errors import ConfigError, Deadlock, ServerUnreachable
-from ...files import never_forcing, private_folder
 from ...modelfile import Model, ModelFile, model_sha256, write_model
 from ...plan import Plan
-from ...server.acceptance import accepted_plan, require_model_for
 from ...server.config import Aggregation, ServerConfig, ServerHome
-from ...server.history import Run, RunState
-from ...server.peers import united
-from ..post import FEDERATION, PostOffice
+from ...server.rounds.peers import united
+from ...server.storage.records import Run, RunState
+from ...server.validation import accepted_plan, require_model_for
 from .fleet import AT_ONCE, Fleet
-from .gossip import carrying
 from .loop import LoopClock, VirtualLoop, run_virtually
+from .peer_transport import FEDERATION, PostOffice
 from .server import Server
-from .site import Site
+from .site import Site, carrying
 from .timed_run import Stint, TimedRun
 
 CONFIG = ServerConfig(federation=FEDERATION, address="virtual:1", aggregation=Aggregation(threads=1))

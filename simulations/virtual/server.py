@@ -5,24 +5,24 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
-from ...clock import Clock
+from ...core.clock import Clock
+from ...core.files import private_folder
 from ...errors import NotFound
-from ...files import private_folder
 from ...modelfile import Model, ModelFile
-from ...privacy.identity import Identity
+from ...privacy.pki.identity import Identity
 from ...protos.messages import Hello, Receipt, UploadHeader
+from ...server.analytics.runner import Queries
 from ...server.assembly import assembled
-from ...server.assignments import may_fetch
 from ...server.config import ServerConfig, ServerHome
-from ...server.conversation import Conversation
-from ...server.exclusion import suspend_distrusted
 from ...server.federation import Federation
-from ...server.intake import Intake
-from ...server.queries import Queries
-from ...server.relay import Relay
+from ...server.gossip.relay import Relay
+from ...server.rounds.assignments import may_fetch
+from ...server.rounds.suspension import suspend_distrusted
+from ...server.rounds.uploads import Intake
 from ...server.runs import Runs
+from ...server.services.site_messages import Conversation
 from ...server.sessions import LiveSession
-from ...server.store import Store
+from ...server.storage.database import Store
 
 MODELS_KEPT = 32
 

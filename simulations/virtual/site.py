@@ -1,27 +1,33 @@
-"""A simulated site: a real task, whose work takes as long as the site's machine and line say."""
+"""A simulated site: a real task, whose work takes as long as the site's machine and line say.
+
+A simulated site in gossip runs: the ``Peer`` of a real one, whose work and parcels take virtual time.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Coroutine
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from ... import __version__
-from ...client_sdk.claims import checked_result
-from ...client_sdk.evaluation import evaluate_task
-from ...client_sdk.job import Job, failure, training_job
-from ...client_sdk.local_state import keep_local_buffers, with_local_buffers
-from ...client_sdk.outbound import update_blocks
-from ...client_sdk.peers.peer import Peer
+from ...client_sdk.gossip.merge_ledger import MergeLedger, merge_ledger
+from ...client_sdk.gossip.model_store import States
+from ...client_sdk.gossip.peer import Peer
+from ...client_sdk.rounds.encoding import update_blocks
+from ...client_sdk.rounds.evaluation import evaluate_task
+from ...client_sdk.rounds.job import Job, failure, training_job
+from ...client_sdk.rounds.task_thread import run_task_code
+from ...client_sdk.rounds.validation import checked_result
+from ...client_sdk.storage.local_buffers import keep_local_buffers, with_local_buffers
 from ...client_sdk.task import LocalResult, Measurement, Task, trained
-from ...client_sdk.task_code import run_task_code
-from ...clock import Clock, ManualClock
+from ...core.clock import Clock, ManualClock
 from ...errors import NotApproved, NotFound, StaleRound, StoreError
 from ...modelfile import Model
 from ...protos.messages import (
@@ -38,11 +44,69 @@ from ...protos.messages import (
     Work,
 )
 from ...server.sessions import LiveSession
-from ..post import PostOffice
 from .fleet import Machine, chance
-from .gossip import VirtualHands, virtual_peer
+from .peer_transport import FEDERATION, Carry, PostOffice
 from .server import Server
 from .timed_run import Doing, Stint
+
+
+@dataclass(frozen=True, slots=True)
+class VirtualHands:
+    """The ``Hands`` of a simulated site.
+
+    Args:
+        site: whose.
+        order: for what.
+        turn: waits until the site has time for its data.
+    """
+
+    site: Site
+    order: Assignment
+    turn: Callable[[], AbstractAsyncContextManager[object]]
+
+    async def initial(self) -> Model:
+        """As ``Hands``."""
+        return await self.site.fetch(self.order)
+
+    async def train(self, model: Model, rounds_done: int) -> LocalResult:  # noqa: ARG002  (no policy limits them)
+        """As ``Hands``. Where the site drops out nothing comes of it."""
+        result = await self.site.train(self.order, model)
+        if self.site.drops_out():
+            await asyncio.Event().wait()  # for the end, which is near
+        return result
+
+    async def release(self, sha256: str) -> None:
+        """As ``Hands``; no ledger keeps anything back."""
+
+    async def permit(self) -> None:
+        """As ``Hands``; nor does a policy."""
+
+    async def measure(self, model: Model) -> Measurement:
+        """As ``Hands``."""
+        async with self.turn():
+            return await self.site.measure(self.order, model)
+
+
+def virtual_peer(site: str, office: PostOffice, folder: Path, clock: Clock, say: Callable[[SiteMessage], None]) -> Peer:
+    """A site's part in gossip runs, with its models and merge ledgers under ``folder``."""
+    post = office.post(site)
+
+    def ledger(run: str) -> MergeLedger:
+        return merge_ledger(folder / "merges", FEDERATION, run, site, post.signer, clock)
+
+    return Peer(site, post, States(folder / "gossip"), say, cache(ledger))
+
+
+def carrying(sites: Mapping[str, Site]) -> Carry:
+    """How parcels go between sites: up the sender's line, then down the receiver's, as by way of the relay."""
+
+    async def carry(sender: str, receiver: str, num_bytes: int) -> bool:
+        await sites[sender].carry("upload", num_bytes)
+        await sites[receiver].carry("download", num_bytes)
+        return not sites[sender].loses_parcel()
+
+    return carry
+
 
 BEATS_IN_DEADLINE = 4
 

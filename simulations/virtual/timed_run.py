@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ...modelfile import Model
-from ...server.history import Round, Run
+from ...server.storage.records import Round, Run
 
 Doing = Literal["download", "train", "upload", "evaluate"]
 

@@ -22,9 +22,9 @@ from foedus.errors import (
 )
 from foedus.layout import layout_of
 from foedus.modelfile import Model
-from foedus.privacy import anonymous
-from foedus.privacy import certificates as c
-from foedus.privacy.identity import Identity
+from foedus.privacy.pki import anonymous
+from foedus.privacy.pki import certificates as c
+from foedus.privacy.pki.identity import Identity
 from foedus.protos.channel import CHANNEL_OPTIONS
 from foedus.protos.messages import Hello
 from foedus.protos.status import CODE_KEY
@@ -39,9 +39,8 @@ from foedus.protos.v1 import (
     transfer_pb2_grpc,
 )
 from foedus.protos.wire import site_message_to_pb
-from foedus.server import access
-from foedus.server.access import ALLOWED
-from foedus.server.services import session
+from foedus.server.services import access, session
+from foedus.server.services.access import ALLOWED
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from loopback import Credentials, RawSite, loopback, plan, typed, update_bytes

@@ -6,7 +6,7 @@ import asyncio
 import time
 
 import pytest
-from foedus.clock import ManualClock
+from foedus.core.clock import ManualClock
 from foedus.errors import (
     FoedusError,
     MessageTooLarge,

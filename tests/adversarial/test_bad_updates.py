@@ -7,13 +7,7 @@ import hashlib
 
 import numpy as np
 import pytest
-from foedus.errors import (
-    CorruptTransfer,
-    MessageTooLarge,
-    NotApproved,
-    ProtocolError,
-    StaleRound,
-)
+from foedus.errors import CorruptTransfer, MessageTooLarge, NotApproved, ProtocolError, StaleRound
 from foedus.protos.v1 import common_pb2, operations_pb2, transfer_pb2, transfer_pb2_grpc
 from loopback import loopback, plan, typed, update_bytes
 

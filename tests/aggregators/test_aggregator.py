@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from foedus.aggregators import Aggregate, rule
 from foedus.aggregators.aggregator import Aggregator
+from foedus.aggregators.compute.rows import ArrayRows
 from foedus.aggregators.decision import Coordinatewise, Decision, WeightedSum
-from foedus.aggregators.mean import Mean
-from foedus.aggregators.mixing import Bucketing
-from foedus.aggregators.rows import ArrayRows
+from foedus.aggregators.preaggregation import Bucketing
+from foedus.aggregators.rules.mean import Mean
 from foedus.errors import ConfigError, InvalidUpdate, TooFewExamples, TooFewUpdates
 from hypothesis import given, settings
 from hypothesis import strategies as st

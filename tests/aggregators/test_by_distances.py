@@ -7,9 +7,9 @@ import pytest
 from foedus.aggregators import rule
 from foedus.aggregators.aggregator import Aggregator
 from foedus.aggregators.by_distances import decide_by_distances
-from foedus.aggregators.engine import squared_distances
+from foedus.aggregators.compute.engine import squared_distances
+from foedus.aggregators.compute.rows import ArrayRows
 from foedus.aggregators.geometry import Geometry
-from foedus.aggregators.rows import ArrayRows
 from foedus.errors import ConfigError, InvalidUpdate, TooFewUpdates
 
 

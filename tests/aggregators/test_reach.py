@@ -3,7 +3,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from by_definition import geometry
-from foedus.aggregators.reach import REACH, within_reach
+from foedus.aggregators.geometry import REACH, within_reach
 
 
 @pytest.mark.parametrize("scale", [1e6, 1e10])

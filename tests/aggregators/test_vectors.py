@@ -8,19 +8,19 @@ from typing import Any
 import numpy as np
 import pytest
 from by_definition import combined, geometry, uniform
-from foedus.aggregators.bulyan import Bulyan
-from foedus.aggregators.centered_clipping import CenteredClipping
-from foedus.aggregators.coordinatewise import MeanAroundMedian, Median, TrimmedMean
 from foedus.aggregators.decision import Decision
-from foedus.aggregators.dnc import DivideAndConquer
-from foedus.aggregators.fltrust import FLTrust
-from foedus.aggregators.foolsgold import FoolsGold
-from foedus.aggregators.geometric_median import GeometricMedian, weiszfeld_step
-from foedus.aggregators.krum import Krum, MultiKrum
-from foedus.aggregators.mda import MinimumDiameter
-from foedus.aggregators.mixing import NearestNeighbourMixing, in_buckets, mixed
+from foedus.aggregators.geometry import within_reach
+from foedus.aggregators.preaggregation import NearestNeighbourMixing, in_buckets, mixed
 from foedus.aggregators.protocols import DistanceRule, PlainRule, expecting
-from foedus.aggregators.reach import within_reach
+from foedus.aggregators.rules.bulyan import Bulyan
+from foedus.aggregators.rules.centered_clipping import CenteredClipping
+from foedus.aggregators.rules.coordinatewise import MeanAroundMedian, Median, TrimmedMean
+from foedus.aggregators.rules.dnc import DivideAndConquer
+from foedus.aggregators.rules.fltrust import FLTrust
+from foedus.aggregators.rules.foolsgold import FoolsGold
+from foedus.aggregators.rules.geometric_median import GeometricMedian, weiszfeld_step
+from foedus.aggregators.rules.krum import Krum, MultiKrum
+from foedus.aggregators.rules.mda import MinimumDiameter
 from foedus.errors import TooFewUpdates
 from robust_vectors import CASES, SPECIAL, rows, with_rule
 

@@ -7,10 +7,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus.aggregators import Aggregate, engine, rule
-from foedus.aggregators.kernel import Kernel
-from foedus.aggregators.kernel_choice import best_kernel
-from foedus.aggregators.kernel_numpy import NumpyKernel
+from foedus.aggregators import Aggregate, rule
+from foedus.aggregators.compute import engine
+from foedus.aggregators.compute.kernel import Kernel
+from foedus.aggregators.compute.kernel_compiled import best_kernel
+from foedus.aggregators.compute.kernel_numpy import NumpyKernel
 from robust_vectors import CASES, SPECIAL, rows
 
 KERNELS: list[Kernel] = list({kernel.name: kernel for kernel in (best_kernel(), NumpyKernel())}.values())

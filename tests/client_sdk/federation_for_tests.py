@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 
 import grpc
 from foedus.errors import NotApproved, TokenRefused
-from foedus.privacy import certificates as c
-from foedus.privacy.anonymous import anonymous_authority_pem
-from foedus.privacy.identity import Identity
+from foedus.privacy.pki import certificates as c
+from foedus.privacy.pki.anonymous import anonymous_authority_pem
+from foedus.privacy.pki.identity import Identity
 from foedus.protos import channel as ch
 from foedus.protos.invitation import Invitation
 from foedus.protos.status import to_status

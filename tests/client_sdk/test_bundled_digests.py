@@ -4,9 +4,9 @@ from datetime import time
 
 import pytest
 from foedus.client_sdk.bundled_digests import DIGESTS
-from foedus.client_sdk.doctor import check_policy
-from foedus.client_sdk.loading import code_sha256
+from foedus.client_sdk.diagnostics.doctor import check_policy
 from foedus.client_sdk.policy import Policy, WorkRequest, check
+from foedus.client_sdk.task_source import code_sha256
 
 
 @pytest.mark.parametrize("package", DIGESTS)

@@ -3,7 +3,7 @@ from datetime import time
 
 import pytest
 from foedus.client_sdk.policy import Policy, WorkRequest, check, policy_toml, within
-from foedus.configuration import load
+from foedus.core.configuration import load
 from foedus.errors import ConfigError, PolicyRefused, error_classes
 from hypothesis import assume, given
 from hypothesis import strategies as st

@@ -6,11 +6,10 @@ from datetime import time
 from typing import Any
 
 import pytest
-from foedus.client_sdk.policy import Policy
-from foedus.client_sdk.query_settings import QuerySettings
-from foedus.client_sdk.questions import require_allowed
-from foedus.client_sdk.sum_store import SumStore
-from foedus.configuration import load
+from foedus.client_sdk.analytics.responder import require_allowed
+from foedus.client_sdk.policy import Policy, QuerySettings
+from foedus.client_sdk.secagg.store import SumStore
+from foedus.core.configuration import load
 from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, SkellamSum

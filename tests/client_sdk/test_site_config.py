@@ -3,7 +3,7 @@ import tomllib
 import pytest
 from foedus.client_sdk.config import SiteConfig, TaskEntry, site_toml, toml_value
 from foedus.client_sdk.home import Credentials, SiteHome
-from foedus.configuration import load
+from foedus.core.configuration import load
 from foedus.errors import ConfigError
 from hypothesis import given
 from hypothesis import strategies as st

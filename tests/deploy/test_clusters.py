@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import yaml
 from foedus.client_sdk.cluster.elastic.scheduler import PORT, allocation
-from foedus.client_sdk.cluster.settings import ClusterSettings
+from foedus.client_sdk.cluster_settings import ClusterSettings
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy" / "cluster"
 SBATCH = DEPLOY / "site.sbatch"

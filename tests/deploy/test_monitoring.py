@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import yaml
-from foedus.server.telemetry import new_metrics
+from foedus.server.monitoring.metrics import new_metrics
 from prometheus_client import Metric
 
 ROOT = Path(__file__).resolve().parents[2]

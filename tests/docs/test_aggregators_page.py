@@ -8,10 +8,10 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from foedus.aggregators import lookup
+from foedus.aggregators import registry as lookup
 from foedus.plan import AggregatorPlan, Plan
 from foedus.server.config import Reputation
-from foedus.server.judging import require_coherent
+from foedus.server.validation import require_coherent
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations.md").read_text()
 SECTION = PAGE.split("## Aggregators\n")[1].split("\n## ")[0]

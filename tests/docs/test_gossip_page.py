@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from foedus.aggregators.gossip.choco import Choco
-from foedus.aggregators.gossip.graphs import planned
 from foedus.aggregators.gossip.state import Link, State
+from foedus.aggregators.gossip.topology import planned
 from foedus.aggregators.gossip.weights import spectral_gap
 from foedus.plan import Gossip
 from gossip_rounds import names

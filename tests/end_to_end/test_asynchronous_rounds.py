@@ -9,16 +9,16 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.clock import ManualClock
+from foedus.core.clock import ManualClock
 from foedus.errors import AccessDenied, DiskFull
 from foedus.plan import AggregatorPlan, Cohort, FedAvg
 from foedus.plan import Evaluation as EvaluationPlan
+from foedus.protos.assignments import work_from_pb
 from foedus.protos.messages import Evaluation, Phase, Refusal, Work
-from foedus.protos.orders import work_from_pb
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.coordinators import synchronous
-from foedus.server.history import RunState
+from foedus.server.storage.records import RunState
 from loopback import RawSite, loopback, plan, update_bytes
 from real_sites import TASK, enrolled, serving
 

@@ -7,8 +7,8 @@ import time
 
 import numpy as np
 import pytest
-from foedus.privacy import certificates
-from foedus.privacy.certificates import expires
+from foedus.privacy.pki import certificates
+from foedus.privacy.pki.certificates import expires
 from loopback import loopback, plan
 from peer_sites import connected, peer_trial
 from real_sites import enrolled, serving

@@ -6,8 +6,8 @@ import time
 
 import grpc
 import pytest
-from foedus.client_sdk.doctor import PROXIES, examine
-from foedus.clock import ManualClock
+from foedus.client_sdk.diagnostics.doctor import PROXIES, examine
+from foedus.core.clock import ManualClock
 from foedus.protos.status import TIME_KEY
 from foedus.protos.v1 import operations_pb2, transfer_pb2, transfer_pb2_grpc
 from loopback import loopback

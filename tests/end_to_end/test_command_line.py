@@ -11,16 +11,16 @@ import click
 import pytest
 from click.testing import CliRunner
 from foedus import cli
-from foedus.aggregators.kernel_choice import best_kernel
+from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.cli import NOUNS, root
-from foedus.client_sdk.enrol import join
+from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.site import Site
-from foedus.clock import SystemClock
+from foedus.core.clock import SystemClock
 from foedus.modelfile import ModelFile, write_model
-from foedus.server.init import initialise
-from foedus.server.journal import verify_journal
-from foedus.server.store import Store
+from foedus.server.commands.init import initialise
+from foedus.server.storage.audit_log import verify_journal
+from foedus.server.storage.database import Store
 from loopback import loopback, toy_model, update_bytes
 from shell import Shell
 
@@ -313,7 +313,7 @@ def test_a_bug_is_admitted_and_exits_70(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(sys, "argv", ["foedus", "server", "status", "--operator", str(tmp_path)])
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("foedus.server.cli.ask_server", lambda *_: 1 / 0)
+    monkeypatch.setattr("foedus.server.commands.server.ask_server", lambda *_: 1 / 0)
     with pytest.raises(SystemExit) as caught:
         cli.main()
     assert caught.value.code == 70

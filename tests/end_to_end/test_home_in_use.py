@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from foedus.clock import SystemClock
+from foedus.core.clock import SystemClock
 from foedus.errors import StoreError
-from foedus.server.init import reissue_operator
+from foedus.server.commands.init import reissue_operator
 from loopback import loopback
 
 

@@ -9,10 +9,10 @@ from foedus.modelfile import ModelFile, write_model
 from foedus.protos.channel import MAX_MESSAGE_BYTES
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import operations_pb2
-from foedus.server.history import RunState
+from foedus.server.commands.report import render
+from foedus.server.commands.run_format import details
 from foedus.server.operator import fetch, show
-from foedus.server.report import render
-from foedus.server.run_told import details
+from foedus.server.storage.records import RunState
 from loopback import loopback, plan, toy_model
 
 REASON = "the data of this month are not complete yet, come again " * 4

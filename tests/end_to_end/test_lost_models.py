@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from foedus.layout import layout_of
 from foedus.modelfile import Model
-from foedus.server.history import RunState
+from foedus.server.storage.records import RunState
 from loopback import loopback, plan, toy_model, update_bytes
 
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 from foedus.errors import StaleRound
 from foedus.protos.v1 import operations_pb2
-from foedus.server.blobs import Inbox
+from foedus.server.storage.blobs import Inbox
 from loopback import loopback, plan, update_bytes
 
 UPDATE = update_bytes(1.0)

@@ -14,13 +14,13 @@ from click.testing import CliRunner
 from foedus.aggregators import rule
 from foedus.cli import root
 from foedus.errors import ConfigError, NotApproved
+from foedus.protos.assignments import work_from_pb
 from foedus.protos.messages import Refusal
-from foedus.protos.orders import work_from_pb
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.gauges import observe_sites
-from foedus.server.report import render
-from foedus.server.run_told import details
+from foedus.server.commands.report import render
+from foedus.server.commands.run_format import details
+from foedus.server.services.gauges import observe_sites
 from loopback import RawSite, loopback, plan, typed
 from real_sites import TASK, enrolled, serving
 

@@ -7,8 +7,8 @@ import json
 
 import pytest
 from foedus.client_sdk.home import SiteHome
-from foedus.privacy.secagg.roster import Roster
-from foedus.privacy.secagg.signing import site_id
+from foedus.privacy.secagg.crypto.roster import Roster
+from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.invitation import Invitation
 from foedus.protos.v1 import operations_pb2
 from loopback import loopback

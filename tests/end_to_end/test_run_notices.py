@@ -12,9 +12,9 @@ from foedus.modelfile import write_model
 from foedus.protos.messages import Evaluation, Phase, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.history import Notice
 from foedus.server.notices import record_notice
-from foedus.server.store import MIGRATIONS
+from foedus.server.storage.database import MIGRATIONS
+from foedus.server.storage.records import Notice
 from loopback import loopback, plan, toy_model, update_bytes
 
 

@@ -7,9 +7,9 @@ import os
 import pytest
 from foedus.errors import DiskFull
 from foedus.protos.v1 import operations_pb2
-from foedus.server.history import RunState
-from foedus.server.participation_records import ParticipationRecords
-from foedus.server.run_records import RunRecords
+from foedus.server.storage.participations import ParticipationRecords
+from foedus.server.storage.records import RunState
+from foedus.server.storage.runs import RunRecords
 from loopback import loopback, plan, typed
 
 ALONE = plan(cohort={"count": 1, "quorum": 1, "deadline_seconds": 60})

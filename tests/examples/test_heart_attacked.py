@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from foedus.aggregators.lookup import aggregator_for
+from foedus.aggregators.registry import aggregator_for
 from foedus.cli import root
 from foedus.client_sdk.task import Task, TrainingJob, job_seed
 from foedus.errors import ConfigError

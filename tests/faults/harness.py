@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from foedus.client_sdk.loading import load_task
+from foedus.client_sdk.task_source import load_task
 from foedus.errors import FoedusError
 from foedus.layout import Role
 from foedus.modelfile import ModelFile

@@ -23,7 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from foedus.cli import main
-from foedus.server import app, store
+from foedus.server import app
+from foedus.server.storage import database as store
 from short_messages import shorten
 
 ORDERS = Path(sys.argv[1])

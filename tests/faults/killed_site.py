@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from eager_sites import hurry, serve
-from foedus import logs
-from foedus.client_sdk.sum_files import SumFiles
-from foedus.client_sdk.sum_store import SumStore
+from foedus.client_sdk.secagg.files import SumFiles
+from foedus.client_sdk.secagg.store import SumStore
+from foedus.core import logs
 
 ORDERS = Path(sys.argv[1]) / "kill-at"
 

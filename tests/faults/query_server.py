@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from foedus.cli import main
-from foedus.server import query_records, store
+from foedus.server.storage import database as store
+from foedus.server.storage import queries as query_records
 
 ORDERS = Path(sys.argv[1])
 WANTED: list[Any] = []

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 import numpy as np
-from foedus.client_sdk.sum_store import SumStore
+from foedus.client_sdk.secagg.store import SumStore
 from foedus.layout import layout_of
 from foedus.modelfile import Model
 from foedus.plan import AggregatorPlan, Cohort, SecureAggregation

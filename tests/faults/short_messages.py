@@ -2,7 +2,8 @@
 
 import os
 
-from foedus.privacy.secagg import sealed, share_terms
+from foedus.privacy.secagg.crypto import stream_encryption as sealed
+from foedus.privacy.secagg.protocol import share_sizes as share_terms
 
 VARIABLE = "FOEDUS_TESTS_SHORT_MESSAGES"
 

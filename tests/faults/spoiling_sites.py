@@ -6,10 +6,10 @@ from pathlib import Path
 
 import eager_sites
 import pytest
-from foedus import logs
 from foedus.client_sdk.home import SiteHome
+from foedus.core import logs
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support" / "secagg"))
 
 from spoilers import deals_shares_of_another_seed
 

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from eager_sites import hurry, serve
-from foedus import logs
 from foedus.cli import main
-from foedus.privacy.secagg import judging, masking, sharing_updates, sketching
+from foedus.core import logs
+from foedus.privacy.secagg.client import masking, sketching
+from foedus.privacy.secagg.client import share_update as sharing_updates
+from foedus.privacy.secagg.server import share_verification as judging
 from foedus.privacy.secrets import Secret
 
 SHORTEST_BYTES, LONGEST_TEXT = 16, 100  # what is longer as text is a whole state, of what is noted by itself

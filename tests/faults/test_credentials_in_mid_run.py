@@ -5,10 +5,10 @@ from __future__ import annotations
 import shutil
 
 import pytest
-from foedus.clock import SystemClock
+from foedus.core.clock import SystemClock
 from foedus.plan import Cohort
-from foedus.privacy.certificates import new_authority
-from foedus.server.init import reissue_operator
+from foedus.privacy.pki.certificates import new_authority
+from foedus.server.commands.init import reissue_operator
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 

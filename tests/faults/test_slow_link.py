@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from foedus.client_sdk.doctor import examine
-from foedus.client_sdk.loading import load_task
-from foedus.client_sdk.peers.examining import refused
-from foedus.clock import SystemClock
+from foedus.client_sdk.diagnostics.doctor import examine
+from foedus.client_sdk.diagnostics.doctor_peers import refused
+from foedus.client_sdk.task_source import load_task
+from foedus.core.clock import SystemClock
 from foedus.protos.address import split_address
 from loopback import Loopback, loopback, plan
 from peer_sites import connected, peer_trial

@@ -12,7 +12,7 @@ import grpc
 import pytest
 from foedus.errors import ConfigError, FoedusError, ProtocolError
 from foedus.privacy.analytics.query import MAX_COUNTERS
-from foedus.privacy.secagg.prg import Ring
+from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.protos import bounds, wire
 from foedus.protos.invitation import PREFIX, Invitation
 from foedus.protos.status import CODE_KEY, HINT_KEY, from_rpc_error, to_status

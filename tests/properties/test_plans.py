@@ -6,7 +6,7 @@ import json
 from contextlib import suppress
 
 import pytest
-from foedus.configuration import load, read_toml, validate, validate_json
+from foedus.core.configuration import load, read_toml, validate, validate_json
 from foedus.errors import ConfigError
 from foedus.plan import Gossip, Plan
 from hypothesis import given

@@ -6,9 +6,9 @@ from pathlib import Path
 import grpc
 import pytest
 from foedus.errors import ConfigError, MessageTooLarge, NotApproved, PeerUntrusted, ServerUnreachable
-from foedus.privacy import anonymous
-from foedus.privacy import certificates as c
-from foedus.privacy.identity import Identity
+from foedus.privacy.pki import anonymous
+from foedus.privacy.pki import certificates as c
+from foedus.privacy.pki.identity import Identity
 from foedus.protos import channel as ch
 from foedus.protos.status import from_rpc_error, to_status
 from grpc._cython import cygrpc

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from foedus.errors import ConfigError
-from foedus.privacy.certificates import new_authority
+from foedus.privacy.pki.certificates import new_authority
 from foedus.privacy.secrets import new_token
 from foedus.protos.address import split_address
 from foedus.protos.invitation import Invitation

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from foedus.clock import ManualClock
+from foedus.core.clock import ManualClock
 from foedus.protos.messages import Phase, Work
-from foedus.server.collection import Collection, State
-from foedus.server.collector import Collector
+from foedus.server.collection import Collection, Collector, State
 
 FIRST, SECOND = Work("run-a", 1, Phase.TRAIN), Work("run-b", 1, Phase.TRAIN)
 DEADLINE = 10.0

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from foedus.configuration import validate
+from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
-from foedus.server.judging import require_coherent
+from foedus.server.validation import require_coherent
 
 GOSSIP = {
     "name": "heart",

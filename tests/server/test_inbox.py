@@ -3,7 +3,7 @@
 from pathlib import Path
 from unittest.mock import patch
 
-from foedus.server.blobs import Inbox
+from foedus.server.storage.blobs import Inbox
 
 
 def test_site_keeps_one_partial_upload_and_the_folder_is_listed_once(tmp_path):

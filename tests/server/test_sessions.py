@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from foedus.protos.messages import Hello, Outcome, Phase, Release, TaskOffer, Work
-from foedus.server.access import ALLOWED, Bucket
+from foedus.server.services.access import ALLOWED, Bucket
 from foedus.server.services.session import compatible
 from foedus.server.sessions import MAX_QUEUED, LiveSession, Sessions
 from hypothesis import given

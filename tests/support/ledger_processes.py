@@ -11,14 +11,14 @@ from pathlib import Path
 
 import foedus.client_sdk.ledger.chain as chain_module
 import foedus.client_sdk.ledger.ledger as ledger_module
-from foedus import files
-from foedus.client_sdk import chained_file
-from foedus.client_sdk.ledger import counter
+from foedus.client_sdk.ledger import chain as counter
 from foedus.client_sdk.ledger.chain import Chain
 from foedus.client_sdk.ledger.entries import Charge, Released, Use
 from foedus.client_sdk.ledger.ledger import Ledger
 from foedus.client_sdk.ledger.settings import DatasetSettings
-from foedus.clock import ManualClock
+from foedus.client_sdk.storage import hash_chain as chained_file
+from foedus.core import files
+from foedus.core.clock import ManualClock
 from foedus.errors import BudgetExhausted
 from foedus.privacy.events import DiscreteGaussianSum
 from killed_at_a_line import killed_at

@@ -50,7 +50,7 @@ class LoadCompensatedClock:
 
 def compensate_server_clock():
     """Make ``foedus server up`` in this process allow for the delays of every process that the test started."""
-    from foedus.server import cli
+    from foedus.server.commands import server as cli
 
     test = psutil.Process().parent()
     cli.SystemClock = lambda: LoadCompensatedClock(lambda: [process.pid for process in (test, *test.children())])

@@ -13,13 +13,13 @@ from pathlib import Path
 import grpc
 import numpy as np
 from foedus import __version__
-from foedus.clock import Clock, ManualClock, SystemClock
-from foedus.configuration import load, validate
+from foedus.core.clock import Clock, ManualClock, SystemClock
+from foedus.core.configuration import load, validate
 from foedus.layout import Role, layout_of
 from foedus.modelfile import Model, ModelFile, write_model
 from foedus.plan import Plan
-from foedus.privacy import certificates as c
-from foedus.privacy.identity import Identity
+from foedus.privacy.pki import certificates as c
+from foedus.privacy.pki.identity import Identity
 from foedus.protos.channel import CHANNEL_OPTIONS
 from foedus.protos.invitation import Invitation
 from foedus.protos.messages import Hello, TaskOffer, Work
@@ -37,8 +37,8 @@ from foedus.protos.v1 import (
 )
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.app import Server, running
+from foedus.server.commands.init import initialise
 from foedus.server.config import ServerConfig, ServerHome
-from foedus.server.init import initialise
 from foedus.server.operator import show, submit
 from load_clock import LoadCompensatedClock
 

@@ -7,11 +7,11 @@ import sys
 from functools import partial
 from pathlib import Path
 
-import foedus.client_sdk.outbox as outbox_module
-from foedus import files
-from foedus.client_sdk import outbox_rows
-from foedus.client_sdk.outbox import Outbox, Trained
-from foedus.clock import ManualClock
+import foedus.client_sdk.storage.outbox as outbox_module
+from foedus.client_sdk.storage import database as outbox_rows
+from foedus.client_sdk.storage.outbox import Outbox, Trained
+from foedus.core import files
+from foedus.core.clock import ManualClock
 from foedus.protos.messages import Receipt
 from killed_at_a_line import killed_at
 

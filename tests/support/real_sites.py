@@ -7,15 +7,15 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrol import join
+from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.site import Site
-from foedus.clock import SystemClock
+from foedus.core.clock import SystemClock
 from foedus.protos.v1 import operations_pb2
 
 TASK = """
 import numpy as np
-from foedus.client_sdk.array_task import ArrayTask
+from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.layout import Role
 
 def initial(seed):

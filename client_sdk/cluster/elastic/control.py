@@ -12,7 +12,7 @@ from typing import Literal, TypeVar, cast, get_args
 
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
-from ....configuration import Settings, validate_json
+from ....core.configuration import Settings, validate_json
 from .membership import Generation, Machine
 
 READY_SECONDS = 0.05

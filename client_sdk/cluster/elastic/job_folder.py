@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from ....configuration import Settings, validate_json
+from ....core.configuration import Settings, validate_json
+from ....core.files import lock_folder, private_folder, storing, write_private
+from ....core.logs import log_event
 from ....errors import StoreError
-from ....files import lock_folder, private_folder, storing, write_private
-from ....logs import log_event
 from ....plan import ExamplePrivacy, LocalTraining
+from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
-from ..settings import ClusterSettings, ParallelLayout
 
 log = logging.getLogger(__name__)
 

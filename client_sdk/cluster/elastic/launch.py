@@ -9,8 +9,8 @@ import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from ....logs import log_event
-from ..settings import ClusterSettings, ParallelLayout
+from ....core.logs import log_event
+from ...cluster_settings import ClusterSettings, ParallelLayout
 from .agent import take_part
 from .control import Control
 from .job_folder import JobFolder, Keeper, LocalJob, Result

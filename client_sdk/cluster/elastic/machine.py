@@ -12,12 +12,12 @@ from dataclasses import dataclass
 
 import torch
 
-from ....configuration import load, validate_json
+from ....core.configuration import load, validate_json
+from ....core.logs import log_event
 from ....errors import ConfigError
-from ....logs import log_event
 from ...config import SiteConfig
 from ...home import SiteHome
-from ...loading import require_code
+from ...task_source import require_code
 from .agent import take_part
 from .control import Control
 from .job_folder import ClusterJob, Keeper, LocalJob, job_folder

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import accumulate
 
-from ....configuration import Settings
-from ..settings import ParallelLayout
+from ....core.configuration import Settings
+from ...cluster_settings import ParallelLayout
 
 
 class Machine(Settings):

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ....errors import ConfigError
-from ..settings import ClusterSettings
+from ...cluster_settings import ClusterSettings
 
 PORT = 29400  # torchrun's
 SLURM_PORTS = 20_000, 10_000  # the first, and how many: two jobs on one machine should not meet

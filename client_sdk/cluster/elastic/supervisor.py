@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from ....core.logs import log_event
 from ....errors import TaskFailed
-from ....logs import log_event
-from ..settings import ParallelLayout
+from ...cluster_settings import ParallelLayout
 from .control import Control, Ended, Failure, Order
 from .job_folder import ClusterJob, JobFolder, Result
 from .membership import Generation, Machine, Share, fit, least_replicas

@@ -14,17 +14,17 @@ import torch.distributed as dist
 from torch import nn
 
 from ....errors import ConfigError
-from ...torch_task import sized
-from ..agreement import CalledOff, from_rank_0, go_on
+from ...tasks.torch_task import sized
+from ..collective_errors import CalledOff, from_rank_0, go_on
 from ..elastic.job_folder import Result
+from ..elastic.rank import Rank
 from ..model.blocks import find_blocks
-from ..model.stand_in import model_inputs
-from ..parallel.divisible import Divisible, divisible
+from ..model.proxy import model_inputs
+from ..parallel.tensor_check import Divisible, divisible
 from ..planner.hardware import fit_link, usable_bytes
 from .probe_blocks import Measured, Walk, measure
 from .probe_overheads import sharing_seconds, update_seconds
-from .probed import ProbedBlock, ProbedSite, write_probe
-from .rank import Rank
+from .probe_result import ProbedBlock, ProbedSite, write_probe
 from .site_task import first_batch, task_of
 from .timing import together
 

@@ -11,11 +11,11 @@ import torch
 from torch import nn
 
 from ....errors import ConfigError
-from ...torch_trainer import Loss, mode, on_device
+from ...cluster_settings import ClusterSettings
+from ...training.trainer import Loss, mode, on_device
 from ..model.blocks import tensors_of
 from ..model.precision import autocast
-from ..model.stand_in import loss_of_output, model_inputs
-from ..settings import ClusterSettings
+from ..model.proxy import loss_of_output, model_inputs
 from .timing import Timing, alone, fits, together
 
 ENOUGH_SECONDS = 1.0  # a pass that takes so long tells what an example costs

@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from ....plan import LocalTraining
-from ...torch_optimizer import make_optimizer
+from ...training.optimizer import make_optimizer
 from ..planner.hardware import Link
 from .timing import alone, together
 

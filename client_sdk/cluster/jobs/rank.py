@@ -11,7 +11,6 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import NoReturn
@@ -19,37 +18,18 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 
-from .... import logs
+from ....core import logs
 from ..elastic.control import Control
-from ..elastic.job_folder import JobFolder, LocalJob
-from ..elastic.lifeline import GONE, Lifeline, die_with, write_stacks_on_request
-from ..elastic.membership import Generation
+from ..elastic.heartbeat import GONE, Lifeline, die_with, write_stacks_on_request
+from ..elastic.job_folder import JobFolder
 from ..elastic.processes import RankPlace
+from ..elastic.rank import Rank
 from ..elastic.restarts import failure_of
 from ..elastic.store import LOST, join_store
 
 FAILED = 1
 LINGER_SECONDS = 20.0
 MAX_FRAMES = 32
-
-
-@dataclass(frozen=True, slots=True)
-class Rank:
-    """One process among those that train together.
-
-    Attributes:
-        place: its number and where it stands.
-        generation: all of them.
-        local: what they are to do.
-        folder: the job's on this machine; rank 0 finds the received model there and leaves the result.
-        lifeline: to tell of progress and to hear of orders.
-    """
-
-    place: RankPlace
-    generation: Generation
-    local: LocalJob
-    folder: JobFolder
-    lifeline: Lifeline
 
 
 def run_rank(path: Path, perform: Callable[[Rank], None]) -> NoReturn:
@@ -123,7 +103,7 @@ def perform(rank: Rank) -> None:
         case "profile":
             from .timeline import perform as work
         case _:
-            from .work import perform as work
+            from .train import perform as work
     work(rank)
 
 

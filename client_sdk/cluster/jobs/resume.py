@@ -13,17 +13,17 @@ from pathlib import Path
 
 import torch
 
+from ....core.files import write_private
+from ....core.logs import log_event
 from ....errors import ConfigError, StoreError
-from ....files import write_private
-from ....logs import log_event
-from ...torch_checkpoint import Progress
-from ..agreement import from_rank_0, together
+from ...training.checkpoint import Progress
+from ..collective_errors import from_rank_0, together
 from ..elastic.job_folder import ClusterJob
+from ..elastic.rank import Rank
 from ..parallel.sharded import ShardedModel
 from ..state.checkpoint import Checkpoints
 from ..state.storage import storage_at
 from ..state.train_state import TrainState
-from .rank import Rank
 
 log = logging.getLogger(__name__)
 

@@ -12,16 +12,16 @@ import torch
 
 from ....errors import ConfigError
 from ....plan import LocalTraining
+from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
-from ...loading import load_task, require_code
 from ...task import never, no_report
-from ...torch_random import isolated_randomness
-from ...torch_task import BUILD_SEED, TorchTask
-from ...torch_trainer import Examples
+from ...task_source import load_task, require_code
+from ...tasks.torch_task import BUILD_SEED, TorchTask
+from ...training.rng import isolated_randomness
+from ...training.trainer import Examples
 from ..elastic.job_folder import ClusterJob, JobFolder, LocalJob, job_folder
 from ..elastic.launch import launch
-from ..settings import ClusterSettings, ParallelLayout
-from .rank import Rank
+from ..elastic.rank import Rank
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,19 +12,19 @@ from typing import Any
 import torch.distributed as dist
 from torch.profiler import ProfilerActivity, profile, schedule
 
+from ....core.files import storing
 from ....errors import ConfigError
-from ....files import storing
 from ...task import TrainingJob
-from ...torch_task import sized
-from ...torch_trainer import Batches
-from ..agreement import from_rank_0, together
+from ...tasks.torch_task import sized
+from ...training.trainer import Batches
+from ..collective_errors import from_rank_0, together
 from ..elastic.job_folder import Result
+from ..elastic.rank import Rank
 from ..mesh import make_mesh
 from ..model.micro_batches import micro_batch_size
 from ..monitor.observe import StepReport
 from ..parallel.build import build
 from ..training.trainer import train
-from .rank import Rank
 from .site_task import first_batch, task_of
 
 WARM_STEPS = 2  # not recorded: they start up what later steps find

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten
 
 from ....errors import ConfigError
-from ...torch_trainer import mode
-from .stand_in import Inputs
+from ...training.trainer import mode
+from .proxy import Inputs
 
 _CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.Sequential)
 # How far the composition may be from the model itself, relative to its largest value.

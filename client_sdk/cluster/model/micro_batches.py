@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ..settings import TWO_STAGES_A_RANK, ClusterSettings, ParallelLayout
+from ...cluster_settings import TWO_STAGES_A_RANK, ClusterSettings, ParallelLayout
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ..settings import ClusterSettings
+from ...cluster_settings import ClusterSettings
 
 
 def half_dtype(settings: ClusterSettings) -> torch.dtype | None:

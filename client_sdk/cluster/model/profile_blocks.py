@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...torch_trainer import Loss, mode
+from ...training.trainer import Loss, mode
 from .blocks import tensors_of
 from .buffers import kept_buffers
-from .stand_in import loss_of_output, model_inputs, scalar
+from .proxy import loss_of_output, model_inputs, scalar
 
 REPEATS = 3
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...torch_random import seed_everything, seed_torch
+from ...training.rng import seed_everything, seed_torch
 
 
 def micro_seed(seed: int, step: int, micro_batch: int, what: str) -> int:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from ...cluster_settings import ParallelLayout
 from ..model.micro_batches import divide
-from ..settings import ParallelLayout
 from .comparison import RankStep, waiting_share
 from .observe import Advice
 

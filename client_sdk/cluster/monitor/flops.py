@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils._pytree import tree_map
 from torch.utils.flop_counter import FlopCounterMode
 
-from ...torch_task import TorchTask
+from ...tasks.torch_task import TorchTask
 
 
 def step_flops(task: TorchTask, sample: Any, num_examples: int) -> float | None:

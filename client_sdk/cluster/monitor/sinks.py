@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from ....core.files import storing, write
 from ....errors import ConfigError
-from ....files import storing, write
 from .comparison import RankStep
 
 MAX_BYTES = 8 << 20

@@ -14,9 +14,9 @@ from statistics import median
 import torch
 import torch.distributed as dist
 
+from ....core.logs import log_event
 from ....errors import FoedusError
-from ....logs import log_event
-from ..settings import ObserveSettings, ParallelLayout
+from ...cluster_settings import ObserveSettings, ParallelLayout
 from .adapt import MeasuredStep, advise, even
 from .breakdown import Breakdown, profiled
 from .comparison import Alert, RankStep, alerts, data_share, imbalance, waiting_share

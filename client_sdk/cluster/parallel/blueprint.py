@@ -12,15 +12,15 @@ import torch
 from torch import nn
 from torch.distributed.tensor.parallel import loss_parallel
 
-from ...torch_task import TorchTask
+from ...cluster_settings import ClusterSettings
+from ...tasks.torch_task import TorchTask
 from ..mesh import Mesh
+from ..model.parallel_dropout import SpreadDropout
 from ..model.precision import autocast
 from ..model.randomness import BlockRandomness
 from ..model.recompute import recompute_block
-from ..model.spread_dropout import SpreadDropout
-from ..settings import ClusterSettings
 from .tensor import share_layers
-from .tensor_trial import Sharing
+from .tensor_check import Sharing
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from torch._C._distributed_c10d import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from ..settings import ClusterSettings
+from ...cluster_settings import ClusterSettings
 
 POWERSGD_RANK = 2
 # A norm is divided by with this added: that of a gradient of zero, of a weight that a step did not reach.

@@ -1,7 +1,11 @@
-"""The passes of a step where each rank has some stages of the model, in torch's schedules."""
+"""The passes of a step where each rank has some stages of the model, in torch's schedules.
+
+One rank's nested tensors on all ranks of a group, and whether all say the same.
+"""
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -9,6 +13,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.pipelining.schedules import (
     PipelineScheduleMulti,
@@ -20,19 +25,55 @@ from torch.distributed.pipelining.schedules import (
     ScheduleInterleavedZeroBubble,
     ScheduleZBVZeroBubble,
 )
+from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError, FoedusError
+from ...cluster_settings import TWO_STAGES_A_RANK, PipelineSchedule
 from ..mesh import Mesh
 from ..model.blocks import tensors_of
 from ..model.buffers import kept_buffers
-from ..model.stand_in import Inputs, model_inputs
-from ..settings import TWO_STAGES_A_RANK, PipelineSchedule
-from .exchange import Exchange
+from ..model.proxy import Inputs, model_inputs
+from .all_reduce import Exchange
 from .sharded import Work
-from .stage import Stage
-from .stage_backward import StageBackward
-from .telling import same_on_all, tell
+from .stage import Stage, StageBackward
 from .tied import TiedWeights
+
+
+@dataclass(frozen=True, slots=True)
+class _Absent:
+    """A tensor that is still to come."""
+
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+
+
+def same_on_all(words: str, group: dist.ProcessGroup, device: torch.device) -> bool:
+    """Whether every rank of the group says the same; the same answer on all of them."""
+    number = int.from_bytes(hashlib.sha256(words.encode()).digest()[:7])
+    extremes = torch.tensor([number, -number], device=device)
+    dist.all_reduce(extremes, op=dist.ReduceOp.MAX, group=group)
+    return bool(extremes.sum() == 0)
+
+
+def tell(value: Any, source: int, group: dist.ProcessGroup, device: torch.device) -> Any:
+    """What ``value`` is on rank ``source`` of the group, on every rank of it; tensors arrive on ``device``."""
+    rank = dist.get_global_rank(group, source)
+
+    def send(tensor: Tensor) -> Tensor:
+        dist.broadcast(tensor.contiguous(), src=rank, group=group)
+        return tensor
+
+    def receive(absent: _Absent) -> Tensor:
+        tensor = torch.empty(absent.shape, dtype=absent.dtype, device=device)
+        dist.broadcast(tensor, src=rank, group=group)
+        return tensor
+
+    header = [tree_map_only(Tensor, lambda tensor: _Absent(tuple(tensor.shape), tensor.dtype), value)]
+    dist.broadcast_object_list(header, src=rank, group=group)
+    if dist.get_rank() == rank:
+        return tree_map_only(Tensor, send, value)
+    return tree_map_only(_Absent, receive, header[0])
+
 
 # Schedules ready for use, and shapes of what crosses borders, of the many that uneven examples can ask for.
 KEPT_SCHEDULES, KEPT_BORDERS = 8, 256

@@ -1,4 +1,7 @@
-"""One pipeline stage: consecutive blocks of the model, under the names that they have in it."""
+"""One pipeline stage: consecutive blocks of the model, under the names that they have in it.
+
+torch's pipeline stage, which in addition says when its last backward pass begins and is over.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,15 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.pipelining import PipelineStage
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
-from ...torch_trainer import Loss
+from ...training.trainer import Loss
 from ..model.blocks import compose
 from ..model.buffers import kept_buffers
+from ..model.proxy import Inputs, loss_of_output, model_inputs, scalar
 from ..model.randomness import BlockRandomness
-from ..model.stand_in import Inputs, loss_of_output, model_inputs, scalar
 from .sharded import Work
 
 
@@ -156,3 +160,31 @@ def _owner(stage: nn.Module, name: str) -> nn.Module:
     if name and name not in dict(stage.named_modules()):
         _register(stage, name, nn.Module())
     return stage.get_submodule(name)
+
+
+class StageBackward(PipelineStage):
+    """A stage in one of torch's schedules.
+
+    Args:
+        arguments: as ``PipelineStage``'s.
+        around_last: the context of the stage's last backward pass in a step of the schedule.
+        options: as ``PipelineStage``'s.
+    """
+
+    def __init__(
+        self, *arguments: Any, around_last: Callable[[], AbstractContextManager[None]], **options: Any
+    ) -> None:
+        super().__init__(*arguments, **options)
+        self._around_last = around_last
+
+    def backward_one_chunk(
+        self, bwd_chunk_id: int, loss: Any = None, full_backward: bool = True, last_backward: bool = False
+    ) -> None:
+        """As torch's."""
+        with self._around_last() if last_backward else nullcontext():
+            super().backward_one_chunk(bwd_chunk_id, loss, full_backward, last_backward)
+
+    def backward_weight_one_chunk(self, bwd_chunk_id: int, last_backward: bool = False) -> None:
+        """As torch's: the second half of a backward pass that is split."""
+        with self._around_last() if last_backward else nullcontext():
+            super().backward_weight_one_chunk(bwd_chunk_id, last_backward)

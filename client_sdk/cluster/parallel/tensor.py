@@ -18,7 +18,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 from ....errors import ConfigError
-from ...torch_task import TensorStyle
+from ...tasks.torch_task import TensorStyle
 from .tensor_plan import Plan, layer_of
 
 SEQUENCE_DIM = 1

@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from torch import nn
 
 from ....errors import ConfigError
-from ...torch_task import TensorStyle
+from ...tasks.torch_task import TensorStyle
 
 Plan = Mapping[str, TensorStyle]
 

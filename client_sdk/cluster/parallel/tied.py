@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .clip import local, settle_gradients
+from .gradient_norm import local, settle_gradients
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import ceil
 
-from ....output import table
+from ....core.output import table
 from .estimate import Candidate, Estimate
 from .hardware import Hardware
 from .search import Plan

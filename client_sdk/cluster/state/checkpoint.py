@@ -22,12 +22,12 @@ from typing import TypeVar, cast
 
 import torch.distributed as dist
 
+from ....core.logs import log_event
 from ....errors import Corrupt, FoedusError, NotFound, StoreError
-from ....logs import log_event
-from ...torch_checkpoint import Progress
-from ..agreement import agree, from_rank_0, together
+from ...training.checkpoint import Progress
+from ..collective_errors import agree, from_rank_0, together
 from .manifest import Manifest, StoredFile, opened, signed
-from .piece_io import read_pieces, stored_in, write_pieces
+from .shard_io import read_pieces, stored_in, write_pieces
 from .snapshot import Snapshot
 from .storage import Storage
 from .train_state import Pieces, TrainState

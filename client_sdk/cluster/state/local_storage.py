@@ -11,8 +11,8 @@ from typing import BinaryIO, cast
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter
 
+from ....core.files import private_folder, storing, sync_file, sync_folder
 from ....errors import Corrupt, NotFound
-from ....files import private_folder, storing, sync_file, sync_folder
 from .manifest import MANIFEST, StoredFile
 
 PARTIAL = ".partial"

@@ -10,7 +10,7 @@ from typing import Annotated, BinaryIO
 
 from pydantic import Field
 
-from ....configuration import Settings, validate_json
+from ....core.configuration import Settings, validate_json
 from ....errors import ConfigError, Corrupt
 
 KEY_BYTES = 32

@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from .pieces import Piece
+from .shards import Piece
 from .train_state import Pieces
 
 

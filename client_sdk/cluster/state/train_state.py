@@ -20,9 +20,9 @@ from torch.optim import Optimizer
 
 from ....errors import ConfigError, Corrupt, FoedusError
 from ....layout import Role
-from ...torch_random import random_state, set_random_state
-from ..agreement import agree
-from .pieces import Held, Piece, held, piece_of
+from ...training.rng import random_state, set_random_state
+from ..collective_errors import agree
+from .shards import Held, Piece, held, piece_of
 
 Pieces = dict[str, Piece]
 

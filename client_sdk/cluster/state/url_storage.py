@@ -8,8 +8,8 @@ import fsspec
 from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter
 
+from ....core.files import storing
 from ....errors import ConfigError, Corrupt, NotFound
-from ....files import storing
 from .manifest import MANIFEST, StoredFile
 
 

@@ -12,9 +12,9 @@ from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError
 from ...task import Measurement, never
-from ...torch_task import TorchTask
-from ...torch_trainer import Examples, mode
-from ..agreement import go_on
+from ...tasks.torch_task import TorchTask
+from ...training.trainer import Examples, mode
+from ..collective_errors import go_on
 from ..parallel.sharded import Engine, ShardedModel
 
 

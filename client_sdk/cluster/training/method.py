@@ -8,9 +8,9 @@ from typing import Protocol
 
 from torch import Tensor
 
-from ...schedule import Indices, batches
-from ...torch_checkpoint import Progress
-from ...torch_trainer import Batches
+from ...training.checkpoint import Progress
+from ...training.schedule import Indices, batches
+from ...training.trainer import Batches
 from ..model.buffers import RunningStatistics
 from ..model.micro_batches import assigned, cut
 from ..model.randomness import micro_seed, seed_process

@@ -11,8 +11,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ....plan import LocalTraining
-from ...torch_optimizer import add_proximal_gradient, clip_factor, scale_gradients, set_learning_rate
-from ..parallel.clip import local_gradients, settle_gradients, squared_norm
+from ...training.optimizer import add_proximal_gradient, clip_factor, scale_gradients, set_learning_rate
+from ..parallel.gradient_norm import local_gradients, settle_gradients, squared_norm
 from ..parallel.sharded import ShardedModel
 
 

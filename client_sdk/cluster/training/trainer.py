@@ -12,10 +12,10 @@ from typing import Protocol
 from torch import Tensor
 
 from ....errors import InvalidUpdate
-from ...schedule import learning_rate, must_stop, planned_steps
 from ...task import TrainingJob
-from ...torch_checkpoint import Progress
-from ...torch_trainer import Batches, mode
+from ...training.checkpoint import Progress
+from ...training.schedule import learning_rate, must_stop, planned_steps
+from ...training.trainer import Batches, mode
 from ..monitor.observe import Observer, StepReport, Unobserved
 from ..parallel.sharded import ShardedModel
 from .method import Descent, Method

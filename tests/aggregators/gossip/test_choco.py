@@ -3,9 +3,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from foedus.aggregators.gossip.choco import Choco
-from foedus.aggregators.gossip.graphs import planned
 from foedus.aggregators.gossip.mixing import exchanged, mixed, mixing
 from foedus.aggregators.gossip.state import JOINING, Parcel, State
+from foedus.aggregators.gossip.topology import planned
 from foedus.plan import Gossip
 from gossip_rounds import lossy, models_of, names, states_of
 from hypothesis import given, settings

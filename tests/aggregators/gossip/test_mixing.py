@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from foedus.aggregators.gossip.averaging import Average, Epidemic, PushSum
 from foedus.aggregators.gossip.clipped import Clipped
-from foedus.aggregators.gossip.graphs import planned
 from foedus.aggregators.gossip.means import united
 from foedus.aggregators.gossip.mixing import Mixing, exchanged, mixing
 from foedus.aggregators.gossip.state import JOINING, State
+from foedus.aggregators.gossip.topology import planned
 from foedus.plan import Gossip
 from gossip_rounds import lossy, models_of, names, states_of
 from hypothesis import given

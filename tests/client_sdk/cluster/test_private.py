@@ -13,14 +13,14 @@ from cluster_client import Round
 from cluster_launching import launch
 from cluster_models import ModelName
 from cluster_private_cases import CLIP_NORM, MUCH, Case, Clipping, Found, found, one_at_a_time, trained_on_few
-from foedus.client_sdk.cluster.settings import ParallelLayout
+from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.task import PrivateTask, Task, TrainingJob, trained
-from foedus.configuration import load
+from foedus.core.configuration import load
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
-from foedus.privacy.gaussian_noise import deviation
+from foedus.privacy.mechanisms.gaussian import deviation
 
 pytestmark = [pytest.mark.parity, pytest.mark.slow]
 L = ParallelLayout

@@ -6,18 +6,19 @@ import pytest
 from cluster_client import Round
 from cluster_launching import launch
 from cluster_watch_cases import evaluation_called_off
-from foedus.client_sdk.cluster.settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.cluster.task import ClusterTask
+from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import SiteConfig, TaskEntry
-from foedus.client_sdk.job import Interrupted
-from foedus.client_sdk.loading import load_tasks, require_code
+from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.rounds.job import Interrupted
 from foedus.client_sdk.task import evaluated
-from foedus.configuration import load
+from foedus.client_sdk.task_source import require_code
+from foedus.core.configuration import load
 from foedus.errors import ConfigError
 
 OWN_LOOP = """
 from torch import nn
-from foedus.client_sdk.torch_task import TorchTask
+from foedus.client_sdk.tasks.torch_task import TorchTask
 
 task = TorchTask(
     name="own",

@@ -7,9 +7,9 @@ from foedus.client_sdk.ledger.chain import Chain
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.ledger.ledger import Ledger
 from foedus.client_sdk.ledger.settings import DatasetSettings
-from foedus.clock import ManualClock
+from foedus.core.clock import ManualClock
 from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
-from foedus.privacy.accounting.prices import epsilon
+from foedus.privacy.accounting.accountant import epsilon
 from foedus.privacy.events import FixedSizeGaussian, NoiselessRelease, SkellamSum
 
 ROUND = SkellamSum(l2_sensitivity=1.0, l1_sensitivity=2.0, variance=25.0)  # priced in milliseconds

@@ -4,12 +4,12 @@ import math
 
 import pytest
 from dp_accounting import get_epsilon_gaussian
+from foedus.client_sdk.ledger.balance import compute_guarantee
 from foedus.client_sdk.ledger.chain import Chain
 from foedus.client_sdk.ledger.entries import Use, entry, line
 from foedus.client_sdk.ledger.ledger import Ledger
 from foedus.client_sdk.ledger.settings import DatasetSettings
-from foedus.client_sdk.ledger.statement import compute_guarantee
-from foedus.clock import ManualClock
+from foedus.core.clock import ManualClock
 from foedus.errors import BudgetExhausted
 from foedus.privacy.events import Gaussian, NoiselessRelease
 

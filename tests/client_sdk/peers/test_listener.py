@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 from foedus.client_sdk.peers.listener import CALLS_OF_A_SITE, Door
-from foedus.privacy import certificates as c
-from foedus.privacy.identity import Identity
+from foedus.privacy.pki import certificates as c
+from foedus.privacy.pki.identity import Identity
 
 
 class Aborted(Exception):

@@ -9,12 +9,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.peers.trust import Trust
-from foedus.client_sdk.sum_store import SumStore
+from foedus.client_sdk.secagg.store import SumStore
 from foedus.errors import AccessDenied, ConfigError, SiteVeto
-from foedus.privacy import certificates as c
-from foedus.privacy.identity import Identity
-from foedus.privacy.peer_cards import PeerCard, signed_card
-from foedus.privacy.secagg.roster import signed_roster
+from foedus.privacy.peers.records import PeerCard, signed_card
+from foedus.privacy.pki import certificates as c
+from foedus.privacy.pki.identity import Identity
+from foedus.privacy.secagg.crypto.roster import signed_roster
 
 OPERATOR = Ed25519PrivateKey.generate()
 KEYS = {site: Ed25519PrivateKey.generate() for site in ("anna", "berlin")}

@@ -24,14 +24,13 @@ from foedus.privacy.analytics.sessions import (
     session_fields,
 )
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, SkellamSum
-from foedus.privacy.secagg.descriptor import Mode, SessionDescriptor
-from foedus.privacy.secagg.masking import mask
-from foedus.privacy.secagg.policy import SumPolicy
-from foedus.privacy.secagg.prg import Ring
-from foedus.privacy.secagg.quantise import whole_numbers
-from foedus.privacy.secagg.site import receive
-from foedus.privacy.secagg.state import SiteState, Stage
-from foedus.privacy.secagg.stored import stored
+from foedus.privacy.secagg.client.masking import mask
+from foedus.privacy.secagg.client.policy import SumPolicy
+from foedus.privacy.secagg.client.state import SiteState, Stage, stored
+from foedus.privacy.secagg.client.state_machine import receive
+from foedus.privacy.secagg.crypto.prg import Ring
+from foedus.privacy.secagg.crypto.quantise import whole_numbers
+from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from secure_sums import Server, federation, server, session
 
 TEN = federation(10)

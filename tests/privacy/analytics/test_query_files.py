@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from foedus.configuration import load, validate
+from foedus.core.configuration import load, validate
 from foedus.errors import ConfigError
 from foedus.privacy.analytics.query import MAX_STEPS, Query
 

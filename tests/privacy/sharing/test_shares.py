@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 from by_definition import geometry, uniform
 from foedus.aggregators.geometry import Geometry
-from foedus.aggregators.krum import MultiKrum
+from foedus.aggregators.rules.krum import MultiKrum
 from foedus.errors import InvalidUpdate, QuorumNotMet
-from foedus.privacy.sharing.dealers import judge_degrees, judge_masks
+from foedus.privacy.sharing.dealer_checks import judge_degrees, judge_masks
 from foedus.privacy.sharing.field import P, add
+from foedus.privacy.sharing.gram import Products, assembled
 from foedus.privacy.sharing.packing import Packing
-from foedus.privacy.sharing.products import Products, assembled
 from foedus.privacy.sharing.selection import implausible, squared_distances
 from foedus.privacy.sharing.sums import WeightedSums
 from hypothesis import given, settings

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from by_definition import geometry, uniform
 from foedus.aggregators.geometry import Geometry
-from foedus.aggregators.krum import MultiKrum
+from foedus.aggregators.rules.krum import MultiKrum
 from foedus.privacy.sharing.field import from_integers
 from foedus.privacy.sharing.field import uniform as elements
+from foedus.privacy.sharing.gram import assembled
 from foedus.privacy.sharing.packing import Packing
-from foedus.privacy.sharing.products import assembled
 from foedus.privacy.sharing.selection import implausible, squared_distances
 from foedus.privacy.sharing.sketches import (
     BUCKETS,

@@ -5,17 +5,10 @@ from __future__ import annotations
 import os
 
 import numpy as np
-from foedus.privacy.sharing.dealers import mask_answers
+from foedus.privacy.sharing.dealer_checks import mask_answers
 from foedus.privacy.sharing.field import add, from_integers, inner_products, negate, total, uniform
-from foedus.privacy.sharing.packing import (
-    Packing,
-    at_data_points,
-    deal,
-    degree_masks,
-    hidden,
-    zero_sum_masks,
-)
-from foedus.privacy.sharing.products import pair_count
+from foedus.privacy.sharing.gram import pair_count
+from foedus.privacy.sharing.packing import Packing, at_data_points, deal, degree_masks, hidden, zero_sum_masks
 from foedus.privacy.sharing.sums import sum_answers
 from looks_alike import CRITICAL, chi_squared
 from shared_updates import stream

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from foedus.errors import ConfigError
-from foedus.simulations.audits import canaries, canary_findings
+from foedus.simulations.audits import canaries
+from foedus.simulations.audits import canaries as canary_findings
 from foedus.simulations.audits.cli import audit
 
 PLAN = """

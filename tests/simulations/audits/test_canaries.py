@@ -9,13 +9,12 @@ from dataclasses import replace
 from fractions import Fraction
 
 import pytest
-from foedus.client_sdk.private.noise import Noise
-from foedus.client_sdk.private.planned import Terms
+from foedus.client_sdk.dpsgd.mechanism import Noise
+from foedus.client_sdk.task import Terms
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
-from foedus.privacy.accounting.prices import epsilon
-from foedus.simulations.audits.canaries import CANARIES, Audit, audited, terms_to_audit
-from foedus.simulations.audits.canary_findings import own_terms, planned_terms
+from foedus.privacy.accounting.accountant import epsilon
+from foedus.simulations.audits.canaries import CANARIES, Audit, audited, own_terms, planned_terms, terms_to_audit
 
 
 def seeded(charged: Terms, done: Terms | None = None) -> Audit:

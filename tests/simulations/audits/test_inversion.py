@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from foedus.simulations.audits.inversion import PROTECTED, read_off, recovered
-from foedus.simulations.audits.seen import Protection, clipped, raw
+from foedus.simulations.audits.server_view import Protection, clipped, raw
 
 
 @pytest.mark.parametrize("bare", [raw, clipped])

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from foedus.client_sdk.private.noise import Noise
-from foedus.privacy.accounting.prices import epsilon
+from foedus.client_sdk.dpsgd.mechanism import Noise
+from foedus.privacy.accounting.accountant import epsilon
 from foedus.simulations.audits.membership import Told, by_loss, calibrated, told
-from foedus.simulations.audits.shadows import halves, plainly, private_terms, privately, records
+from foedus.simulations.audits.shadow_models import halves, plainly, private_terms, privately, records
 
 FEW = 4
 

@@ -15,7 +15,7 @@ import torch
 from flwr.serverapp.strategy import FedProx
 from foedus import ArrayTask, TorchTask, TrainingJob
 from foedus.aggregators import rule
-from foedus.client_sdk.cluster.settings import ParallelLayout
+from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.task import job_seed

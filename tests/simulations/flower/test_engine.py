@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("flwr", reason="make flower installs it beside")
 
-from foedus.simulations.flower.engine import run_in_flower
+from foedus.simulations.scenarios.flower_engine import run_in_flower
 from foedus.simulations.scenarios.settings import Case
 from foedus.simulations.scenarios.sites import sites_of
 from foedus.simulations.simulation import run

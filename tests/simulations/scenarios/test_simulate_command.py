@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from foedus.client_sdk.torch_task import TorchTask
+from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.errors import ConfigError
 from foedus.simulations.scenarios import settings
 from foedus.simulations.scenarios.cli import simulate

@@ -11,11 +11,11 @@ from foedus.client_sdk.task import LocalResult, TrainingJob, as_private, job_see
 from foedus.errors import ConfigError
 from foedus.modelfile import Model
 from foedus.plan import AggregatorPlan, Cohort, ExamplePrivacy, LocalTraining
-from foedus.simulations.altered import Altered
 from foedus.simulations.attacks import Malicious
 from foedus.simulations.scenarios.settings import Case
 from foedus.simulations.scenarios.sites import sites_of
-from foedus.simulations.stragglers import straggling
+from foedus.simulations.scenarios.stragglers import straggling
+from foedus.simulations.task_wrapper import Altered
 
 
 def case(**changes: Any) -> Case:

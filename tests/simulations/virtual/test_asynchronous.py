@@ -10,7 +10,7 @@ from foedus.examples.heart.data import HOSPITALS, together
 from foedus.examples.heart.logistic import logistic_task, part_of
 from foedus.examples.heart.scaling import expected_scaling
 from foedus.plan import Buffer, Evaluation, FedAdam, LocalTraining, Plan
-from foedus.server.history import RunState
+from foedus.server.storage.records import RunState
 from foedus.simulations.virtual.federation import run_in_time
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.timed_run import TimedRun

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from foedus.plan import Buffer, Cohort, FedAvg, Plan
 from foedus.protos.messages import Phase, Work
-from foedus.server.history import RunState
+from foedus.server.storage.records import RunState
 from foedus.simulations.virtual.federation import VirtualFederation, run_in_time
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.loop import run_virtually

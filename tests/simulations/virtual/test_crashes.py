@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 from foedus.plan import Buffer, Cohort, Plan
-from foedus.server.history import RunState
+from foedus.server.storage.records import RunState
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually

@@ -13,7 +13,7 @@ import pytest
 from foedus.errors import ConfigError, Deadlock
 from foedus.plan import Buffer, Cohort
 from foedus.protos.messages import Phase
-from foedus.server.history import RunState, Verdict
+from foedus.server.storage.records import RunState, Verdict
 from foedus.simulations.virtual.federation import VirtualFederation, run_in_time
 from foedus.simulations.virtual.fleet import CABLE, DSL, MOBILE, Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from foedus.modelfile import model_sha256
 from foedus.plan import Cohort, Gossip
-from foedus.server.history import RunState
+from foedus.server.storage.records import RunState
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually

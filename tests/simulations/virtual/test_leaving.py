@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 from foedus import ArrayTask
-from foedus.aggregators.gossip.graphs import visited
+from foedus.aggregators.gossip.topology import visited
 from foedus.plan import Cohort, Gossip
-from foedus.server.history import RunState
+from foedus.server.storage.records import RunState
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually

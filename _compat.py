@@ -1,0 +1,89 @@
+"""Keep the import paths and names of earlier releases working.
+
+``_compat.txt`` maps each old module or ``module:name`` to its current location. Aliases emit no warning, because
+callers may treat warnings as errors. Type checkers do not see them, so foedus itself uses only the current paths.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+
+def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
+    modules: dict[str, str] = {}
+    names: dict[str, dict[str, str]] = {}
+    for line in Path(__file__).with_name("_compat.txt").read_text(encoding="utf-8").splitlines():
+        old, new = line.split()
+        module, _, name = f"foedus.{old}".partition(":")
+        if name:
+            names.setdefault(module, {})[name] = f"foedus.{new}"
+        else:
+            modules[module] = f"foedus.{new}"
+    return modules, names
+
+
+MODULES, NAMES = _read_table()
+
+
+def _locate(module: str, name: str) -> tuple[ModuleType, str] | None:
+    """Return the current module and name of an old attribute, or None if it is not an alias."""
+    if target := NAMES.get(module, {}).get(name):
+        path, _, attribute = target.partition(":")
+        return import_module(path), attribute
+    if module in MODULES and not name.startswith("__") and f"{module}.{name}" not in MODULES:
+        return import_module(MODULES[module]), name
+    return None
+
+
+class _AliasingModule(ModuleType):
+    """A module that forwards reads, writes and deletions of old names to their current location."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return [each for each in dir(self) if not each.startswith("_")]
+        if target := _locate(self.__name__, name):
+            return getattr(*target)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+    def __setattr__(self, name: str, value: object) -> None:
+        module, name = _locate(self.__name__, name) or (self, name)
+        ModuleType.__setattr__(module, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        ModuleType.__delattr__(*(_locate(self.__name__, name) or (self, name)))
+
+    def __dir__(self) -> list[str]:
+        current = import_module(MODULES.get(self.__name__, self.__name__))
+        return [*{*vars(current), *NAMES.get(self.__name__, ())}]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Ray serialises the modules that a function refers to, and cloudpickle handles only plain modules.
+        return import_module, (self.__name__,)
+
+
+class _Loader(SourceFileLoader):
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _AliasingModule(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        if module.__name__ not in MODULES:
+            super().exec_module(module)
+
+
+class AliasFinder:
+    """Import hook for modules that have moved, and for modules in which a name has changed."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name in MODULES:
+            return ModuleSpec(name, _Loader(name, __file__), is_package=True)
+        spec = PathFinder.find_spec(name, path, target) if name in NAMES else None
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _Loader(name, spec.loader.path)
+        return spec

@@ -1,0 +1,1 @@
+"""Aggregation rules: the weighted mean of FedAvg, Krum, trimmed mean, Bulyan and other robust rules."""

@@ -1,0 +1,1 @@
+"""A site's side of federated analytics: reading records and answering queries."""

@@ -1,0 +1,160 @@
+"""DP-SGD over all ranks: one sample for the whole group, dealt out; noise once for every weight."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from ....privacy.mechanisms.gaussian import fresh_secret
+from ...dpsgd.accumulator import accumulate
+from ...dpsgd.clipper import Clipper, trainable
+from ...dpsgd.clipping import Bound, Clipped
+from ...dpsgd.losses import Losses
+from ...dpsgd.mechanism import Mechanism, Noise
+from ...dpsgd.sampling import MicroBatch, PoissonSampler, micro_batches
+from ...dpsgd.validation import choose_path
+from ...task import Terms
+from ...tasks.torch_task import TorchTask
+from ...training.checkpoint import Progress
+from ...training.schedule import Indices, step_seed
+from ...training.trainer import Batches
+from ..collective_errors import from_rank_0
+from ..mesh import Mesh
+from ..model.randomness import seed_process
+from ..monitor.observe import Advice
+from ..parallel.dp_clipping import PartClipper, tensor_dim
+from ..parallel.gradient_norm import local
+from ..parallel.sharded import ShardedModel
+from ..parallel.single_stage import WholeModel
+
+CPU = torch.device("cpu")
+
+
+class PrivateDescent:
+    """A ``Method``: each step's gradient is the noised sum of clipped ones, over the public batch size.
+
+    All ranks draw the same examples and the same noise from secrets that rank 0 takes from the operating system, anew
+    wherever training begins or goes on; no checkpoint holds them. Replicas are dealt the examples in turn, and one that
+    gets none takes the step all the same. Every rank calls what is here together with the others.
+
+    Args:
+        model: laid over the ranks without pipeline.
+        task: whose.
+        data: the site's examples, the same on every rank.
+        seed: the job's, for all that is random but need not be secret.
+        terms: what the site agreed to.
+        at_once: the largest number of examples in one forward pass on the batched path.
+
+    Raises:
+        ConfigError: as ``choose_path``.
+    """
+
+    def __init__(
+        self, model: ShardedModel, task: TorchTask, data: Batches, seed: int, terms: Terms, at_once: int
+    ) -> None:
+        if not isinstance(model.engine, WholeModel):
+            raise AssertionError("pipelines are refused before they are laid out")
+        self._engine, self._mesh, self._data, self._seed = model.engine, model.mesh, data, seed
+        self._module = model.parts[0]
+        sharded = self._mesh.layout.tp > 1 or self._mesh.layout.shard
+        losses = Losses(task.loss, task.example_losses)
+        path = choose_path(task.fresh(), replace(data, device=CPU), losses, terms.privacy, at_once, sharded=sharded)
+        limit = torch.tensor(path.at_once)
+        dist.all_reduce(limit, dist.ReduceOp.MIN)  # the probe may round differently on different machines
+        self._losses, self._at_once = path.losses, int(limit)
+        self._clipper: Clipper = PartClipper(self._module, self._mesh) if sharded else path.build(self._module)
+        self._parameters = trainable(self._module)
+        sampling, noise = from_rank_0(lambda: (fresh_secret(), fresh_secret()), "drawing a secret")
+        self._sampler = PoissonSampler(terms.num_examples, terms.sampling_probability, sampling)
+        self._mechanism = Mechanism(terms, Noise(noise))
+        self.data_seconds = 0.0
+
+    def steps(self, start: Progress, last: int) -> Iterator[tuple[int, Indices]]:
+        """As ``Method``: a Poisson sample for each step."""
+        if start.clip_norm is not None:
+            self._mechanism.clip_norm = start.clip_norm
+        return ((step, self._sampler.draw()) for step in range(start.num_steps, last))
+
+    def differentiate(self, step: int, indices: Indices, _scale: float) -> Tensor:
+        """As ``Method``; always 0 for the loss, which nothing noises.
+
+        Raises:
+            ConfigError: the model writes state that cannot be restored.
+        """
+        sums, within = self._clipped_sums(step, indices)
+        deviation = self._mechanism.deviation(sum(parameter.numel() for parameter in self._parameters.values()))
+        for name, parameter in self._parameters.items():
+            shard = _shard(parameter, self._mesh)
+            gradient = self._mechanism.gradient(sums[name], deviation, step=step, name=name, shard=shard)
+            parameter.grad = torch.zeros_like(parameter)
+            local(parameter.grad).copy_(gradient)
+        self._mechanism.adapt(step, within, len(indices))
+        return torch.zeros((), dtype=torch.float64)
+
+    def clip_norm(self) -> float:
+        """The bound of the next step."""
+        return self._mechanism.clip_norm
+
+    def heed(self, _advice: Advice) -> None:
+        """The deal stays even, whoever is slow."""
+
+    def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:
+        """This rank's pieces of the sums over all replicas; how many gradients were within the bound."""
+        shards = {name: local(parameter) for name, parameter in self._parameters.items()}
+        parts = self._parts(step, indices)
+        sums, count = accumulate(self._module, self._losses, shards, parts, self._clip, self._mechanism.bound)
+        within = torch.tensor(count, device=self._data.device)
+        if self._mesh.layout.dp > 1:
+            dist.all_reduce(within, group=self._mesh.dp_group)
+            if not self._mesh.layout.shard:
+                _add_up(sums.values(), self._mesh.dp_group)
+        return sums, int(within)
+
+    def _parts(self, step: int, indices: Indices) -> Iterator[MicroBatch]:
+        """Yield this replica's share. With sharded weights, add empty parts until all replicas have finished."""
+        share = indices[self._mesh.dp_rank :: self._mesh.layout.dp]
+        seed = step_seed(self._seed, step)
+        load = partial(micro_batches, self._data, limit=self._at_once, secret=self._mechanism.noise.secret, seed=seed)
+        parts, self.data_seconds = load(share), 0.0
+        while True:
+            began = time.perf_counter()
+            part = next(parts, None)
+            self.data_seconds += time.perf_counter() - began
+            active = torch.tensor(int(part is not None), device=self._data.device)
+            if self._mesh.layout.shard:
+                dist.all_reduce(active, group=self._mesh.dp_group)
+            if not active:
+                return
+            yield part or replace(next(load(indices[:1])), size=0)
+
+    def _clip(self, part: MicroBatch, bound: Bound) -> Clipped:
+        seed_process(part.seed, self._data.device)
+        with self._engine.around():
+            self._engine.randomness.begin(part.seed)
+            return self._clipper(partial(self._forward, part.batch, part.size), max(1, part.size), bound)
+
+    def _forward(self, batch: Any, size: int) -> Tensor:
+        """The examples' losses or their sum; 0 for an empty part."""
+        with self._engine.inside():
+            losses = self._losses(self._engine.module, batch, max(1, size))
+        whole = losses.full_tensor() if isinstance(losses, DTensor) else losses
+        return whole if size else whole * 0
+
+
+def _shard(parameter: nn.Parameter, mesh: Mesh) -> int:
+    """Which piece of a weight this rank has: the same number where the piece is the same."""
+    tensor = 0 if tensor_dim(parameter) is None else mesh.rank("tp")
+    return tensor * mesh.layout.dp + (mesh.dp_rank if mesh.layout.shard else 0)
+
+
+def _add_up(sums: Iterable[Tensor], replicas: dist.ProcessGroup) -> None:
+    for work in [dist.all_reduce(value, group=replicas, async_op=True) for value in sums]:
+        cast("dist.Work", work).wait()

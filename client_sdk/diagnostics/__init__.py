@@ -1,0 +1,1 @@
+"""Checks and dry runs behind ``foedus site doctor`` and ``foedus site preview``."""

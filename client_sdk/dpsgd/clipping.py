@@ -1,0 +1,112 @@
+"""Each example's gradient is clipped, over all tensors together or each by itself, and the results are summed.
+
+Disable reduced-precision matrix products while gradients are clipped.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from .per_sample_gradients import Gradient, Nothing
+
+_LOCK = threading.RLock()  # the settings are global to the process
+
+
+@contextmanager
+def full_precision(device: torch.device) -> Iterator[None]:
+    """Turn off autocast and TF32 or bfloat16 matrix products, and restore the settings afterwards.
+
+    If a norm and the clipped sum round their operands differently, the norm no longer bounds the sum. Clipping calls
+    no convolution kernels, so their settings do not matter.
+    """
+    matmuls: list[Any] = [torch.backends.cuda.matmul, getattr(torch.backends.mkldnn, "matmul", None)]
+    with _LOCK, ExitStack() as stack, torch.autocast(device.type, enabled=False):
+        backends = [backend for backend in matmuls if hasattr(backend, "fp32_precision")]  # PyTorch 2.9 and later
+        for backend in backends:
+            stack.callback(_restore, backend, backend.fp32_precision)
+        with suppress(RuntimeError):  # the older getter raises if the newer API has been used
+            if (precision := torch.get_float32_matmul_precision()) != "highest":
+                stack.callback(torch.set_float32_matmul_precision, precision)
+                torch.set_float32_matmul_precision("highest")
+        for backend in backends:
+            backend.fp32_precision = "ieee"
+        yield
+
+
+def _restore(backend: Any, precision: str) -> None:
+    backend.fp32_precision = "none"  # keep inheriting from the parent setting if that gives the same value
+    if backend.fp32_precision != precision:
+        backend.fp32_precision = precision
+
+
+Total = Callable[[Tensor], Tensor]
+
+
+def nothing_elsewhere(squared: Tensor) -> Tensor:
+    """The total of squared norms where this process holds all parameters."""
+    return squared
+
+
+@dataclass(frozen=True, slots=True)
+class Bound:
+    """The L2 norm that no example's gradient exceeds; with ``per_layer`` each of K tensors has 1/√K of it."""
+
+    clip_norm: float
+    per_layer: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Clipped:
+    """Sums of clipped gradients by parameter name, in float32 at least; each example's norm before clipping, [B]."""
+
+    sums: dict[str, Tensor]
+    norms_B: Tensor
+
+
+def clipped(
+    parameters: Mapping[str, nn.Parameter],
+    gradients: Mapping[str, Gradient],
+    size: int,
+    bound: Bound,
+    total: Total = nothing_elsewhere,
+) -> Clipped:
+    """Clip the gradients of ``size`` examples, and sum; zeros for parameters that have none.
+
+    ``total`` adds squared norms, [B] or with ``per_layer`` [K, B], over the ranks that hold shards of the same
+    parameters. An example whose gradient is not finite counts as zero.
+    """
+    one = next(iter(parameters.values()))
+    with torch.no_grad(), full_precision(one.device):
+        zeros_B = torch.zeros(size, device=one.device, dtype=torch.promote_types(one.dtype, torch.float32))
+        found = {name: gradients.get(name) or Nothing(zeros_B, p.shape) for name, p in parameters.items()}
+        squared = [gradient.squared() for gradient in found.values()]
+        squared_KB = torch.stack(squared) if bound.per_layer else sum(squared, zeros_B)[None]
+        norms_KB = total(squared_KB if bound.per_layer else squared_KB[0]).reshape(squared_KB.shape).sqrt()
+        factors_KB, finite_B = clip_factors(norms_KB, bound)
+        factors = factors_KB.expand(len(found), -1)
+        sums = {
+            name: _sum(gradient, factors_B, finite_B)
+            for (name, gradient), factors_B in zip(found.items(), factors, strict=True)
+        }
+        return Clipped(sums, torch.linalg.vector_norm(norms_KB, dim=0))
+
+
+def clip_factors(norms_KB: Tensor, bound: Bound) -> tuple[Tensor, Tensor]:
+    """Return the factors for K groups of tensors that share the bound, [K, B], and which examples are finite, [B]."""
+    finite_B = norms_KB.isfinite().all(0)
+    limit = bound.clip_norm / math.sqrt(len(norms_KB))
+    return torch.where(finite_B, (limit / norms_KB).clamp(max=1), 0), finite_B
+
+
+def _sum(gradient: Gradient, factors_B: Tensor, finite_B: Tensor) -> Tensor:
+    if not finite_B.all():  # nought times NaN is NaN, so examples that are not finite leave before the sum
+        gradient, factors_B = gradient.only(finite_B), factors_B[finite_B]
+    return gradient.weighted(factors_B)

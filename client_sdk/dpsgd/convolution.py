@@ -1,0 +1,101 @@
+"""The gradients of convolutions' weights."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from .per_sample_gradients import SHORTEST, Gradient, Held, inner, longest
+
+Convolution = nn.Conv1d | nn.Conv2d | nn.Conv3d
+
+_CHUNK = 1 << 18  # values in the patches that are held at a time
+
+
+@dataclass(frozen=True, slots=True)
+class Convolved:
+    """A kernel's gradient: at every place the output's gradient times the patch below, both by group.
+
+    Attributes:
+        layer: the convolution.
+        input_B: its input, [B, inputs, ...].
+        grad_B: the gradient of its output, [B, outputs, ...].
+    """
+
+    layer: Convolution
+    input_B: Tensor
+    grad_B: Tensor
+
+    def examples(self) -> Tensor:
+        parts = [grad_BGOT @ patches_BGIT.mT for patches_BGIT, grad_BGOT in self._chunks()]
+        return torch.cat(parts).reshape(-1, *self.layer.weight.shape)
+
+    def squared(self) -> Tensor:
+        return torch.cat([_squared(patches_BGIT, grad_BGOT) for patches_BGIT, grad_BGOT in self._chunks()])
+
+    def weighted(self, factors_B: Tensor) -> Tensor:
+        # Use the same patches as the norm. Convolution kernels may round differently (TF32, Winograd, FFT).
+        shape, groups = self.layer.weight.shape, self.layer.groups
+        sums_GOI = self.grad_B.new_zeros(groups, shape[0] // groups, shape[1:].numel())
+        scaled = replace(self, grad_B=self.grad_B * factors_B.reshape(-1, *[1] * (self.grad_B.dim() - 1)))
+        for patches_BGIT, grad_BGOT in scaled._chunks():
+            sums_GOI.baddbmm_(grad_BGOT.movedim(0, 2).flatten(2), patches_BGIT.movedim(0, 2).flatten(2).mT)
+        return sums_GOI.reshape(shape)
+
+    def only(self, kept_B: Tensor) -> Convolved:
+        return replace(self, input_B=self.input_B[kept_B], grad_B=self.grad_B[kept_B])
+
+    def _chunks(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Patches [b, groups, I, T] and output gradients [b, groups, O, T], some examples at a time."""
+        groups = self.layer.groups
+        kernel = self.layer.weight[0].numel() * groups
+        size = max(1, _CHUNK // max(1, kernel * self.grad_B.shape[2:].numel()))
+        for start in range(0, len(self.grad_B), size):
+            grad_B = self.grad_B[start : start + size]
+            padded_B = _padded(self.layer, self.input_B[start : start + size])
+            yield _patches(self.layer, padded_B), grad_B.reshape(len(grad_B), groups, -1, grad_B[0, 0].numel())
+
+
+def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> Gradient:
+    """Of the weight of a convolution with this input and gradient of its output."""
+    gradient = Convolved(layer, input_B, grad_B)
+    small = layer.weight.numel() <= input_B[0].numel() + grad_B[0].numel()
+    return Held(gradient.examples()) if small else gradient
+
+
+def _squared(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
+    inputs, positions, outputs = *patches_BGIT.shape[2:], grad_BGOT.shape[2]
+    longest_B = longest(grad_BGOT, patches_BGIT).sum(1)
+    if positions * positions < inputs * outputs:
+        products_B = inner(grad_BGOT.mT @ grad_BGOT, patches_BGIT.mT @ patches_BGIT)
+        return products_B.maximum(SHORTEST * longest_B)
+    return (grad_BGOT @ patches_BGIT.mT).square().sum((1, 2, 3)).maximum(SHORTEST**2 * longest_B)
+
+
+def _padded(layer: Convolution, input_B: Tensor) -> Tensor:
+    if layer.padding == "valid":
+        return input_B
+    spans = [d * (k - 1) for d, k in zip(layer.dilation, layer.kernel_size, strict=True)]
+    sides = (
+        [(span // 2, span - span // 2) for span in spans]
+        if layer.padding == "same"
+        else [(int(side), int(side)) for side in layer.padding]
+    )
+    mode = "constant" if layer.padding_mode == "zeros" else layer.padding_mode
+    return functional.pad(input_B, list(itertools.chain(*reversed(sides))), mode)
+
+
+def _patches(layer: Convolution, padded_B: Tensor) -> Tensor:
+    """[B, groups, I, T]: I in the order of the weight's dimensions from the second."""
+    dims = padded_B.dim() - 2
+    views = padded_B.reshape(len(padded_B), layer.groups, -1, *padded_B.shape[2:])
+    for dim, (size, stride, dilation) in enumerate(zip(layer.kernel_size, layer.stride, layer.dilation, strict=True)):
+        views = views.unfold(3 + dim, dilation * (size - 1) + 1, stride)[..., ::dilation]
+    # from [B, groups, inputs, *places, *kernel]; places last, so that whole rows are copied
+    order = (0, 1, 2, *range(3 + dims, 3 + 2 * dims), *range(3, 3 + dims))
+    return views.permute(order).flatten(3 + dims).flatten(2, 2 + dims)

@@ -1,0 +1,189 @@
+"""Undo what a forward pass writes into a model.
+
+Such state would carry one example into the gradients of the next ones, or leave the site without noise.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from ...errors import ConfigError
+from ..training.trainer import mode
+
+FROZEN_COPY_BYTES = 64 << 20  # frozen parameters beyond this total are checksummed instead of copied
+
+# FSDP2 installs these once, during the first forward pass.
+_STATE_DICT_HOOKS = frozenset(name for name in vars(nn.Module()) if "state_dict" in name)
+_SCALARS = (str, int, float, type(None))
+
+
+class ModelState:
+    """A snapshot of the parameters, buffers and Python attributes of modules.
+
+    It follows submodules, containers, and objects whose class comes from the same package as the module that holds
+    them. Other objects, such as loggers, may be shared with the rest of the process and are left alone.
+
+    Args:
+        roots: the model, and any losses; those that are not modules or their methods are ignored.
+        parameters: False skips the values of parameters, to save memory where they are loaded afterwards.
+    """
+
+    def __init__(self, *roots: object, parameters: bool = True) -> None:
+        self._parameters = parameters
+        self._scripted: list[tuple[nn.Module, str, Tensor]] = []
+        self._seen: set[int] = set()
+        self._containers: list[tuple[str, Any, Any]] = []
+        self._arrays: list[tuple[Any, Any]] = []
+        self._copies: list[tuple[str, Tensor, Tensor, Tensor]] = []
+        self._checksums: list[tuple[str, Tensor, Tensor]] = []
+        self._frozen: list[tuple[str, Tensor]] = []
+        for root in roots:
+            if isinstance(module := getattr(root, "__self__", root), nn.Module):
+                self._visit("model", module, "")
+        copied = 0
+        for name, tensor in sorted(self._frozen, key=lambda item: item[1].numel()):
+            copied += tensor.numel() * tensor.element_size()
+            if copied <= FROZEN_COPY_BYTES:
+                self._copy(name, tensor)
+            else:
+                self._checksums.append((name, tensor, _checksum(tensor)))
+
+    def restore(self) -> None:
+        """Return to the snapshot. Tensors are always rewritten, because writes through ``.data`` leave no trace."""
+        for _, container, saved in self._containers:
+            if (container or saved) and _differs(container, saved):
+                container.clear()
+                (container.update if isinstance(container, (dict, set)) else container.extend)(saved)
+        for module, key, buffer in self._scripted:
+            setattr(module, key, buffer)
+        for array, values in self._arrays:
+            array[...] = values
+        for _, tensor, storage, saved in self._copies:
+            if hasattr(tensor, "to_local"):  # FSDP2 may move a shard to another storage
+                _values(tensor).copy_(saved)
+            else:
+                tensor.data = storage
+                _unexpand(storage).copy_(saved)
+
+    def list_changes(self) -> list[str]:
+        """Name the state that differs from the snapshot. New keys and strings, usually caches, are not listed."""
+        changes = [name for name, tensor, _, saved in self._copies if not torch.equal(_values(tensor), saved)]
+        for name, container, saved in self._containers:
+            if isinstance(saved, dict):
+                changes += [
+                    f"{name}.{key}"
+                    for key, value in saved.items()
+                    if (now := container.get(key)) is not value and not isinstance(now, str)
+                ]
+            elif _differs(container, saved):
+                changes.append(name)
+        return changes
+
+    def verify(self) -> None:
+        """Check the tensors that were not copied; call this before releasing any result.
+
+        Raises:
+            ConfigError: one of them has changed.
+        """
+        for name, tensor, checksum in self._checksums:
+            if not torch.equal(_checksum(tensor), checksum):
+                raise ConfigError(
+                    f"the forward pass modifies {name!r}, so one example would affect the others",
+                    hint="leave it unchanged, or register it as a dense buffer so that foedus can restore it",
+                )
+
+    def _visit(self, name: str, value: Any, package: str) -> None:
+        if isinstance(value, _SCALARS) or id(value) in self._seen:
+            return
+        if isinstance(value, nn.Parameter) and not self._parameters:
+            return
+        self._seen.add(id(value))
+        if isinstance(value, Tensor):
+            if value.layout != torch.strided or value.is_quantized:
+                self._checksums.append((name, value, _checksum(value)))
+            elif isinstance(value, nn.Parameter) and not value.requires_grad:
+                self._frozen.append((name, value))
+            else:
+                self._copy(name, value)
+        elif isinstance(value, np.ndarray):
+            if value.flags.writeable:
+                self._arrays.append((value, value.copy()))
+        elif isinstance(value, dict):
+            self._containers.append((name, value, dict(value)))
+            for key, item in value.items():
+                if key not in _STATE_DICT_HOOKS:
+                    registry = key in ("_modules", "_parameters", "_buffers")
+                    self._visit(name if registry else f"{name}.{key}", item, package)
+        elif isinstance(value, (list, deque, set, tuple)):
+            if not isinstance(value, tuple):
+                self._containers.append((name, value, list(value)))
+            for item in value:
+                self._visit(name, item, package)
+        elif isinstance(value, torch.jit.ScriptModule):  # keeps its tensors outside __dict__
+            self._scripted += [(value, key, buffer) for key, buffer in value.named_buffers(recurse=False)]
+            for key, item in (*value.named_parameters(), *value.named_buffers(), *value.named_children()):
+                self._visit(f"{name}.{key}", item, package)
+        elif hasattr(value, "__dict__"):
+            own = type(value).__module__.partition(".")[0]
+            if isinstance(value, (nn.Module, SimpleNamespace)) or (own == package and own != "torch"):
+                self._visit(name, vars(value), own)
+
+    def _copy(self, name: str, tensor: Tensor) -> None:
+        self._copies.append((name, tensor, tensor.data, _values(tensor).clone()))
+
+
+@contextmanager
+def frozen_statistics(model: nn.Module) -> Iterator[None]:
+    """Make BatchNorm and InstanceNorm layers use their running statistics, as they do in evaluation.
+
+    Raises:
+        ConfigError: a layer has none and normalizes over the examples of other processes.
+    """
+    with ExitStack() as stack:
+        for name, module in model.named_modules():
+            if has_statistics(module):
+                stack.enter_context(mode(module, training=False))
+            elif isinstance(module, nn.SyncBatchNorm):
+                raise ConfigError(f"layer {name!r} mixes examples across processes", hint="use GroupNorm")
+        yield
+
+
+def has_statistics(module: nn.Module) -> bool:
+    """Return whether the module is a normalization layer with running statistics."""
+    return isinstance(module, _NormBase) and module.running_mean is not None
+
+
+def _differs(container: Any, saved: Any) -> bool:
+    if len(container) != len(saved) or any(map(operator.is_not, container, saved)):
+        return True
+    return isinstance(saved, dict) and any(map(operator.is_not, container.values(), saved.values()))
+
+
+def _values(tensor: Any) -> Tensor:
+    """Return a writable view of the values held by this process, outside autograd."""
+    return _unexpand((tensor.to_local() if hasattr(tensor, "to_local") else tensor).data)
+
+
+def _unexpand(tensor: Tensor) -> Tensor:
+    strides = tensor.stride()
+    return tensor if all(strides) else tensor[tuple(slice(None if stride else 1) for stride in strides)]
+
+
+def _checksum(tensor: Any) -> Tensor:
+    if tensor.is_quantized:
+        tensor = tensor.int_repr()
+    elif tensor.layout != torch.strided:
+        tensor = tensor.detach().to_sparse_coo().coalesce().values()
+    values = _values(tensor).flatten().contiguous()
+    dtype = {1: torch.int8, 2: torch.int16, 4: torch.int32}.get(values.element_size(), torch.int64)
+    return torch.stack([chunk.sum() for chunk in torch.split(values.view(dtype), 1 << 22)])

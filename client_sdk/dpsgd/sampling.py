@@ -1,0 +1,154 @@
+"""Which examples take part in a step of DP-SGD: a true Poisson draw from a secret stream of the system's.
+
+Build micro-batches in which no example's input or random numbers depend on another example.
+
+Every example is collated alone, so padding and mixup in a collate function see no other example.
+
+Random numbers need the same care. If all examples drew from one stream whose seed the server knows, adding an example
+would shift the dropout masks of all later ones. A single example's forward pass is therefore seeded from its own
+contents. Loading and batched forward passes use secret seeds, which make the draws independent of position.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map
+from torch.utils.data import default_collate
+
+from ...errors import ConfigError
+from ...privacy.mechanisms.gaussian import fresh_secret
+from ..training.rng import seed_everything
+from ..training.schedule import Indices
+from ..training.trainer import Batches
+
+
+@dataclass(frozen=True, slots=True)
+class PoissonSampler:
+    """Takes each of ``num_examples`` into a step with ``probability``, independent of all else.
+
+    The secret is the operating system's and new in each sampler: no seed of a run gives the draws, and
+    no checkpoint holds them, so a run that resumes never repeats them. Processes that share it draw the
+    same, step by step. A draw may be empty; the step is taken all the same, noise and charge included.
+
+    Raises:
+        ConfigError: a probability outside (0, 1], or no examples.
+    """
+
+    num_examples: int
+    probability: float
+    secret: bytes = field(default_factory=fresh_secret, repr=False)
+    _stream: CipherContext = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        if not 0 < self.probability <= 1:
+            raise ConfigError(f"a sampling probability of {self.probability} is not above 0 and at most 1")
+        if self.num_examples < 1:
+            raise ConfigError(f"{self.num_examples} examples cannot be sampled from: give at least one")
+        stream = Cipher(algorithms.AES256(self.secret), modes.CTR(bytes(16))).encryptor()
+        object.__setattr__(self, "_stream", stream)
+
+    @property
+    def expected(self) -> float:
+        """What a step's sum is divided by: public, unlike the number of examples drawn."""
+        return self.num_examples * self.probability
+
+    def draw(self) -> NDArray[np.int64]:
+        """The indices of one step's examples, ascending.
+
+        An example is in where 64 uniform bits, as a number, lie below probability * 2^64 rounded
+        down: the probability taken is never above the one accounted for, and at most 2^-64 below it.
+        """
+        if self.probability == 1:
+            return np.arange(self.num_examples, dtype=np.int64)
+        words = np.frombuffer(self._stream.update(bytes(8 * self.num_examples)), dtype="<u8")
+        return np.flatnonzero(words < np.uint64(math.floor(self.probability * 2**64))).astype(np.int64)
+
+
+def virtual_batches(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]]:
+    """One step's examples in parts of at most ``most``: parts of one step, not steps of their own."""
+    if most < 1:
+        raise ConfigError(f"a physical batch of {most} examples holds none: give at least one")
+    return [indices[start : start + most] for start in range(0, len(indices), most)]
+
+
+_STACKING = (default_collate, torch.tensor, torch.stack)  # collate functions known to keep examples separate
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatch:
+    """A collated batch, its number of examples, and the seed for its forward pass."""
+
+    batch: Any
+    size: int
+    seed: int
+
+
+def micro_batches(data: Batches, indices: Indices, limit: int, secret: bytes, seed: int) -> Iterator[MicroBatch]:
+    """Yield the examples in batches of equal shape. This reseeds the process's generators.
+
+    Args:
+        data: the examples and their collate function.
+        indices: the examples to load.
+        limit: the largest batch size; must not depend on the data.
+        secret: at most 64 bytes that the server does not know.
+        seed: a public number that differs from step to step.
+    """
+
+    def derive(purpose: str, index: int, size: int = 32) -> int:
+        label = f"foedus/dp-sgd/{purpose}/{seed}/{index}".encode()
+        return int.from_bytes(hashlib.blake2b(label, key=secret, digest_size=size).digest())
+
+    def load(index: int) -> Any:
+        seed_everything(derive("data", index, 8), data.device)
+        return data.batch([index])
+
+    for part in virtual_batches(indices, limit):
+        members = part.tolist()
+        if limit == 1:
+            batch = load(members[0])
+            yield MicroBatch(batch, 1, _hash_contents(batch, seed))
+        elif data.collate in _STACKING:
+            seed_everything(derive("data", members[0]), data.device)
+            yield MicroBatch(data.batch(members), len(members), derive("model", members[0]))
+        else:
+            for number, group in enumerate(group_by_shape([load(index) for index in members])):
+                yield MicroBatch(concatenate(group), len(group), derive("model", members[number]))
+
+
+def group_by_shape(singles: Sequence[Any]) -> list[list[Any]]:
+    """Group one-example batches that can be concatenated without padding."""
+    groups: dict[Hashable, list[Any]] = {}
+    for number, single in enumerate(singles):
+        leaves, structure = tree_flatten(single)
+        stackable = all(isinstance(leaf, Tensor) and leaf.shape[:1] == (1,) for leaf in leaves)
+        key = (str(structure), *((leaf.shape, leaf.dtype) for leaf in leaves)) if stackable else number
+        groups.setdefault(key, []).append(single)
+    return list(groups.values())
+
+
+def concatenate(group: Sequence[Any]) -> Any:
+    """Join one group of ``group_by_shape`` into a batch."""
+    return group[0] if len(group) == 1 else tree_map(lambda *leaves: torch.cat(leaves), *group)
+
+
+def _hash_contents(batch: Any, seed: int) -> int:
+    """Derive a seed from the batch. Contents of other types are skipped, which is safe: equal seeds leak nothing."""
+    digest = hashlib.sha256(str(seed).encode())
+    for leaf in tree_leaves([batch, getattr(batch, "__dict__", None)]):
+        if isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_nested:
+            digest.update((leaf.float() if leaf.dtype == torch.bfloat16 else leaf).numpy(force=True).tobytes())
+        elif isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
+            digest.update(leaf.tobytes())
+        elif isinstance(leaf, (str, bytes, int, float)):
+            digest.update(repr(leaf).encode())
+    return int.from_bytes(digest.digest()[:8])

@@ -1,0 +1,169 @@
+"""What a dataset was charged for, and whether it can bear more: pure functions of the ledger's entries.
+
+What a site's administrator is told of a dataset.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from ...privacy.accounting.accountant import Price, price
+from ...privacy.accounting.calibration import rounds_left
+from ...privacy.events import Event, NoiselessRelease
+from ...privacy.guarantee import Guarantee
+from .entries import Charge, Entry, Use
+from .settings import DatasetSettings
+
+
+def list_uses(entries: Iterable[Entry], dataset: str) -> list[Use]:
+    """Return every charged use of a dataset, oldest first."""
+    return [entry.use for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
+
+
+def is_disjoint(uses: Iterable[Use], limits: DatasetSettings) -> bool:
+    """Return whether no record was both trained and evaluated on: every use must have held out the same set."""
+    if limits.split != "check":
+        return limits.split == "disjoint"
+    splits = {use.split for use in uses if use.purpose in ("training", "evaluation")}
+    return len(splits) == 1 and "" not in splits
+
+
+def partition_uses(uses: Sequence[Use], limits: DatasetSettings) -> tuple[list[Use], list[Use]]:
+    """Return the uses that may read a training record, and those that may read a held-out record."""
+    if not is_disjoint(uses, limits):
+        return list(uses), list(uses)
+    training = [use for use in uses if use.purpose != "evaluation"]
+    return training, [use for use in uses if use.purpose in ("evaluation", "answer")]
+
+
+def list_events(uses: Iterable[Use]) -> tuple[Event, ...]:
+    """Return the events of all uses."""
+    return tuple(event for use in uses for event in use.events)
+
+
+def foreseen(entries: Iterable[Entry], use: Use) -> Use:
+    """Complete a use before it is charged, assuming that the split and the run's secure aggregation stay the same."""
+    uses = list_uses(entries, use.dataset)
+    sums = [one for one in uses if one.purpose == "sum" and (one.federation, one.run) == (use.federation, use.run)]
+    split = use.split or next((one.split for one in reversed(uses) if one.split), "")
+    return replace(use, split=split, events=sums[-1].events if sums and not use.events else use.events)
+
+
+def afforded(entries: Iterable[Entry], use: Use, limits: DatasetSettings) -> Price:
+    """Return the privacy loss of the records that ``use`` reads, including all earlier uses of them.
+
+    Raises:
+        BudgetExhausted: it is more than the limits allow, with the arithmetic.
+        ConfigError: the events have no ε together with those before.
+    """
+    events = use.events if limits.counts(use) else ()
+    groups = partition_uses([*list_uses(entries, use.dataset), use], limits)
+    histories = {list_events(filter(limits.counts, uses[:-1])) for uses in groups if uses and uses[-1] is use}
+    prices = {history: price((*history, *events), limits.delta) for history in histories}
+    before, after = max(prices.items(), key=lambda item: item[1].epsilon)
+    if events and limits.limited:
+        alone, spent = (price(part, limits.delta).epsilon for part in (events, before))
+        limits.require(use, alone=alone, before=spent, after=after.epsilon)
+    return after
+
+
+@dataclass(frozen=True, slots=True)
+class RunStatement:
+    """The privacy loss of a single run, up to and including ``round``."""
+
+    federation: str
+    run: str
+    round: int
+    guarantee: Guarantee
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Statement:
+    """A dataset's account.
+
+    Attributes:
+        guarantee: after everything that left the site, including metrics declared non-private.
+        runs: the same for each run that used noise.
+        price: what counts against the budget, for training or held-out records, whichever is higher.
+        max_epsilon: what the policy allows; None is no limit.
+        rounds_left: how many more rounds like the last there may be; None where nothing limits them, or none was
+            charged.
+        num_charges: all that there were.
+        num_not_counted: those for metrics that the policy declares non-private.
+        last_unix_seconds: when it was charged last; 0 if never.
+    """
+
+    dataset: str
+    guarantee: Guarantee
+    runs: tuple[RunStatement, ...]
+    price: Price
+    max_epsilon: float | None
+    rounds_left: int | None
+    num_charges: int
+    num_not_counted: int
+    last_unix_seconds: float
+
+    def __str__(self) -> str:
+        budget = "no limit" if self.max_epsilon is None else f"{self.max_epsilon:g} allowed"
+        left = "" if self.rounds_left is None else f", which lasts {self.rounds_left} more rounds like the last"
+        metrics = f"; metrics left {self.num_not_counted} times, declared non-private" if self.num_not_counted else ""
+        assumed = f"neighbours: {self.price.adjacency} one; {self.price.sampling}"
+        spent = self.price if math.isfinite(self.price.epsilon) else f"exact releases cost an unbounded ε; {assumed}"
+        runs = "".join(f"\n  run {one.run}: {one.guarantee}" for one in self.runs)
+        return f"{self.dataset}: {self.guarantee}\n  budget: {spent}; {budget}{left}{metrics}{runs}"
+
+
+def statement(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> Statement:
+    """The account of a dataset under the limits that hold now. It can take seconds."""
+    charges = [entry for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
+    uses = list_uses(entries, dataset)
+    groups = {tuple(filter(limits.counts, group)) for group in partition_uses(uses, limits)}
+    left = [count for group in groups if (count := _count_rounds_left(group, limits)) is not None]
+    return Statement(
+        dataset=dataset,
+        guarantee=compute_guarantee(uses, limits),
+        runs=tuple(summarise_run(run, limits) for run in group_private_runs(uses)),
+        price=max((price(list_events(group), limits.delta) for group in groups), key=lambda one: one.epsilon),
+        max_epsilon=limits.max_epsilon,
+        rounds_left=min(left, default=None),
+        num_charges=len(charges),
+        num_not_counted=sum(not limits.counts(use) for use in uses),
+        last_unix_seconds=charges[-1].unix_seconds if charges else 0.0,
+    )
+
+
+def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings) -> Guarantee:
+    """Compose the uses of one dataset, whether or not they count against its budget."""
+    training, held_out = map(list_events, partition_uses(uses, limits))
+    evaluated = any(use.purpose in ("evaluation", "answer") for use in uses)
+    return Guarantee(
+        training_epsilon=price(training, limits.delta).epsilon,
+        held_out_epsilon=price(held_out, limits.delta).epsilon if evaluated else None,
+        delta=limits.delta,
+        disjoint=is_disjoint(uses, limits),
+    )
+
+
+def group_private_runs(uses: Iterable[Use]) -> list[list[Use]]:
+    """Group uses by run, oldest first, omitting queries and runs without any noise."""
+    runs: dict[tuple[str, str], list[Use]] = {}
+    for use in uses:
+        if use.purpose != "answer":
+            runs.setdefault((use.federation, use.run), []).append(use)
+    return [run for run in runs.values() if set(list_events(run)) - {NoiselessRelease()}]
+
+
+def summarise_run(uses: Sequence[Use], limits: DatasetSettings) -> RunStatement:
+    """Return the statement for one group of ``group_private_runs``."""
+    last = max(uses, key=lambda use: use.round)
+    return RunStatement(last.federation, last.run, last.round, compute_guarantee(uses, limits))
+
+
+def _count_rounds_left(uses: Sequence[Use], limits: DatasetSettings) -> int | None:
+    priced = [use for use in uses if use.events]
+    if limits.max_epsilon is None or not priced:
+        return None
+    last_round = {use.purpose: use for use in priced if use.work == priced[-1].work}
+    return rounds_left(list_events(priced), list_events(last_round.values()), limits.max_epsilon, limits.delta)

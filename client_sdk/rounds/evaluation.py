@@ -1,0 +1,95 @@
+"""Evaluate a task as a plan specifies: exactly, or with differential privacy."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Protocol, runtime_checkable
+
+from ...errors import ConfigError
+from ...modelfile import Model
+from ...plan import Evaluation, EvaluationPrivacy
+from ...privacy.evaluation import calibrate, release_means
+from ..task import Measurement, Task, evaluated, no_check
+from .validation import checked_measurement
+
+log = logging.getLogger(__name__)
+
+_NOTABLE_SHARE = 0.05
+
+
+@runtime_checkable
+class PerExampleTask(Protocol):
+    """A task that supports private evaluation."""
+
+    def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:
+        """Return the metrics of each held-out example. They must not depend on any other example."""
+        ...
+
+
+@runtime_checkable
+class SplitTask(Protocol):
+    """A task that can show that it evaluates on other records than it trains on."""
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """Return a digest of the held-out set, or "" if it overlaps the training set. Call ``check`` regularly."""
+        ...
+
+
+def require_per_example(task: Task) -> PerExampleTask:
+    """Return the task if it supports private evaluation.
+
+    Raises:
+        ConfigError: it does not.
+    """
+    if not isinstance(task, PerExampleTask):
+        raise ConfigError(
+            f"task {task.name!r} has no evaluate_examples, which the plan's [evaluation.privacy] needs",
+            hint="give the task an evaluate_examples that returns the metrics of each held-out example",
+        )
+    return task
+
+
+def evaluate_task(
+    task: Task, model: Model, evaluation: Evaluation | None, rounds: int, check: Callable[[], None] = no_check
+) -> Measurement:
+    """Evaluate ``model``. Under ``evaluation.privacy`` every call draws new noise and must be charged.
+
+    Args:
+        rounds: the length of the run, over which a target ε is spread.
+        check: called regularly; what it raises ends the evaluation.
+
+    Raises:
+        ConfigError, TaskFailed: the task cannot provide the metrics.
+    """
+    if evaluation is None or evaluation.privacy is None:
+        return checked_measurement(evaluated(task, model, check))
+
+    def examples() -> Iterator[Mapping[str, float]]:
+        for example in require_per_example(task).evaluate_examples(model):
+            check()
+            yield example
+
+    watched = _warn_of_bias(examples(), evaluation.privacy)
+    count, means = release_means(watched, evaluation.privacy, calibrate(evaluation, rounds))
+    return checked_measurement(Measurement(num_examples=count, metrics=means))
+
+
+def _warn_of_bias(examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy) -> Iterator[Mapping[str, float]]:
+    """Pass the examples on, then log the metrics that are often clipped or missing. This must stay at the site."""
+    total, within = 0, Counter[str]()
+    for example in examples:
+        total += 1
+        for name, (low, high) in privacy.bounds.items():
+            with suppress(KeyError, TypeError, ValueError, OverflowError):
+                within[name] += low <= float(example[name]) <= high
+        yield example
+    if names := [name for name in privacy.bounds if total - within[name] > _NOTABLE_SHARE * total]:
+        log.warning(
+            "private evaluation is biased: over %.0f%% of the values of %s are missing or outside "
+            "evaluation.privacy.bounds",
+            100 * _NOTABLE_SHARE,
+            ", ".join(names),
+        )

@@ -1,0 +1,40 @@
+"""Contribute a stored evaluation result to secure aggregation."""
+
+from __future__ import annotations
+
+import asyncio
+
+from ...errors import NotFound, SiteVeto
+from ...privacy.evaluation import LAYOUT_DIGEST, encode_metrics, session_fields
+from ...privacy.secagg.client.member import Local
+from ...privacy.secagg.client.state import Step
+from ...privacy.secagg.parameters.descriptor import SessionDescriptor
+from ...protos.messages import Phase, Question, Work
+from ..storage.evaluations import EvaluationStore
+from .client import Sums
+from .steps import Update
+
+
+async def mask_metrics(sums: Sums, request: Question) -> Step:
+    """Join the request's session and mask the result, which was checked against the policy and charged before.
+
+    Raises:
+        NotFound: this site has no such result.
+        SiteVeto: the session is not the one that the evaluation specifies.
+    """
+    stored = await asyncio.to_thread(EvaluationStore(sums.home).find, request.query_json)
+    if stored is None or not stored.pooled or Work(stored.run, stored.round, Phase.EVALUATE).pooling != request.work:
+        raise NotFound(f"this site has no evaluation result for {request.work}")
+    counters_K = encode_metrics(stored.num_examples, stored.metrics, stored.pooled)
+    expected, digest = session_fields(stored.pooled, request.query_json), bytes.fromhex(request.query_json)
+
+    def read_counters(session: SessionDescriptor) -> Update:
+        if wrong := [name for name, value in expected.items() if getattr(session, name) != value]:
+            raise SiteVeto(f"the session differs from that of an evaluation in {', '.join(wrong)}")
+        return counters_K
+
+    local = Local(
+        num_coordinates=len(counters_K), layout_digest=LAYOUT_DIGEST, model_digest=digest, config_digest=digest
+    )
+    await sums.expect(request, local)
+    return await sums.masked(request, read_counters)

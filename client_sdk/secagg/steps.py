@@ -1,0 +1,218 @@
+"""A site's steps in its secure sums: what it answers, once the state that it is in by then is kept."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from ...core.configuration import load
+from ...errors import ConfigError, SecureSumFailed
+from ...privacy.analytics.query import Query
+from ...privacy.analytics.sessions import guarded, require_session
+from ...privacy.pki.certificates import read_identity
+from ...privacy.secagg.abort import AbortCode, Refusal, abort, refusal_of
+from ...privacy.secagg.client.join import UNVERIFIED_ROSTER, join, require_unused
+from ...privacy.secagg.client.masking import mask
+from ...privacy.secagg.client.member import Local, Member
+from ...privacy.secagg.client.share_files import boxes_wanted, files_needed
+from ...privacy.secagg.client.share_update import share_update
+from ...privacy.secagg.client.sketching import share_sketch
+from ...privacy.secagg.client.state import SiteState, Stage, Step
+from ...privacy.secagg.client.state_machine import receive
+from ...privacy.secagg.crypto.roster import Roster
+from ...privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
+from ...privacy.secagg.protocol.messages import Offer, unframe
+from ...privacy.secagg.protocol.share_sizes import apart
+from ...protos.messages import Assignment, Phase, Question, Work
+from ..home import PIN_ROSTER_KEY, SiteHome
+from ..policy import Policy
+from .files import SumFiles
+from .store import SumStore
+
+Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True)
+class SumSteps:
+    """One step after the other; each reads and writes files, so that it is to be called in a thread.
+
+    Args:
+        home: where the site's keys and policy are; both are read anew for each step.
+        store: its states.
+        kept: reads the update that was masked in a session, for as long as the round is not over.
+    """
+
+    home: SiteHome
+    store: SumStore
+    kept: Callable[[SessionDescriptor], npt.NDArray[np.float32]]
+
+    @property
+    def files(self) -> SumFiles:
+        """What is too long for a state."""
+        return SumFiles(self.home.sum_files)
+
+    def member(self) -> Member:
+        """Return this site's identity and unrelaxed limits.
+
+        Raises:
+            ConfigError: it has no signing key, or its policy needs a roster key and none is pinned.
+        """
+        federation = read_identity(self.home.certificate.read_bytes()).federation
+        key, operator_key, policy = self.home.signer(), self.home.pinned_roster_key(), load(Policy, self.home.policy)
+        if key is None:
+            raise ConfigError(
+                "this site has no signing key, so it cannot take part in secure aggregation",
+                hint="join again with a new invitation",
+            )
+        if operator_key is None and not policy.relaxed:
+            raise ConfigError(f"this site has pinned no roster key, which its policy needs: {PIN_ROSTER_KEY}")
+        return Member(key, federation, operator_key, policy.for_sums(), self.files)
+
+    def _load_member_for(
+        self, session: SessionDescriptor, order: Assignment | Question | None = None, *, query: bool = False
+    ) -> Member:
+        """Return this site's identity with the limits that apply to a session.
+
+        Raises:
+            ConfigError: as ``member``, or the session needs a roster key and none is pinned.
+        """
+        member, policy, noised = self.member(), load(Policy, self.home.policy), session.noise is not Noise.NONE
+        # Invented participants would expose an answer that never leaves in plain, or void the ε in the ledger.
+        if member.operator_key is None and (query or noised):
+            use = "federated analytics" if query else "distributed DP"
+            raise ConfigError(f"this site has pinned no roster key, which {use} needs: {PIN_ROSTER_KEY}")
+        if query:
+            return replace(member, policy=policy.for_queries())
+        task = order.task if isinstance(order, Assignment) and order.privacy is not None else None
+        return replace(member, policy=policy.for_updates(session.mode, noised=noised, dp_sgd_task=task))
+
+    def join(
+        self, offer: bytes, work: Work, local: Local, query: Query | None, order: Assignment | Question | None = None
+    ) -> Step | Refusal:
+        """Answer an offer, or say why it is left alone.
+
+        Raises:
+            SecureSumFailed: it is no offer.
+            ConfigError, StoreError: this site is not ready for secure sums, or its state cannot be kept.
+        """
+        session = SessionDescriptor.from_bytes(Offer.from_bytes(unframe(offer)[2]).descriptor)
+        member = self._load_member_for(session, order, query=query is not None)
+        self._note_roster(offer, member)
+        if refusal := self._elsewhere(session, work, query):
+            return refusal
+        # A query may be asked again; what it gives away is held against what was answered.
+        trainings = () if query else self.store.trainings(local.base_digest.hex(), work)
+        group = self.store.group_in(work.run)
+        local = replace(local, trainings=trainings, roster_version=self.store.roster_version(), group=group)
+        before = self.store.find(work.run, work.round)
+        step = join(offer, member, local, before)
+        return self._keep(step, before) if isinstance(step, Step) else step
+
+    def answer(self, state: SiteState, message: bytes) -> Step:
+        """Answer a later message of a session.
+
+        Raises:
+            FoedusError: as ``receive`` of ``privacy.secagg.site``; ConfigError and StoreError as ``join``.
+        """
+        # After the offer, relaxed limits matter only for the staleness weights of the survivors.
+        member = self._load_member_for(state.descriptor) if state.descriptor.staleness else self.member()
+        step = receive(state, message, member)
+        if state.descriptor.whole:  # of sites that differ, so many may tell the server what they have sent
+            fewest = state.descriptor.colluders + member.policy.min_honest
+            step = guarded(step, self.store.answered(), fewest)
+        return self._keep(step, state)
+
+    def to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
+        """By dealer the digest and size of each box that a message is about and that is to be fetched before."""
+        state = self.store.find(work.run, work.round)
+        if state is None or not apart(state.descriptor) or state.stage is not Stage.CONFIRMED:
+            return {}
+        return boxes_wanted(state) if unframe(message)[1] == state.descriptor.sid else {}
+
+    def mask(
+        self,
+        state: SiteState,
+        update: Callable[[SessionDescriptor], Update],
+        weight: int | None,
+        order: Assignment | Question | None = None,
+    ) -> Step:
+        """Mask an update, or share it as it is, if the policy still allows the session.
+
+        Raises:
+            InvalidUpdate: the update cannot be used.
+            StoreError: it cannot be read, or the state not be kept.
+            ConfigError: as ``join``.
+        """
+        session = state.descriptor
+        if refusal := self._recheck(state, order):
+            step = Step(state.ended(refusal), refusal=refusal)
+        elif session.mode is Mode.SHARES:
+            step = share_update(state, update(session), self.member())
+        else:
+            step = mask(state, update(session), self.member(), weight=weight)
+        return self._keep(step, state)
+
+    def sketch(self, step: Step) -> Step:
+        """In a session of sketches the answer to who survived is made of the update, which was kept for that.
+
+        Raises:
+            InvalidUpdate, StoreError: the update is lost, or another one.
+        """
+        state = step.state
+        if state.descriptor.mode is not Mode.SKETCH or state.stage not in (Stage.SETTLED, Stage.DEALT):
+            return step
+        return self._keep(share_sketch(state, self.kept(state.descriptor), self.member()), state)
+
+    def _keep(self, step: Step, before: SiteState | None) -> Step:
+        if step.state != before:
+            self.store.keep(step.state, before)
+            if before is not None and before.descriptor.sid != step.state.descriptor.sid:
+                self.files.keep_only(before.descriptor.sid, ())
+            self.files.keep_only(step.state.descriptor.sid, files_needed(step.state))
+        return step
+
+    def _note_roster(self, offer: bytes, member: Member) -> None:
+        """A roster that the operator has signed is the newest seen from now on, whatever becomes of the offer."""
+        if member.operator_key is None:
+            return
+        roster = Roster.from_bytes(Offer.from_bytes(unframe(offer)[2]).roster)
+        with suppress(SecureSumFailed):
+            roster.verify(member.operator_key, federation=member.federation, at_least=self.store.roster_version() + 1)
+            self.store.note_roster(roster.version)
+
+    def _recheck(self, state: SiteState, order: Assignment | Question | None) -> Refusal | None:
+        """Check a joined session again: the policy may be stricter by now, or another session used the model."""
+        session = state.descriptor
+        if session.whole:
+            return None
+        work = Work(session.run, session.round, Phase.TRAIN)
+        policy = self._load_member_for(session, order).policy
+        try:
+            if state.roster_version == UNVERIFIED_ROSTER and not load(Policy, self.home.policy).relaxed:
+                raise abort(AbortCode.POLICY, "the session was joined without verifying the roster")
+            if session.mode is not Mode.GROUPS:  # there the state has the descriptor of one group only
+                policy.require(session)
+            trainings = self.store.trainings(state.base_digest.hex(), work)
+            require_unused(state.asked, trainings, policy, session)
+        except SecureSumFailed as error:
+            return refusal_of(error)
+        return None
+
+    def _elsewhere(self, session: SessionDescriptor, work: Work, query: Query | None) -> Refusal | None:
+        """Why an offer cannot be of this work, whose state alone it is held against."""
+        if (session.run, session.round) != (work.run, work.round):
+            reason = f"the session is of round {session.round} of run {session.run}, the assignment of {work}"
+            return Refusal(AbortCode.POLICY, reason)
+        if self.store.is_over(work.run, work.round):
+            return Refusal(AbortCode.ALREADY_REVEALED, f"round {work.round} of run {work.run} is over")
+        try:
+            if query is not None:
+                require_session(query, session)
+        except SecureSumFailed as error:
+            return refusal_of(error)
+        return None

@@ -1,0 +1,1 @@
+"""A site's durable state: the outbox, local buffers and evaluation results."""

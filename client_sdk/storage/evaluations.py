@@ -1,0 +1,48 @@
+"""Durable results of protected evaluations, so that a repeated request gets the same answer for the same charge."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+
+from ...core.files import private_folder, storing, write_private
+from ...errors import Corrupt
+from ...protos.bounds import digest
+from ..home import SiteHome
+
+MAX_KEPT = 256  # an older result is evaluated and charged again if the server still asks for it
+
+
+@dataclass(frozen=True, slots=True)
+class StoredEvaluation:
+    """One result. ``pooled`` names the metrics for secure aggregation, and is empty if they are sent unmasked."""
+
+    run: str
+    round: int
+    num_examples: int
+    metrics: dict[str, float]
+    pooled: list[str]
+
+
+class EvaluationStore:
+    """One file per result, named by the digest of its request."""
+
+    def __init__(self, home: SiteHome) -> None:
+        self._folder = home.sums / "evaluations"
+
+    def find(self, request_sha256: str) -> StoredEvaluation | None:
+        """Return the stored result of a request, if any."""
+        path = self._folder / f"{digest(request_sha256, 'the evaluation request')}.json"
+        try:
+            with storing(f"reading {path}"):
+                return StoredEvaluation(**json.loads(path.read_bytes())) if path.exists() else None
+        except (ValueError, TypeError) as error:
+            raise Corrupt(f"{path} is not an evaluation result", hint="delete it to evaluate again") from error
+
+    def put(self, request_sha256: str, result: StoredEvaluation) -> None:
+        """Store a result durably. Call this before any part of it leaves the site."""
+        with storing(f"pruning {self._folder}"):
+            kept = sorted(private_folder(self._folder).iterdir(), key=lambda path: path.stat().st_mtime_ns)
+            for path in kept[:-MAX_KEPT]:
+                path.unlink()
+        write_private(self._folder / f"{request_sha256}.json", json.dumps(asdict(result)))

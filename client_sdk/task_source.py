@@ -1,0 +1,180 @@
+""""""
+
+from __future__ import annotations
+
+import difflib
+import hashlib
+import importlib
+import importlib.util
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any, cast
+
+from ..core.extras import diagnose_import
+from ..errors import ConfigError, FoedusError
+from .task import Task
+
+MAX_SOURCE_BYTES = 64 << 20
+
+
+_METHODS = ("layout", "initial", "train", "evaluate")
+
+
+def load_task(entry: str, parameters: Mapping[str, Any], base_folder: Path) -> Task:
+    """Import what ``entry`` names; a class or function is called with ``parameters``.
+
+    Raises:
+        ConfigError: the file, module or attribute is missing, fails, or is no task.
+    """
+    found = load_attribute(entry, base_folder)
+    if _is_task(found):
+        if parameters:
+            raise ConfigError(f"{entry} is a task already, so it takes no parameters", hint="remove parameters")
+        return cast("Task", found)
+    if not callable(found):
+        raise ConfigError(f"{entry} is a {type(found).__name__}, expected a task or a function that returns one")
+    task = _guarded(f"{entry} could not be made", lambda: found(**parameters))
+    if not _is_task(task):
+        raise ConfigError(
+            f"{entry} returned a {type(task).__name__}, expected a task",
+            hint=f"a task has a name and the methods {', '.join(_METHODS)}",
+        )
+    return cast("Task", task)
+
+
+def load_attribute(entry: str, base_folder: Path) -> Any:
+    """Import what ``entry`` names.
+
+    Raises:
+        ConfigError: the file, module or attribute is missing or fails.
+    """
+    source, _, attribute = entry.partition(":")
+    if not source or not attribute:
+        raise ConfigError(f"{entry!r} is not FILE.py:NAME or MODULE:NAME", hint="for example training.py:task")
+    found: Any = _module(source, base_folder)
+    for part in attribute.split("."):
+        if not hasattr(found, part):
+            raise ConfigError(f"{source} has no attribute {attribute!r}", hint=_nearby(found, part))
+        found = getattr(found, part)
+    return found
+
+
+def code_sha256(entry: str, base_folder: Path) -> str:
+    """The hex SHA-256 of the task's source.
+
+    Of a single file, its content. Of a package, or of a module in one, every ``.py`` file of that
+    package and below, in the order of their names, each with its name and length.
+
+    Raises:
+        ConfigError: the source cannot be found or read.
+    """
+    path = _source_path(entry.partition(":")[0], base_folder)
+    try:
+        if path.is_file():
+            return hashlib.sha256(path.read_bytes()).hexdigest()
+        digest = hashlib.sha256()
+        for name in sorted(file.relative_to(path).as_posix() for file in path.rglob("*.py")):
+            content = (path / name).read_bytes()
+            digest.update(f"{name}\0{len(content)}\0".encode() + content)
+        return digest.hexdigest()
+    except OSError as error:
+        raise ConfigError(f"{error.filename} cannot be read: {error.strerror}") from None
+
+
+def require_code(entry: str, base_folder: Path, expected_sha256: str) -> None:
+    """Raise ConfigError unless the task's source is still, or here too, the one that was installed and allowed."""
+    found = code_sha256(entry, base_folder)
+    if found != expected_sha256:
+        raise ConfigError(
+            f"the code of {entry} has the digest {found}, not {expected_sha256} as when the client was started",
+            hint="install the same code on all machines, and start the client again after a change",
+        )
+
+
+def _module(source: str, base_folder: Path) -> ModuleType:
+    path = _source_path(source, base_folder)
+    if not source.endswith(".py"):
+        return cast("ModuleType", _guarded(f"{source} could not be imported", lambda: importlib.import_module(source)))
+    path = _source_path(source, base_folder)
+    # Known to the interpreter under a name of its own, so that its classes can be pickled.
+    name = f"foedus_task_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or spec.loader is None:
+        raise ConfigError(f"{path} cannot be imported")
+    module, loader = importlib.util.module_from_spec(spec), spec.loader
+    sys.modules[name] = module
+    try:
+        _guarded(f"{path} could not be imported", lambda: loader.exec_module(module))
+    except FoedusError as error:
+        del sys.modules[name]
+        error.hint = error.hint or _suggest_package(path, error.__cause__)
+        raise
+    return module
+
+
+def _suggest_package(path: Path, error: BaseException | None) -> str:
+    """Return the fix for a single file that imports a module beside it; "" for any other error."""
+    if not isinstance(error, ImportError):
+        return ""
+    module = (error.name or "").partition(".")[0]
+    beside = module and ((path.parent / f"{module}.py").is_file() or (path.parent / module).is_dir())
+    if not beside and "relative import" not in str(error):
+        return ""
+    return (
+        f"a single file cannot import the files beside it, so make a package: put them in a folder mytask with an "
+        f"empty __init__.py, write 'from .{module or 'module'} import …', and name mytask.{path.stem}:NAME; the folder "
+        "belongs in the site's home, or in the current folder for 'foedus task'"
+    )
+
+
+def _source_path(source: str, base_folder: Path) -> Path:
+    """The file of a single module; the folder of a package or of the package a module is in."""
+    if source.endswith(".py"):
+        path = (base_folder / source).resolve()
+        if not path.is_file():
+            raise ConfigError(f"there is no file {path}", hint="a path is relative to the site's home")
+        if path.stat().st_size > MAX_SOURCE_BYTES:
+            raise ConfigError(f"{path} is larger than {MAX_SOURCE_BYTES} bytes", hint="keep data in separate files")
+        return path
+    _find_here(base_folder)
+    spec = _guarded(f"{source} could not be found", lambda: importlib.util.find_spec(source))
+    if spec is None or not spec.origin:
+        raise ConfigError(
+            f"there is no module {source!r}", hint="install its package here, or write path/to/file.py:attribute"
+        )
+    path = Path(spec.origin)
+    return path.parent if path.name == "__init__.py" or "." in source else path
+
+
+def _find_here(base_folder: Path) -> None:
+    """Let packages in the site's home be imported; last, so that they shadow nothing."""
+    folder = str(base_folder.resolve())
+    if folder not in sys.path:
+        sys.path.append(folder)
+
+
+def _guarded(failure: str, run: Any) -> Any:
+    """Run the site's own code; whatever it raises becomes a ConfigError with the cause attached."""
+    try:
+        return run()
+    except FoedusError:
+        raise
+    except Exception as error:
+        if diagnosis := diagnose_import(error):
+            raise ConfigError(f"{failure}: {diagnosis}", hint=diagnosis.hint) from error
+        raise ConfigError(f"{failure}: {type(error).__name__}: {error}") from error
+
+
+def _is_task(value: object) -> bool:
+    if isinstance(value, type):
+        return False
+    return isinstance(getattr(value, "name", None), str) and all(
+        callable(getattr(value, method, None)) for method in _METHODS
+    )
+
+
+def _nearby(module: object, wanted: str) -> str:
+    near = difflib.get_close_matches(wanted, [name for name in dir(module) if not name.startswith("_")], 1)
+    return f"did you mean {near[0]}?" if near else ""

@@ -1,0 +1,1 @@
+"""Task adapters for PyTorch, NumPy and scikit-learn models."""

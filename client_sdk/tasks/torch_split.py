@@ -1,0 +1,62 @@
+"""Check that a torch task's held-out examples are not among its training examples."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import fields, is_dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Subset
+
+from ..training.trainer import Examples
+
+
+def fingerprint_split(training: Examples, held_out: Examples, check: Callable[[], None]) -> str:
+    """Return the SHA-256 of the held-out set, or "" if it shares an example with the training set.
+
+    Every example is compared by content. Subsets of one dataset are also compared by index, which finds an overlap
+    that random augmentation would hide. ``check`` is called before each example.
+
+    Raises:
+        TypeError: an example holds a value that cannot be compared.
+    """
+    (training_source, training_indices), (source, indices) = _resolve(training), _resolve(held_out)
+    if training_source is source and not set(indices).isdisjoint(training_indices):
+        return ""
+    digests = set(_hash_examples(held_out, check))
+    if digests and not digests.isdisjoint(_hash_examples(training, check)):
+        return ""
+    return hashlib.sha256(b"".join(sorted(digests))).hexdigest()
+
+
+def _resolve(examples: Any) -> tuple[object, Sequence[int]]:
+    if not isinstance(examples, Subset):
+        return examples, range(len(examples))
+    source, indices = _resolve(examples.dataset)
+    return source, [indices[index] for index in examples.indices]
+
+
+def _hash_examples(examples: Examples, check: Callable[[], None]) -> Iterator[bytes]:
+    for index in range(len(examples)):
+        check()
+        yield _hash(examples[index])
+
+
+def _hash(value: Any) -> bytes:
+    """Hash content only, so that containers and dtypes do not make equal examples differ."""
+    if isinstance(value, torch.Tensor):
+        value = value.detach().to("cpu", torch.float32).numpy()
+    elif is_dataclass(value):
+        value = [getattr(value, field.name) for field in fields(value)]
+    elif isinstance(value, Mapping):
+        value = [value[key] for key in sorted(value)]
+    if value is None or isinstance(value, str | bytes):
+        content = repr(value).encode()
+    elif isinstance(value, tuple | list) and not all(isinstance(item, int | float) for item in value):
+        content = b"".join(map(_hash, value))
+    else:
+        content = np.asarray(value, np.float32).tobytes()
+    return hashlib.sha256(content).digest()

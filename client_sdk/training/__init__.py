@@ -1,0 +1,1 @@
+"""Local PyTorch training in one process."""

@@ -1,0 +1,1 @@
+"""RPCs and resumable transfers between a site and the server."""

@@ -1,0 +1,179 @@
+"""Load TOML files into frozen pydantic models, with errors that name the file, the key, the value and the fix."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar, get_args, get_origin
+
+from pydantic import BaseModel, ConfigDict, ValidationError, ValidationInfo, model_validator
+
+from ..errors import ConfigError
+from .inputs import MAX_TEXT_BYTES, read_text
+from .toml_parser import parse_toml
+
+MAX_CONFIG_BYTES = MAX_TEXT_BYTES
+
+_USER_INPUT = {"user_input": True}  # validation context; stored settings are read without it
+_ANY_NAME = "NAME"  # in a table's path, stands for a key that the user chooses
+_NAME_RULE = "a name of 1 to 63 lower-case letters (a-z), digits, '.', '_' or '-' that starts with a letter or digit"
+_PATTERN_RULES = {
+    r"^[a-z0-9][a-z0-9._-]{0,62}$": _NAME_RULE,
+    r"^(\*|[a-z0-9][a-z0-9._-]{0,62})$": f'"*" or {_NAME_RULE}',
+    r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$": "FILE.py:NAME or MODULE:NAME",
+    r"^(any|[0-9a-f]{32})$": '"any" or 32 lower-case hexadecimal digits',
+    r"^(any|[0-9a-f]{64})$": '"any" or 64 lower-case hexadecimal digits',
+    r"\.prom$": "a file name that ends with .prom",
+}
+_TYPE_RULES = {
+    "model_type": "a table",
+    "model_attributes_type": "a table",
+    "dict_type": "a table",
+    "tuple_type": "a list, […] or [[table]]",
+    "string_type": "text in quotation marks",
+}
+
+
+class Settings(BaseModel):
+    """Base of every configuration model: immutable, and unknown keys are refused."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_booleans_as_numbers(cls, values: Any, info: ValidationInfo) -> Any:
+        """Keep pydantic from reading ``rounds = true`` as 1."""
+        if info.context is not _USER_INPUT or not isinstance(values, Mapping):
+            return values
+        for key, field in cls.model_fields.items():
+            value, types = values.get(key), _list_types(field.annotation)
+            if bool in types or not (int in types or float in types):
+                continue
+            items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
+            if any(isinstance(item, bool) for item in items):
+                context = {"error": "expected a number, not true or false"}
+                raise ValidationError.from_exception_data(
+                    cls.__name__, [{"type": "value_error", "loc": (key,), "input": None, "ctx": context}]
+                )
+        return values
+
+
+S = TypeVar("S", bound=BaseModel)
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Read the tables of a TOML file.
+
+    Raises:
+        ConfigError: the file is missing, exceeds a limit, or is not TOML.
+    """
+    return parse_toml(read_text(path), str(path))
+
+
+def load(model: type[S], path: Path) -> S:
+    """Read and validate a TOML file.
+
+    Raises:
+        ConfigError: as ``read_toml`` and ``validate``.
+    """
+    return validate(model, read_toml(path), str(path))
+
+
+def validate(model: type[S], values: Mapping[str, Any], source: str) -> S:
+    """Validate values read from ``source``.
+
+    Raises:
+        ConfigError: with the first fault, its key, the value seen and, for an unknown key, the
+            nearest known one.
+    """
+    try:
+        return model.model_validate(values, context=_USER_INPUT)
+    except ValidationError as error:
+        raise _explain(model, error, source) from None
+
+
+def validate_json(model: type[S], text: str, source: str) -> S:
+    """Validate JSON text, as ``validate``."""
+    try:
+        return model.model_validate_json(text)
+    except ValidationError as error:
+        raise _explain(model, error, source) from None
+
+
+def _explain(model: type[BaseModel], error: ValidationError, source: str) -> ConfigError:
+    faults = error.errors(include_url=False)
+    fault = faults[0]
+    if fault["type"] == "missing":  # it may be there, misspelt or in the wrong table
+        unknown = {str(f["loc"][-1]).lower(): f for f in faults if f["type"] == "extra_forbidden"}
+        if near := difflib.get_close_matches(str(fault["loc"][-1]), unknown, 1, 0.75):
+            fault = unknown[near[0]]
+    # pydantic also lists the member of a union that it tried, such as "tuple[str, ...]".
+    location = [str(part) for part in fault["loc"]]
+    if fault["type"] != "extra_forbidden":
+        location = [part for part in location if not re.fullmatch(r"[\w-]*\[.*\]|constrained-\w+", part)]
+    written = location[location.index("") + 1 :] if "" in location[:-1] else location  # skip an unnamed entry
+    key = ".".join(part if re.fullmatch(r"[\w-]{1,80}", part) else repr(part[:80]) for part in written)
+    if fault["type"] == "extra_forbidden":
+        return ConfigError(f"{source}: {key} is not a known key", hint=_suggest_key(model, location))
+    if fault["type"] == "missing":
+        return ConfigError(f"{source}: {key} is missing", hint=f"add {key} = …")
+    context = fault.get("ctx", {})
+    if fault["type"] == "union_tag_not_found":
+        return ConfigError(f"{source}: {key}: the key {context['discriminator']} is missing")
+    rule = _PATTERN_RULES.get(context.get("pattern", "")) or _TYPE_RULES.get(fault["type"])
+    reason = f"expected {rule}" if rule else fault["msg"].removeprefix("Value error, ")[:1000].replace("\n", r"\n")
+    for other in faults[1:]:  # the other member of a union, such as "any"
+        if other["type"] == "literal_error" and other["loc"][:-1] == fault["loc"][:-1] and "[" in str(other["loc"][-1]):
+            reason += f", or {other['ctx']['expected']}"
+    seen = fault.get("input")
+    shown = "" if isinstance(seen, Mapping) or seen is None else f" (got {seen!r:.80})"
+    hint = f'for example "{make_name(str(seen))}"' if rule == _NAME_RULE else ""
+    return ConfigError(f"{source}: {key or 'the file'}: {reason}{shown}", hint=hint)
+
+
+def make_name(text: str) -> str:
+    """Turn free text into a valid name of a run, site or task: "My Study" becomes "my-study"."""
+    return re.sub(r"[^a-z0-9._-]+", "-", text.lower()).lstrip("._-")[:63] or "unnamed"
+
+
+def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
+    """Suggest the table that an unknown key belongs in, or the key that was meant."""
+    *parents, key = location
+    tables: dict[tuple[str, ...], set[str]] = {}
+    for path, name in _list_keys(model):
+        tables.setdefault(path, set()).add(name)
+    enclosing = [
+        path
+        for path in tables
+        if len(path) <= len(parents) and all(a in (b, _ANY_NAME) for a, b in zip(path, parents, strict=False))
+    ]
+    here = max(enclosing, key=len, default=())
+    known = sorted(tables.get(here, set()) - {key})
+    homes = [path for path, names in tables.items() if key in names and path != here]
+    if homes and not difflib.get_close_matches(key, known, 1, 0.9):
+        home = min(homes, key=lambda path: (path not in enclosing, len(path)))
+        if "" in parents:  # an unnamed entry stands for the whole file
+            home = home[parents.index("") + 1 :]
+        return f"move it to the table [{'.'.join(home)}]" if home else "move it above the first table"
+    for names in (known, sorted(set().union(*tables.values()) - {key})):
+        if near := difflib.get_close_matches(key.lower(), names, 1):
+            return f"did you mean {near[0]}?"
+    return "remove it"
+
+
+def _list_keys(annotation: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield every key that a type allows, with the path of its table."""
+    if get_origin(annotation) is not None:
+        for inner in get_args(annotation):
+            yield from _list_keys(inner, (*path, _ANY_NAME) if get_origin(annotation) is dict else path)
+    elif isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        for name, field in annotation.model_fields.items():
+            yield path, name
+            if name not in path:  # a model may contain itself
+                yield from _list_keys(field.annotation, (*path, name))
+
+
+def _list_types(annotation: Any) -> list[Any]:
+    return [leaf for inner in get_args(annotation) for leaf in _list_types(inner)] or [annotation]

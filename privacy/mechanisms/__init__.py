@@ -1,0 +1,1 @@
+"""Differential privacy mechanisms: clipping, Gaussian and discrete noise, and tree aggregation."""

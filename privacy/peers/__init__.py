@@ -1,0 +1,1 @@
+"""Cryptography for site-to-site messages: signed peer records, encryption and clique masks."""

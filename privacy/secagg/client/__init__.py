@@ -1,0 +1,1 @@
+"""The secure aggregation client, as a state machine."""

@@ -1,0 +1,77 @@
+"""A site's whole update, shared among all: made into whole numbers, cut into blocks, sealed for each holder.
+
+Shape suffixes: D coordinates.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+
+from ....errors import InvalidUpdate
+from ..abort import AbortCode, Refusal
+from ..crypto.keys import derive, fresh_secret
+from ..crypto.prg import Words, stream
+from ..crypto.signing import Kind, Signed, sign
+from ..protocol.share_messages import with_boxes
+from ..protocol.share_sizes import apart
+from .masking import plain_words
+from .member import Member
+from .share_files import DEAL, digest_of_deal, filed_vector, keep_vector, require_same_deal, write_deal
+from .sketching import deal_vector, kept_vector, vector_kept
+from .state import ERASED, Exposure, Sharing, SiteState, Stage, Step
+
+
+def share_update(state: SiteState, update_D: npt.NDArray[np.float32] | npt.NDArray[np.int64], member: Member) -> Step:
+    """Share this site's update; what leaves is a Deal message with a box for every member.
+
+    It is too long for a session, so it goes as masked words do: the answer is a Masked message with the SHA-256 of
+    the Deal message, which is the step's ``words`` (bytes), or where boxes travel apart the file ``DEAL``. May be
+    called again after a restart: the same is dealt again, from a stored seed, and the update is not looked at.
+
+    Args:
+        state: after the key list.
+        update_D: float32, the difference from the model received; nothing else can be shared.
+        member: this site.
+
+    Raises:
+        InvalidUpdate: the update cannot be used, or what was dealt cannot be made again. The state stays good.
+    """
+    session = state.descriptor
+    if state.stage is Stage.SETTLED:
+        if len(update_D) != session.num_coordinates:
+            raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_coordinates}")
+        words_D = plain_words(session, update_D, state.rounding)
+        seed, vector_D = fresh_secret(), words_D.view(session.ring.signed)
+        if apart(session):
+            sharing = Sharing(vector=keep_vector(state, words_D, seed, member), draw=seed)
+        else:
+            sharing = Sharing(vector=kept_vector(vector_D.astype(np.int64)), draw=seed)
+    elif state.sharing is not None and state.stage is Stage.DEALT:
+        sharing = state.sharing
+    else:
+        refusal = Refusal(AbortCode.BAD_MESSAGE, f"nothing is to be shared after {state.stage.name.lower()}")
+        return Step(state, refusal=state.refusal or refusal)
+    draw = stream(derive(session.sid, sharing.draw, "deal"))
+    words: Words | None = None
+    if not apart(session):
+        deal, boxes, own = deal_vector(state, vector_kept(sharing), member, draw)
+        require_same_deal(state, deal)
+        sent = with_boxes(deal, boxes)
+        words, sha256 = np.frombuffer(sent, np.uint8), hashlib.sha256(sent).digest()
+    elif state.stage is Stage.DEALT and member.files.has(session.sid, DEAL):
+        deal, own, sha256 = Signed.from_bytes(sharing.deal), sharing.own, digest_of_deal(state, member)
+    else:
+        own = derive(session.sid, sharing.draw, "file/own")
+        if state.stage is Stage.DEALT:
+            vector_D = filed_vector(state, sharing.vector, member)
+        deal, sha256 = write_deal(state, vector_D, member, draw, own)
+    if state.stage is Stage.SETTLED:
+        sharing = replace(sharing, deal=deal.to_bytes(), own=own)
+        exposed = Exposure(session.participants, session.needed_acks)
+        earlier = (*state.earlier, exposed)
+        state = replace(state, stage=Stage.DEALT, rounding=ERASED, sharing=sharing, earlier=earlier)
+    return Step(state, sign(member.key, Kind.MASKED, session.sid, sha256).to_bytes(), words)

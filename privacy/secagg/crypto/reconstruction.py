@@ -1,0 +1,148 @@
+"""A site's secret from shares, some of which may be wrong.
+
+Which shares lie on one polynomial, when some are wrong: Reed-Solomon decoding after Gao (2003).
+
+A polynomial is a list of its coefficients, the constant first, without zeros at the end; [] is 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import combinations, islice
+from math import comb
+
+from ...secrets import Secret
+from .shamir import PRIME, combine, outliers
+
+Polynomial = list[int]
+
+
+def agreeing(shares: Mapping[int, Secret], threshold: int) -> tuple[int, ...]:
+    """The x of the shares on the one polynomial of degree below t that all but ⌊(m - t)/2⌋ of m shares lie on.
+
+    Empty where there is no such polynomial, so that more shares are wrong than can be told apart.
+    """
+    values = {x: int.from_bytes(share.reveal_bytes(), "big") for x, share in shares.items()}
+    product: Polynomial = [1]
+    for x in values:
+        product = _times(product, [-x % PRIME, 1])
+    before, now = product, _through(values, product)
+    factor_before: Polynomial = []
+    factor: Polynomial = [1]
+    while 2 * (len(now) - 1) >= len(values) + threshold:
+        quotient, rest = _divided(before, now)
+        before, now = now, rest
+        factor_before, factor = factor, _minus(factor_before, _times(quotient, factor))
+    found, rest = _divided(now, factor)
+    if rest or len(found) > threshold:
+        return ()
+    return tuple(x for x, value in values.items() if _at(found, x) == value)
+
+
+def _through(values: Mapping[int, int], product: Polynomial) -> Polynomial:
+    """Lagrange's polynomial through the values, given ∏ (X - x)."""
+    total = [0] * len(values)
+    for x, value in values.items():
+        basis, _ = _divided(product, [-x % PRIME, 1])
+        scale = value * pow(_at(basis, x), -1, PRIME) % PRIME
+        total = [(one + scale * other) % PRIME for one, other in zip(total, basis, strict=True)]
+    return _trimmed(total)
+
+
+def _divided(above: Polynomial, below: Polynomial) -> tuple[Polynomial, Polynomial]:
+    """Quotient and rest."""
+    rest, inverse = list(above), pow(below[-1], -1, PRIME)
+    quotient = [0] * max(0, len(above) - len(below) + 1)
+    for place in reversed(range(len(quotient))):
+        leading = rest[place + len(below) - 1] * inverse % PRIME
+        quotient[place] = leading
+        for offset, coefficient in enumerate(below):
+            rest[place + offset] = (rest[place + offset] - leading * coefficient) % PRIME
+    return quotient, _trimmed(rest)
+
+
+def _times(one: Polynomial, other: Polynomial) -> Polynomial:
+    result = [0] * max(0, len(one) + len(other) - 1)
+    for i, a in enumerate(one):
+        for j, b in enumerate(other):
+            result[i + j] = (result[i + j] + a * b) % PRIME
+    return _trimmed(result)
+
+
+def _minus(one: Polynomial, other: Polynomial) -> Polynomial:
+    size = max(len(one), len(other))
+    pairs = zip(one + [0] * (size - len(one)), other + [0] * (size - len(other)), strict=True)
+    return _trimmed([(a - b) % PRIME for a, b in pairs])
+
+
+def _trimmed(coefficients: Sequence[int]) -> Polynomial:
+    size = len(coefficients)
+    while size and coefficients[size - 1] == 0:
+        size -= 1
+    return list(coefficients[:size])
+
+
+def _at(polynomial: Polynomial, x: int) -> int:
+    value = 0
+    for coefficient in reversed(polynomial):
+        value = (value * x + coefficient) % PRIME
+    return value
+
+
+MAX_TRIES = 1024
+
+
+def recover(
+    shares: Mapping[int, Secret],
+    threshold: int,
+    is_right: Callable[[Secret], bool],
+    *,
+    colluders: int = 0,
+    distrusted: frozenset[int] = frozenset(),
+) -> tuple[Secret, frozenset[int]] | None:
+    """The secret that ``is_right``, and at which x a share is wrong; None if no subset that was tried gives it.
+
+    Tried are the first t holders, whom decoding finds to agree, and then other subsets: decoding is certain up to
+    half as many liars as there are shares to spare, subsets may go beyond. ``distrusted`` holders, who lied before,
+    come last.
+
+    The right secret does not prove every share behind it right: the errors of two liars can cancel at 0. So shares
+    are called wrong only once t - 1 + c agree. At least t - 1 of those are honest, and with the secret itself they
+    fix the polynomial: liars cannot put the blame on somebody else. Short of that, nobody is blamed.
+    """
+    needed = threshold - 1 + colluders
+    places = sorted(shares, key=lambda x: (x in distrusted, x))
+    found = None
+    for chosen in islice(_candidates(shares, places, threshold), MAX_TRIES):
+        good = {x: shares[x] for x in chosen}
+        secret = combine(good)
+        if secret is None or not is_right(secret):
+            continue
+        wrong = outliers(good, shares)
+        if not wrong or len(shares) - len(wrong) >= needed:
+            return secret, wrong
+        found = secret
+        if len(shares) - 1 < needed:  # no subset will tell
+            break
+    return (found, frozenset()) if found else None
+
+
+def surely_none(num_shares: int, threshold: int, colluders: int) -> bool:
+    """Whether a ``recover`` that found nothing proves the dealer wrong: the honest holders alone would be enough."""
+    spare = num_shares - threshold
+    return colluders <= spare and (2 * colluders <= spare or comb(num_shares, threshold) < MAX_TRIES)
+
+
+def _candidates(shares: Mapping[int, Secret], places: Sequence[int], threshold: int) -> Iterator[tuple[int, ...]]:
+    subsets = _subsets(places, threshold)
+    yield next(subsets)
+    if found := agreeing(shares, threshold):
+        yield found
+    yield from subsets
+
+
+def _subsets(places: Sequence[int], size: int) -> Iterator[tuple[int, ...]]:
+    """Every subset of ``size`` once, those of the first places first, so that few liars are soon left out."""
+    for last in range(size - 1, len(places)):
+        for others in combinations(places[:last], size - 1):
+            yield (*others, places[last])

@@ -1,0 +1,36 @@
+"""Adapt the cohort of a plan that was written for plain training to masking."""
+
+from __future__ import annotations
+
+from ....plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
+
+
+def fit_cohort_to_masks(plan: Plan) -> Plan:
+    """Raise cohort and buffer sizes below three to three, and drop late updates, which belong to no masked sum.
+
+    Sizes that contradict an explicit ``secure.min_sites`` are left for validation to reject.
+    """
+    if plan.protection != "masks" or plan.gossip is not None:
+        return plan
+    cohort, buffer = plan.cohort, plan.buffer
+    if buffer is None:
+        cohort = cohort.model_copy(update={"late": "drop"})
+    if plan.secure.min_sites == MIN_MASKED_SITES:
+        sizes = {"count": cohort.count, "quorum": cohort.quorum}
+        if buffer is not None:
+            buffer = buffer.model_copy(update={"size": max(MIN_MASKED_SITES, buffer.size)})
+        elif not any(sizes.values()):
+            sizes = {"minimum": cohort.minimum}
+        cohort = cohort.model_copy(update={key: max(MIN_MASKED_SITES, size) for key, size in sizes.items() if size})
+    return plan.model_copy(update={"cohort": cohort, "buffer": buffer})
+
+
+def fit_quorum_to_federation(plan: Plan, num_sites: int) -> Plan:
+    """Set a quorum of three if asynchronous masks would by default wait for more sites than are enrolled."""
+    if plan.protection != "masks" or plan.buffer is None:
+        return plan
+    explicit = plan.cohort.quorum is not None or "min_sites" in plan.secure.model_fields_set
+    if explicit or not max(MIN_MASKED_SITES, plan.cohort.minimum) <= num_sites < DEFAULT_MIN_SITES:
+        return plan
+    plan = plan.model_copy(update={"cohort": plan.cohort.model_copy(update={"quorum": MIN_MASKED_SITES})})
+    return plan.model_copy(update={"secure": plan.resolve_secure_defaults()})

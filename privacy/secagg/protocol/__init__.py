@@ -1,0 +1,1 @@
+"""Messages and checks shared by the secure aggregation client and server."""

@@ -1,0 +1,1 @@
+"""The secure aggregation server, as a state machine."""

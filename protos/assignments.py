@@ -1,0 +1,231 @@
+"""What a site is told to do, as a message and back: every field is bounded and checked."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..core.configuration import validate_json
+from ..errors import ConfigError, ProtocolError
+from ..plan import PROTECTIONS, AggregatorPlan, Evaluation, ExamplePrivacy, Gossip, LocalTraining, Protection
+from .bounds import (
+    MAX_CARD_BYTES,
+    MAX_GOSSIP_BYTES,
+    MAX_QUERY_BYTES,
+    MAX_STALENESS,
+    bounded,
+    digest,
+    identifier,
+    printable,
+    round_number,
+)
+from .messages import Assignment, Peers, Phase, Work
+from .v1 import common_pb2, session_pb2
+
+PHASES = {
+    Phase.TRAIN: common_pb2.PHASE_TRAIN,
+    Phase.EVALUATE: common_pb2.PHASE_EVALUATE,
+    Phase.QUERY: common_pb2.PHASE_QUERY,
+    Phase.MIX: common_pb2.PHASE_MIX,
+    Phase.UNITE: common_pb2.PHASE_UNITE,
+    Phase.PREPARE: common_pb2.PHASE_PREPARE,
+}
+# Task names are lowercase, so a site that predates protected evaluation refuses this one and shows it as the reason.
+UPGRADE_TASK = "UPGRADE-foedus-for-private-or-masked-evaluation"
+_PHASES_BACK = {number: phase for phase, number in PHASES.items()}
+
+
+def work_to_pb(work: Work) -> common_pb2.Work:
+    """A piece of work as its message."""
+    return common_pb2.Work(run=work.run, round=work.round, phase=PHASES[work.phase])
+
+
+def work_from_pb(message: common_pb2.Work) -> Work:
+    """The piece of work a message names."""
+    phase = _PHASES_BACK.get(message.phase)
+    if phase is None:
+        raise ProtocolError(f"phase {message.phase} is unknown, expected {', '.join(Phase)}")
+    return Work(identifier(message.run, "run"), round_number(message.round), phase)
+
+
+def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
+    """An assignment as its message."""
+    evaluation = assignment.evaluation
+    protected = evaluation is not None and not assignment.work.phase.trains
+    return session_pb2.Assignment(
+        work=work_to_pb(assignment.work),
+        run_name=assignment.run_name,
+        task=UPGRADE_TASK if protected else assignment.task,
+        protected_task=assignment.task if protected else "",
+        evaluation_json=evaluation.model_dump_json(exclude_defaults=True) if evaluation else "",
+        model_sha256=assignment.model_sha256,
+        model_bytes=assignment.model_bytes,
+        layout_sha256=assignment.layout_sha256,
+        training=_training_to_pb(assignment.training),
+        cohort_size=assignment.cohort_size,
+        rounds=assignment.rounds,
+        deadline_seconds=assignment.deadline_seconds,
+        seed=assignment.seed,
+        local_buffers=assignment.local_buffers,
+        protection=assignment.protection,
+        examples_per_weight=assignment.examples_per_weight,
+        privacy=_privacy_to_pb(assignment.privacy) if assignment.privacy else None,
+        peers=_peers_to_pb(assignment.peers) if assignment.peers else None,
+        staleness=assignment.staleness,
+    )
+
+
+def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
+    """An assignment.
+
+    Raises:
+        ProtocolError: a field is missing or out of its bounds.
+    """
+    work = work_from_pb(message.work)
+    if work.phase is Phase.QUERY:
+        raise ProtocolError("an assignment is of the phase query, which is asked in a question")
+    if work.phase in (Phase.MIX, Phase.UNITE) and not message.HasField("peers"):
+        raise ProtocolError(f"an assignment to {work.phase} does not say with whom")
+    return Assignment(
+        work=work,
+        run_name=printable(message.run_name),
+        task=identifier(message.protected_task or message.task, "task"),
+        evaluation=_parse_evaluation(message.evaluation_json) if message.evaluation_json else None,
+        model_sha256=digest(message.model_sha256, "model_sha256"),
+        model_bytes=message.model_bytes,
+        layout_sha256=digest(message.layout_sha256, "layout_sha256"),
+        training=_training_from_pb(message.training),
+        cohort_size=message.cohort_size,
+        rounds=message.rounds,
+        deadline_seconds=message.deadline_seconds,
+        seed=message.seed,
+        local_buffers=message.local_buffers,
+        protection=_protection(message.protection),
+        examples_per_weight=message.examples_per_weight,
+        privacy=_privacy_from_pb(message.privacy) if message.HasField("privacy") else None,
+        peers=_peers(message.peers) if message.HasField("peers") else None,
+        staleness=_staleness(message.staleness),
+    )
+
+
+def _parse_evaluation(text: str) -> Evaluation:
+    what = "the assignment's table evaluation"
+    bounded(text.encode(), MAX_QUERY_BYTES, what)
+    try:
+        return validate_json(Evaluation, text, what)
+    except ConfigError as error:
+        raise ProtocolError(str(error)) from None
+
+
+def _peers_to_pb(peers: Peers) -> session_pb2.Peers:
+    return session_pb2.Peers(
+        settings_json=peers.settings.model_dump_json(),
+        attempt=peers.attempt,
+        cards=peers.cards,
+        ready=sorted(peers.ready),
+        evaluates=peers.evaluates,
+        delivered=[session_pb2.Link(sender=one, receiver=other) for one, other in sorted(peers.delivered)],
+        aggregator_json=peers.aggregator.model_dump_json() if peers.aggregator else "",
+        left=sorted(peers.left),
+    )
+
+
+def _peers(message: session_pb2.Peers) -> Peers:
+    length = len(message.settings_json) + len(message.aggregator_json)
+    if length > MAX_GOSSIP_BYTES:
+        raise ProtocolError(f"the tables of a gossip run have {length} characters")
+    try:
+        settings = validate_json(Gossip, message.settings_json, "the assignment's table gossip")
+        by = message.aggregator_json
+        aggregator = validate_json(AggregatorPlan, by, "the assignment's table aggregator") if by else None
+    except ConfigError as error:
+        raise ProtocolError(str(error)) from None
+    return Peers(
+        settings,
+        message.attempt,
+        tuple(bounded(card, MAX_CARD_BYTES, "a site's card") for card in message.cards),
+        frozenset(identifier(site, "a member") for site in message.ready),
+        message.evaluates,
+        frozenset(
+            (identifier(one.sender, "a sender"), identifier(one.receiver, "a receiver")) for one in message.delivered
+        ),
+        aggregator,
+        frozenset(identifier(site, "a member") for site in message.left),
+    )
+
+
+def _staleness(parts: Sequence[int]) -> tuple[int, ...]:
+    if len(parts) > MAX_STALENESS:
+        raise ProtocolError(f"what updates weigh is told for {len(parts)} ages, expected at most {MAX_STALENESS}")
+    return tuple(parts)
+
+
+def _protection(name: str) -> Protection:
+    if name and name not in PROTECTIONS:
+        raise ProtocolError(f"the protection {name[:80]!r} is unknown here, expected {', '.join(PROTECTIONS)}")
+    return name or "none"
+
+
+def _training_to_pb(training: LocalTraining) -> session_pb2.LocalTraining:
+    return session_pb2.LocalTraining(
+        epochs=training.epochs or 0,
+        steps=training.steps or 0,
+        batch_size=training.batch_size,
+        optimizer=training.optimizer,
+        learning_rate=training.learning_rate,
+        momentum=training.momentum,
+        weight_decay=training.weight_decay,
+        proximal_mu=training.proximal_mu,
+        max_seconds=training.max_seconds or 0.0,
+        max_gradient_norm=training.max_gradient_norm or 0.0,
+        schedule="" if training.schedule == "constant" else training.schedule,
+        warmup_steps=training.warmup_steps,
+    )
+
+
+def _training_from_pb(message: session_pb2.LocalTraining) -> LocalTraining:
+    try:
+        return LocalTraining(
+            epochs=message.epochs or None,
+            steps=message.steps or None,
+            batch_size=message.batch_size,
+            optimizer=message.optimizer,  # type: ignore[arg-type]  # pydantic checks it
+            learning_rate=message.learning_rate,
+            momentum=message.momentum,
+            weight_decay=message.weight_decay,
+            proximal_mu=message.proximal_mu,
+            max_seconds=message.max_seconds or None,
+            max_gradient_norm=message.max_gradient_norm or None,
+            schedule=message.schedule or "constant",  # type: ignore[arg-type]  # pydantic checks it
+            warmup_steps=message.warmup_steps,
+        )
+    except ValueError as error:
+        raise ProtocolError(f"the assignment's training cannot be read: {error}") from None
+
+
+def _privacy_to_pb(privacy: ExamplePrivacy) -> session_pb2.ExamplePrivacy:
+    return session_pb2.ExamplePrivacy(
+        clip_norm=privacy.clip_norm,
+        noise_multiplier=privacy.noise_multiplier or 0.0,
+        target_epsilon=privacy.target_epsilon or 0.0,
+        delta=privacy.delta,
+        clipping=privacy.clipping,
+        quantile=privacy.quantile,
+        clip_learning_rate=privacy.clip_learning_rate,
+        clipper=privacy.clipper,
+    )
+
+
+def _privacy_from_pb(message: session_pb2.ExamplePrivacy) -> ExamplePrivacy:
+    try:
+        return ExamplePrivacy(
+            clip_norm=message.clip_norm,
+            noise_multiplier=message.noise_multiplier or None,
+            target_epsilon=message.target_epsilon or None,
+            delta=message.delta,
+            clipping=message.clipping,  # type: ignore[arg-type]  # pydantic checks it
+            quantile=message.quantile,
+            clip_learning_rate=message.clip_learning_rate,
+            clipper=message.clipper,  # type: ignore[arg-type]  # pydantic checks it
+        )
+    except ValueError as error:
+        raise ProtocolError(f"the assignment's privacy cannot be read: {error}") from None

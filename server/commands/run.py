@@ -1,0 +1,187 @@
+"""``foedus run``: submit, follow and steer runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ...core.output import echo, emit, json_option, moment, table
+from ...errors import ConnectionFailed, RoundFailed
+from ..monitoring.refusals import RefusalFilter
+from .run_format import describe_notices, details, event_details, event_line, format_notice, in_words, summary
+from .server import ask_server, operator_option
+
+
+@click.group()
+def run() -> None:
+    """Submit and follow training runs (operators).
+
+    \b
+    foedus run submit plan.toml --model initial.safetensors --watch
+    foedus run ls
+    foedus run show 3fa9
+    foedus run fetch 3fa9 best model.safetensors
+    """
+
+
+@run.command()
+@click.argument("plan", type=click.Path(path_type=Path, dir_okay=False))
+@click.option(
+    "--model", type=click.Path(path_type=Path, dir_okay=False), help="The initial model, instead of the plan's."
+)
+@click.option("--watch", "watching", is_flag=True, help="Follow the run until it ends.")
+@operator_option
+@json_option
+def submit(plan: Path, model: Path | None, watching: bool, operator: Path, as_json: bool) -> None:
+    """Check PLAN, upload its initial model and start the run."""
+    from ...core.configuration import load
+    from ...plan import Plan
+    from ..operator import read_plan
+    from ..operator import submit as send
+
+    checked, initial = (load(Plan, plan), model) if model else read_plan(plan)
+    created = ask_server(operator, lambda stub: send(stub, checked, initial))
+    if not watching:
+        text = f"run {created.id} ({created.name}) is {created.state}"
+        _emit_with_notices(summary(created), text, created.notices, as_json)
+        return
+    echo(f"run {created.id} ({created.name})", err=True)
+    _follow(operator, created.id, as_json)
+
+
+@run.command("ls")
+@operator_option
+@json_option
+def ls(operator: Path, as_json: bool) -> None:
+    """Every run, oldest first."""
+    from ...protos.v1 import operations_pb2
+
+    reply = ask_server(operator, lambda stub: stub.ListRuns(operations_pb2.ListRunsRequest()))
+    rows = [(r.id, r.name, r.state, r.round, moment(r.created_unix_seconds), r.reason) for r in reply.runs]
+    emit(
+        [summary(r) for r in reply.runs],
+        table(("ID", "NAME", "STATE", "ROUNDS", "CREATED", "REASON"), rows),
+        as_json=as_json,
+    )
+
+
+@run.command()
+@click.argument("id")
+@operator_option
+@json_option
+def show(id: str, operator: Path, as_json: bool) -> None:
+    """One run with its rounds: who took part, what was refused and why."""
+    found = _show(operator, id)
+    emit(details(found), in_words(found), as_json=as_json)
+
+
+@run.command()
+@click.argument("id")
+@operator_option
+@json_option
+def watch(id: str, operator: Path, as_json: bool) -> None:
+    """Follow a run until it ends; exit 0 if it finished. With --json, one object per line."""
+    _follow(operator, id, as_json)
+
+
+def _change(action: str, text: str) -> None:
+    @run.command(action, help=text)
+    @click.argument("id")
+    @click.option("--yes", is_flag=True, help="Do not ask.")
+    @operator_option
+    @json_option
+    def command(id: str, yes: bool, operator: Path, as_json: bool) -> None:
+        from ...protos.v1 import operations_pb2
+
+        if action == "stop" and not yes:
+            click.confirm(f"run {id} will end for good, keeping its last model. Stop it?", abort=True, err=True)
+        request = operations_pb2.ChangeRunRequest(run=id, action=action)
+        changed = ask_server(operator, lambda stub: stub.ChangeRun(request))
+        emit(summary(changed), f"run {changed.id} is {changed.state}", as_json=as_json)
+
+
+_change("pause", "Advance no further; work in progress at the sites is still accepted.")
+_change("resume", "Go on where a paused run was left.")
+_change("stop", "End a run for good; its last model stays.")
+
+
+@run.command()
+@click.argument("id")
+@click.argument("which", type=click.Choice(["last", "best", "initial"]), default="last")
+@click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default=Path("model.safetensors"))
+@operator_option
+@json_option
+def fetch(id: str, which: str, path: Path, operator: Path, as_json: bool) -> None:
+    """Download a run's last, best or initial model as a safetensors file."""
+    from ...protos.v1 import operations_pb2
+    from ..operator import fetch as download
+
+    async def fetch_with_run(stub: Any) -> tuple[Any, str]:
+        return await stub.ShowRun(operations_pb2.RunRequest(run=id)), await download(stub, id, which, path)
+
+    found, sha256 = ask_server(operator, fetch_with_run)
+    notices = [notice for notice in found.notices if which == "best" and notice.code.startswith("metric_")]
+    _emit_with_notices({"path": str(path), "sha256": sha256}, f"{path}: {which} model {sha256}", notices, as_json)
+
+
+@run.command()
+@click.argument("id")
+@click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default=Path("report.html"))
+@operator_option
+def report(id: str, path: Path, operator: Path) -> None:
+    """Write one self-contained HTML page about a run."""
+    from ...core.files import write
+    from .report import render
+
+    write(path, render(details(_show(operator, id))))
+    echo(str(path))
+
+
+def _emit_with_notices(data: dict[str, Any], text: str, notices: Iterable[Any], as_json: bool) -> None:
+    described = describe_notices(notices)
+    emit(data | {"notices": described}, text, as_json=as_json)
+    if not as_json:
+        for notice in described:
+            echo(format_notice(notice), err=True)
+
+
+def _show(operator: Path, id: str) -> Any:
+    from ..operator import show as ask_for
+
+    return ask_server(operator, lambda stub: ask_for(stub, id))
+
+
+def _follow(operator: Path, id: str, as_json: bool) -> None:
+    from ...protos.v1 import operations_pb2
+
+    async def following(stub: Any) -> Any:
+        last = None
+        shown: set[str] = set()
+        refusals = RefusalFilter()
+        async for event in stub.WatchRun(operations_pb2.RunRequest(run=id)):
+            last = event.run
+            notices = describe_notices(notice for notice in last.notices if notice.code not in shown)
+            shown.update(notice.code for notice in last.notices)
+            if as_json:
+                echo(json.dumps(event_details(event) | {"notices": notices}))
+                continue
+            detail = refusals.shorten(event.name, event.site, event.detail)
+            if event.name != "notice_recorded" and detail is not None:
+                event.detail = detail
+                echo(event_line(event))
+            for notice in notices:
+                echo(format_notice(notice))
+        return last
+
+    last = ask_server(operator, following)
+    if last.state in ("failed", "stopped"):
+        raise RoundFailed(f"run {last.id} {last.state}: {last.reason}")
+    if last.state != "finished":
+        raise ConnectionFailed(
+            f"the server ended the watch while run {last.id} was {last.state}",
+            hint=f"it goes on after the server's restart: 'foedus run watch {last.id}'",
+        )

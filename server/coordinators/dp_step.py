@@ -1,0 +1,137 @@
+"""From a round's updates to the next model where each site is protected: clipped, added up, noised once.
+
+Shape suffix: N updates.
+
+What a secure sum costs each site where the sites themselves have added noise.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from ...aggregators.compute.engine import squared_norms
+from ...aggregators.decision import WeightedSum
+from ...modelfile import ModelFile
+from ...plan import Plan, SitePrivacy
+from ...privacy.accounting.renyi import epsilon
+from ...privacy.accounting.run_account import account_after, read_account, within_budget
+from ...privacy.analytics.sessions import DELTA
+from ...privacy.mechanisms.central_dp import (
+    deviation_of_mean,
+    events_of_round,
+    expected_sites,
+    noise_in_round,
+    noise_needed_after,
+    rounds_within_budget,
+)
+from ...privacy.mechanisms.clipped_mean import MeanNoise, clipped_weights, next_clip_norm
+from ...privacy.mechanisms.gaussian import fresh_secret
+from ...privacy.secagg.client.dp_events import release
+from ...privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
+from ...privacy.secagg.parameters.groups import group_sessions
+from ..federation import Federation
+from ..model_update.combine import Step, step_model, trainable_rows
+from ..model_update.update_file import UpdateFile
+from ..optimizers import optimizer_for
+from ..storage.noise import accounts, noise_secrets
+from ..storage.records import Judgement, NoisedRelease, Participation, Round, Run
+
+
+@dataclass(frozen=True, slots=True)
+class Protected:
+    """A round of a plan that protects each site, with what the records say of it: the same after every restart.
+
+    Attributes:
+        plan, privacy: the run's.
+        round: its number.
+        clip_norm: of this round's updates.
+        secrets: of this round's noise, and of that in its sum from before, by their rounds.
+        accounts: of the rounds before.
+    """
+
+    plan: Plan
+    privacy: SitePrivacy
+    round: int
+    clip_norm: float
+    secrets: Mapping[int, bytes] = field(repr=False)
+    accounts: tuple[str, ...]
+
+    def noise(self, longest: float, num_coordinates: int) -> MeanNoise:
+        """The round's noise, for a mean to which no site adds more than ``longest`` over how many are expected."""
+        in_sum = noise_in_round(self.privacy, self.round)
+        made_of = tuple((self.secrets[number], sign) for number, sign in in_sum.items())
+        return MeanNoise(deviation_of_mean(self.plan, longest, num_coordinates), made_of)
+
+    def release(self, clip_norm: float) -> NoisedRelease:
+        """What is recorded with the round's model; ``clip_norm`` is the next round's. May take seconds."""
+        before, privacy = map(read_account, self.accounts), self.privacy
+        account = account_after(before, events_of_round(self.plan, self.round), privacy.delta)
+        left = rounds_within_budget(self.plan) - len(self.accounts) - 1
+        if privacy.target_epsilon is not None:
+            account = within_budget(account, privacy.target_epsilon, left)
+        return NoisedRelease(account.written(), clip_norm, noise_needed_after(privacy, self.round), last=left == 0)
+
+
+def new_noise_secret(run: Run) -> bytes | None:
+    """What the noise of a round that is closed now is to be made of; None where the server adds none."""
+    return fresh_secret() if run.plan.site_privacy else None
+
+
+def protected(fed: Federation, run: Run, round: Round) -> Protected | None:
+    """A closed round whose sum the server is to noise; None for any other."""
+    privacy, store = run.plan.site_privacy, fed.rounds.store
+    if privacy is None:
+        return None
+    before = fed.rounds.find(run.id, round.number - 1)
+    clip_norm = (before and before.next_clip_norm) or privacy.clip_norm
+    return Protected(
+        run.plan, privacy, round.number, clip_norm, noise_secrets(store, run.id), tuple(accounts(store, run.id))
+    )
+
+
+def step_with_noise(
+    fed: Federation, run: Run, round: Round, parts: list[tuple[int, Participation]], given: Protected
+) -> tuple[dict[str, Judgement], Step, NoisedRelease]:
+    """Combine the updates, of which there may be none; to be called in a thread.
+
+    Buffers and counters stay as they are. Called again with what is recorded, it writes the same model.
+
+    Raises:
+        FoedusError: as ``step_model``.
+    """
+    model, expected = ModelFile.open(fed.blobs.path(round.base_sha256)), expected_sites(run.plan)
+    updates = [UpdateFile.open(fed.inbox.update(run.id, number, p.site), model.layout) for number, p in parts]
+    norms_N = np.sqrt(squared_norms(trainable_rows(updates, model.layout), workers=fed.workers))
+    attempt = secrets.token_hex(4)  # an interrupted attempt's thread may still be writing
+    step = step_model(
+        model,
+        updates,
+        WeightedSum(clipped_weights(norms_N, given.clip_norm, expected)),
+        optimizer_for(run.plan.server_optimizer),
+        fed.blobs.path(round.base_optimizer_sha256) if round.base_optimizer_sha256 else None,
+        out=fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-model"),
+        state_out=fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-state"),
+        beside=WeightedSum(np.zeros(len(updates))),
+        buffers="local",
+        noise=given.noise(given.clip_norm, model.layout.num_trainable),
+        workers=fed.workers,
+    )
+    moved = next_clip_norm(given.privacy, norms_N, given.clip_norm, expected, given.secrets[round.number])
+    return {p.site: Judgement(number, 1 / expected, None) for number, p in parts}, step, given.release(moved)
+
+
+def release_of_sum(fed: Federation, session: SessionDescriptor) -> NoisedRelease | None:
+    """What is recorded with a round whose sum was opened, or may have been; None where its updates have no noise.
+
+    Of groups that of the site which it costs the most.
+    """
+    if session.noise is Noise.NONE:
+        return None
+    sums = group_sessions(session) if session.mode is Mode.GROUPS else (session,)
+    costliest = max({release(one) for one in sums}, key=lambda event: epsilon([event], DELTA))
+    before = map(read_account, accounts(fed.rounds.store, session.run))
+    return NoisedRelease(account_after(before, (costliest,), DELTA).written())

@@ -1,0 +1,79 @@
+"""From a round's updates to the next model where the server sees each of them: the rule decides, whatever their age."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from ...aggregators.registry import aggregator_for
+from ...modelfile import ModelFile
+from ..federation import Federation
+from ..model_update.combine import Step
+from ..model_update.fedasync import towards
+from ..model_update.selection import draw_seed, judgements
+from ..model_update.staleness import discount
+from ..model_update.step import States, judged_step
+from ..model_update.update_file import UpdateFile
+from ..optimizers import optimizer_for
+from ..storage.records import Judgement, Participation, Round, Run
+
+
+def plain_step(
+    fed: Federation,
+    run: Run,
+    round: Round,
+    parts: Sequence[tuple[int, Participation]],
+    num_worthless: int,
+    bases: Mapping[int, str],
+) -> tuple[dict[str, Judgement], Step]:
+    """What the rule makes of each site's update, and the files of the next model.
+
+    Args:
+        fed: the server's state.
+        run: which.
+        round: the one that ends with this model.
+        parts: the updates that count, each with the round that it was made in, by site name.
+        num_worthless: how many more came that were refused on arrival.
+        bases: the digest of the model that each of those rounds began with, by its number.
+
+    Raises:
+        FoedusError: as ``judged_step``.
+    """
+    plan, buffer = run.plan.aggregator, run.plan.buffer
+    aggregator = aggregator_for(plan)
+    model = ModelFile.open(fed.blobs.path(round.base_sha256))
+    attempt = secrets.token_hex(4)  # an interrupted attempt's thread may still be writing
+
+    def blob(sha256: str | None) -> Path | None:
+        return fed.blobs.path(sha256) if sha256 else None
+
+    def scratch(name: str) -> Path:
+        return fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-{name}")
+
+    updates = {p.site: UpdateFile.open(fed.inbox.update(run.id, number, p.site), model.layout) for number, p in parts}
+    discounts = {p.site: discount(buffer, round.number - number) for number, p in parts}
+    mixed: dict[str, UpdateFile] = {}
+    try:
+        for number, p in parts if buffer is not None and buffer.algorithm == "fedasync" else ():
+            base = ModelFile.open(fed.blobs.path(bases[number]))
+            mixed[p.site] = towards(updates[p.site], base, model, discounts[p.site], scratch(f"from-{p.site}"))
+        made = judged_step(
+            model,
+            mixed or updates,
+            {p.site: p.num_examples for _, p in parts},
+            aggregator,
+            optimizer_for(run.plan.server_optimizer),
+            States(blob(round.base_optimizer_sha256), blob(round.base_aggregator_sha256)),
+            scratch,
+            seed=draw_seed(run.id, round.number, [p.sha256 or "" for _, p in parts]),
+            num_worthless=num_worthless,
+            reference_site=plan.reference,
+            buffers=plan.buffers,
+            discounts=discounts,
+            workers=fed.workers,
+        )
+    finally:
+        for update in mixed.values():
+            update.path.unlink(missing_ok=True)
+    return judgements(aggregator, parts, made.hearing, made.decision), made.step

@@ -1,0 +1,91 @@
+"""Compare a securely aggregated round with those of other runs that started from the same model.
+
+Sites that allow plain updates repeat a start freely. If they do so without a site of the earlier sum, the difference
+of the two sums approximates that site's update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from ...errors import RoundFailed
+from ...protos.messages import Phase, Work
+from ..federation import Federation
+from ..notices import record_notice
+from ..storage.records import Notice, Round, Run, Verdict
+
+
+def warn_of_repeated_start(fed: Federation, run: Run) -> None:
+    """Record a warning if another run has securely aggregated updates of this run's initial model."""
+    earlier = fed.participations.find_masked_cohorts(run.initial_sha256, except_run=run.id)
+    if run.plan.protection == "none":
+        for work, sites in earlier.items():
+            if strict := sites - fed.participations.find_allowing_repeats(work):
+                text = (
+                    f"Run {work.run} aggregated updates of this initial model, with strict limits at "
+                    f"{', '.join(sorted(strict))}. Plain updates of the other sites can be subtracted from that sum."
+                )
+                record_notice(fed, run.id, Notice("secagg_repeated_start", text))
+    elif earlier:
+        text = (
+            f"Run {list(earlier)[-1].run} also aggregated updates of this initial model. If the participants, weights "
+            "or clipping differ, the server can subtract the sums and estimate a single site's update. Sites that "
+            "require protection refuse unless their policy has secure.repeat_starts."
+        )
+        record_notice(fed, run.id, Notice("secagg_repeated_start", text))
+
+
+def warn_of_changed_cohort(fed: Federation, round: Round, summed: Collection[str]) -> None:
+    """Record which sites are exposed if the first sum of a run differs from an earlier one by one or two sites."""
+    if round.number != 1:
+        return
+    for work, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
+        if 0 < len(changed := sites ^ set(summed)) <= 2:
+            text = (
+                f"This sum and that of run {work.run} start from the same model and differ only by "
+                f"{', '.join(sorted(changed))}. Their difference lets the server estimate those updates."
+            )
+            record_notice(fed, round.run, Notice("secagg_cohort_changed", text), round.number)
+
+
+def require_no_repeat_refused(fed: Federation, round: Round) -> None:
+    """End the run if a site refuses to repeat a start while others of its earlier sum would go on.
+
+    Raises:
+        RoundFailed: going on would expose the update of the site that refused.
+    """
+    parts = fed.participations.in_phase(round.run, round.number, Phase.TRAIN)
+    refused = {p.site for p in parts if p.verdict is Verdict.REFUSED and "model-reused" in p.reason}
+    if not refused:
+        return
+    willing = {p.site for p in parts if p.verdict in (Verdict.ASKED, Verdict.ACCEPTED)}
+    for work, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
+        if sites & refused and sites & willing:
+            raise RoundFailed(
+                f"{', '.join(sorted(sites & refused))} refused to train again from a model of run {work.run} "
+                "(model-reused), and a sum of the other sites would reveal their earlier updates by subtraction: "
+                "start from another model, or ask them about secure.repeat_starts"
+            )
+
+
+def require_no_strict_site_exposed(fed: Federation, round: Round, uploaded: frozenset[str]) -> None:
+    """End the run before unmasking if a site with strict limits is in only one of two overlapping sums of a model.
+
+    The size of the difference does not matter, because further repeats could narrow it down. Where all sites in the
+    overlap have strict limits, they have checked the repeat themselves.
+
+    Raises:
+        RoundFailed: the difference of the sums would contain such a site's update.
+    """
+    records = fed.participations
+    allowing = records.find_allowing_repeats(Work(round.run, round.number, Phase.TRAIN))
+    for work, sites in records.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
+        missing, added = sites - uploaded - records.find_allowing_repeats(work), uploaded - sites - allowing
+        if sites & allowing and (exposed := missing | added):
+            reason = (
+                f"the difference between this sum and that of run {work.run}, from the same model, could reveal the "
+                f"update of {', '.join(sorted(exposed))} (strict limits, or not upgraded at the time): use the "
+                "participants of that run, or start from another model"
+            )
+            fed.rounds.fail(round.run, round.number, reason)
+            raise RoundFailed(reason)

@@ -1,0 +1,1 @@
+"""The gossip coordinator and the relay for site-to-site messages."""

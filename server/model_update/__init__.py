@@ -1,0 +1,1 @@
+"""Computation of the next global model: updates, aggregation rule, server optimizer."""

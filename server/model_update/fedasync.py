@@ -1,0 +1,63 @@
+"""What leads from the newest model to the one that a site has trained, perhaps from an earlier (FedAsync).
+
+Shape suffix: C the values of a block.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from ...core.files import read_exactly, replacing
+from ...layout import Role
+from ...modelfile import ModelFile
+from .update_file import FLOAT_BYTES, UpdateFile
+
+BLOCK_VALUES = 1 << 18
+COUNTER_BYTES = 8
+
+
+def towards(update: UpdateFile, base: ModelFile, newest: ModelFile, share: float, out: Path) -> UpdateFile:
+    """The update that, scaled by α_t = ``share``, makes w ← (1 − α_t) w + α_t w_k (Xie et al. 2019, algorithm 1).
+
+    No optimizer scales floating buffers, so that they are mixed here. Counters are as they came.
+
+    Args:
+        update: what the site has sent, the difference to ``base`` above all.
+        base: the model that it trained from.
+        newest: the model that is to move.
+        share: α_t.
+        out: where the new update appears, whole or not at all.
+
+    Raises:
+        Corrupt: a file is cut short.
+        StoreError: one could not be read or written.
+    """
+    layout = update.layout
+    with replacing(out, durable=False) as file:
+        for start in range(0, layout.num_trainable, BLOCK_VALUES):
+            size = min(BLOCK_VALUES, layout.num_trainable - start)
+            trained_C = _floats(base, Role.TRAINABLE, start, size) + _read(update.path, 0, start, size)
+            file.write((trained_C - _floats(newest, Role.TRAINABLE, start, size)).astype("<f4").data)
+        for start in range(0, layout.num_buffers, BLOCK_VALUES):
+            size = min(BLOCK_VALUES, layout.num_buffers - start)
+            own_C = _floats(newest, Role.BUFFER, start, size)
+            mixed_C = own_C + share * (_read(update.path, update.buffers_offset, start, size) - own_C)
+            file.write(mixed_C.astype("<f4").data)
+        counters = bytearray(COUNTER_BYTES * layout.num_counters)
+        read_exactly(update.path, update.counters_offset, memoryview(counters))
+        file.write(counters)
+    return UpdateFile(out, layout)
+
+
+def _floats(model: ModelFile, role: Role, start: int, size: int) -> npt.NDArray[np.float64]:
+    offset, _ = model.window(role)
+    return _read(model.path, offset, start, size)
+
+
+def _read(path: Path, offset: int, start: int, size: int) -> npt.NDArray[np.float64]:
+    block_C = np.empty(size, "<f4")
+    read_exactly(path, offset + FLOAT_BYTES * start, block_C.data.cast("B"))
+    return block_C.astype(np.float64)

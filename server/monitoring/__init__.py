@@ -1,0 +1,1 @@
+"""Run events, Prometheus metrics and health checks."""

@@ -1,0 +1,1 @@
+"""Statements and warnings about a run, derived from its plan and results."""

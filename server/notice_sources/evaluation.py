@@ -1,0 +1,74 @@
+"""Validation and notices for a plan's evaluation settings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from ...core.metric_direction import infer_goal, needs_whole_dataset
+from ...errors import ConfigError
+from ...plan import Plan
+from ..storage.records import Notice
+
+
+def validate_evaluation(plan: Plan) -> None:
+    """Raise ConfigError if the plan's coordinator cannot protect evaluation as asked."""
+    if plan.evaluation.protected and plan.gossip is not None:
+        raise ConfigError(
+            "gossip runs support neither evaluation.privacy nor evaluation.protection",
+            hint="remove them, and set evaluation.every = 0 if no exact metric may leave a site",
+        )
+
+
+def describe_evaluation(plan: Plan) -> Iterator[Notice]:
+    """Yield what evaluation reveals, if the plan protects anything."""
+    evaluation = plan.evaluation
+    if not evaluation.every:
+        return
+    if evaluation.privacy is not None:
+        yield from describe_private_metrics(plan)
+    elif plan.privacy is not None or plan.secure.noise != "none":
+        text = (
+            "Evaluation metrics are exact, so differential privacy does not cover the records that sites evaluate on. "
+            "Add [evaluation.privacy], or set evaluation.every = 0."
+        )
+        yield Notice("evaluation_exact", text)
+    if evaluation.protection == "none":
+        return
+    text = f"The server learns {', '.join(evaluation.pooled_metrics)} and the example counts only pooled over sites."
+    yield Notice("evaluation_masked", text, "info")
+    if plan.aggregator.name != "mean":
+        text = "Pooled metrics are means, not medians: one Byzantine site can choose the best model or meet the target."
+        yield Notice("evaluation_not_robust", text)
+
+
+def describe_private_metrics(plan: Plan) -> Iterator[Notice]:
+    """Yield how the metrics of private evaluation differ from exact ones."""
+    privacy = plan.evaluation.privacy
+    if privacy is None or not plan.evaluation.every:
+        return
+    bounds = ", ".join(f"{name} to [{low:g}, {high:g}]" for name, (low, high) in privacy.bounds.items())
+    text = f"Evaluation metrics are noisy means of per-example values, after clipping {bounds}."
+    yield Notice("evaluation_private", f"{text} Values outside the bounds bias the mean.", "info")
+    if names := ", ".join(filter(needs_whole_dataset, privacy.bounds)):
+        text = (
+            f"Private evaluation computes {names} on each example alone and averages the results, which is not the "
+            "value over the dataset (RMSE, for instance, becomes the mean absolute error). Release per-example means "
+            "such as squared error, log loss or the shares of true and false positives, and convert them afterwards."
+        )
+        yield Notice("evaluation_not_a_mean", text)
+
+
+def check_bounds(plan: Plan, metrics: Mapping[str, float]) -> Iterator[Notice]:
+    """Warn of losses and errors in the upper half of their bounds, where they lie if most values are clipped."""
+    bounds = plan.evaluation.privacy.bounds if plan.evaluation.privacy else {}
+    suspects = [
+        f"{name} is {metrics[name]:.4g} with bounds [{low:g}, {high:g}]"
+        for name, (low, high) in bounds.items()
+        if infer_goal(name) == "min" and metrics.get(name, low) > (low + high) / 2
+    ]
+    if suspects:
+        text = (
+            f"Clipping may have lowered the evaluation metrics: {', '.join(suspects)}. "
+            "Widen evaluation.privacy.bounds if single examples can exceed them."
+        )
+        yield Notice("evaluation_near_bound", text)

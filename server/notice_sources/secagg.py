@@ -1,0 +1,77 @@
+"""Run notices that state what secure aggregation protects and what it does not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ...plan import DEFAULT_MIN_SITES, Plan
+from ...privacy.secagg.planning.session import weighs_examples
+from ...privacy.secagg.protocol.share_sizes import UNEQUAL_RULES
+from ..storage.records import Notice
+
+_VISIBLE = {
+    "masks": "their sum over at least {n} sites",
+    "groups": "one sum for each group of at least {n} sites",
+    "sketch": "their approximate norms and pairwise distances, and the sum of at least {n} selected updates",
+    "shares": "their exact norms and pairwise distances, and sums of at least {n} selected updates",
+}
+
+
+def describe_protection(plan: Plan) -> Iterator[Notice]:
+    """Yield the guarantees and limits of a plan's secure aggregation mode."""
+    if plan.protection == "none":
+        return
+    fewest = plan.secure.min_sites
+    colluders = "a fifth (rounded up)" if plan.secure.colluders is None else plan.secure.colluders
+    yield Notice(
+        "secagg_protected",
+        f"Secure aggregation hides the sites' individual updates. The server sees "
+        f"{_VISIBLE[plan.protection].format(n=fewest)}. Up to {colluders} of a round's sites may collude with it.",
+        "info",
+    )
+    visible = ["the aggregate and the models", "who took part", "each site's step count"]
+    if weighs_examples(plan):
+        visible.append("one site's update if all others have equal or capped example counts (see aggregator.weighting)")
+    if plan.privacy is not None and plan.privacy.unit == "example":
+        visible.append("each site's training set size, which the ε that it reports can reveal")
+    if plan.evaluation.every and plan.evaluation.protection == "none":
+        kind = "noised" if plan.evaluation.privacy else "exact"
+        visible.append(f"each site's {kind} evaluation metrics (see evaluation.protection)")
+    yield Notice(
+        "secagg_not_protected",
+        f"Secure aggregation does not hide: {'; '.join(visible)}; an update that dominates the sum; the difference "
+        "between sums over different sites. A site with the default policy trusts the server to follow the protocol: "
+        "it also accepts plain runs and repeated starts and, without a pinned roster key, does not verify the roster.",
+        "info",
+    )
+    if plan.protection == "shares" and plan.aggregator.name in UNEQUAL_RULES:
+        text = f"The rule {plan.aggregator.name} weights updates unequally, which can reveal one exactly to the server."
+        yield Notice("secagg_unequal_weights", text)
+    if fewest < DEFAULT_MIN_SITES:
+        yield Notice(
+            "secagg_small_cohort",
+            f"A sum may have only {fewest} sites, and then any {fewest - 1} of them can compute the remaining site's "
+            f"update. By default, sites that require protection refuse sums of fewer than {DEFAULT_MIN_SITES}.",
+        )
+    if plan.buffer is not None:
+        yield Notice(
+            "secagg_mixed_models",
+            "Asynchronous updates start from different models, so a malicious server could choose models that isolate "
+            "one update. Staleness weights are evened out so that no update dominates; with three or four sites "
+            "they are equal by default.",
+        )
+
+
+def describe_cohort_changes(submitted: Plan, accepted: Plan) -> Iterator[Notice]:
+    """Yield a warning that lists the cohort and buffer settings changed to make masking possible."""
+    tables = {"cohort", "buffer"}
+    before, after = submitted.model_dump(include=tables), accepted.model_dump(include=tables)
+    changes = [
+        f"{table}.{key} from {before[table][key] or 'unset'} to {value}"
+        for table, values in after.items()
+        for key, value in (values or {}).items()
+        if value != before[table][key]
+    ]
+    if changes:
+        text = f"A masked sum needs at least three sites in the same round. Changed {', '.join(changes)}."
+        yield Notice("secagg_plan_adjusted", text)

@@ -1,0 +1,1 @@
+"""Building blocks of a round: site sampling, assignments, uploads, evaluation and stopping."""

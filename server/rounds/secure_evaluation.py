@@ -1,0 +1,145 @@
+"""Pool evaluation metrics through the integer secure aggregation of federated analytics.
+
+Sites first evaluate, keep the result and report that they are ready. One session among the ready sites then sums the
+results. The session is recorded message by message, so a restarted server continues it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterator
+
+from ...errors import ConfigError, SecureSumFailed
+from ...plan import DEFAULT_MIN_SITES
+from ...privacy.evaluation import decode_metrics, session_fields
+from ...privacy.secagg.crypto.prg import Suite
+from ...privacy.secagg.crypto.signing import site_id
+from ...privacy.secagg.parameters.descriptor import NUM_DEADLINES, SessionDescriptor
+from ...privacy.secagg.planning.session import colluders_of, masked_terms
+from ...privacy.secagg.server.state_machine import SumCollection
+from ...privacy.secagg.server.unmasking import add_up, open_sum
+from ...protos.config_digest import evaluation_sha256
+from ...protos.messages import Outcome, Phase, Question, Release, Work
+from ..federation import Federation
+from ..notices import record_notice
+from ..secagg.sessions import Session
+from ..secagg.state import as_it_is
+from ..storage.records import ALIVE, Notice, Round, Run, Verdict
+from .assignments import assignment
+from .secagg_phases import collect_answers, lead
+
+MAX_ATTEMPTS = 2
+
+
+async def pool_metrics(fed: Federation, run: Run, round: Round) -> dict[str, float]:
+    """Return the means over the ready sites. If aggregation fails, record a warning and return no metrics."""
+    try:
+        return await _aggregate(fed, run, round)
+    except (SecureSumFailed, ConfigError) as error:
+        text = f"No evaluation metrics, because their secure aggregation failed: {error}"
+        record_notice(fed, run.id, Notice("evaluation_not_pooled", text), round.number)
+        return {}
+
+
+def close_session(fed: Federation, evaluation: Work) -> None:
+    """Erase an evaluation's session, if it has one, at the server and the sites."""
+    work = evaluation.pooling
+    if (session := fed.sums.find(work)) is not None:
+        fed.sums.forget(work.run, work.round)
+        for site in session.names.values():
+            fed.sessions.send(site, Release(work, Outcome.COUNTED))
+
+
+def list_open_requests(fed: Federation, site: str) -> Iterator[Question]:
+    """Yield the requests that a reconnecting site needs to continue its open sessions."""
+    for run in fed.runs.all(ALIVE):
+        for round in fed.rounds.committed(run.id) if run.plan.evaluation.protection != "none" else ():
+            work = Work(run.id, round.number, Phase.EVALUATE).pooling
+            if (session := fed.sums.find(work)) is not None and session.id_of(site) is not None:
+                yield _build_request(work, session)
+
+
+async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float]:
+    evaluation = Work(run.id, round.number, Phase.EVALUATE)
+    work = evaluation.pooling
+    session = fed.sums.find(work) or _open_session(fed, run, round, work, attempt=1)
+    while True:
+        silent: set[str] = set()
+        try:
+            session = await _run_phases(fed, run, evaluation, session, silent)
+            break
+        except SecureSumFailed as error:  # nothing was unmasked, so the remaining sites may try again
+            if session.attempt >= MAX_ATTEMPTS:
+                raise
+            blamed = {session.names[id] for id in error.blamed}
+            _exclude(fed, evaluation, _find_ready(fed, round) & (silent | blamed))
+            session = _open_session(fed, run, round, work, session.attempt + 1)
+    rows, state = fed.sums.words(work), as_it_is(session.state)
+    assert isinstance(state, SumCollection)  # noqa: S101  (integers are summed under masks)
+    total = await asyncio.to_thread(lambda: add_up(state.descriptor, open_sum(state), rows))
+    _exclude(fed, evaluation, _find_ready(fed, round) - session.masked)
+    return decode_metrics(total.sum_D, run.plan.evaluation.pooled_metrics)
+
+
+async def _run_phases(fed: Federation, run: Run, evaluation: Work, session: Session, silent: set[str]) -> Session:
+    """Lead one attempt through its last phase, adding the sites that miss a phase to ``silent``."""
+    work, seconds = evaluation.pooling, run.plan.cohort.deadline_seconds
+    for site in session.names.values():
+        fed.sessions.send(site, _build_request(work, session))
+
+    async def wait(session: Session) -> None:
+        asked = fed.participations.in_phase(run.id, evaluation.round, Phase.EVALUATE)
+        await collect_answers(fed, work, session, asked, silence_seconds=seconds, seconds=seconds)
+        silent.update(fed.sums.current(work).waiting)
+
+    return await lead(fed, work, let_go=lambda _: None, answers=wait)
+
+
+def _exclude(fed: Federation, evaluation: Work, sites: set[str]) -> None:
+    reason = "not in the secure aggregation of the metrics"
+    for site in sorted(sites):
+        fed.participations.settle(evaluation, site, Verdict.ABSENT, reason=reason)
+        fed.sessions.send(site, Release(evaluation.pooling, Outcome.LATE, reason))
+
+
+def _find_ready(fed: Federation, round: Round) -> set[str]:
+    parts = fed.participations.in_phase(round.run, round.number, Phase.EVALUATE)
+    return {part.site for part in parts if part.verdict is Verdict.ACCEPTED}
+
+
+def _build_request(work: Work, session: Session) -> Question:
+    return Question(work, session.descriptor.config_digest.hex(), session.descriptor.num_sites)
+
+
+def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: int) -> Session:
+    plan, roster, keys = run.plan, fed.rosters.latest(), fed.registry.signing_keys()
+    if roster is None:
+        raise ConfigError("there is no roster", hint="sign one with 'foedus roster sign'")
+    ready = {site_id(keys[site]) for site in _find_ready(fed, round) & keys.keys()} & roster.by_id.keys()
+    colluders = colluders_of(plan, len(ready))
+    least = max(plan.secure.min_sites, colluders + plan.secure.min_honest)
+    if len(ready) < least:
+        raise ConfigError(f"{len(ready)} sites in the roster have evaluated, and {least} are needed")
+    # Where the cohort is large enough, also meet the limits of sites that require protection.
+    terms = masked_terms(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
+    survivors = min(len(ready), terms.min_survivors)
+    request_sha256 = evaluation_sha256(assignment(fed, run, round, Phase.EVALUATE))
+    descriptor = SessionDescriptor(
+        suite=Suite.AES_256_CTR,
+        federation=roster.federation,
+        run=work.run,
+        round=work.round,
+        attempt=attempt,
+        roster_digest=roster.digest,
+        participants=tuple(sorted(ready)),
+        degree=terms.degree,
+        threshold=terms.threshold,
+        dropouts=terms.dropouts,
+        colluders=colluders,
+        min_sites=survivors,
+        min_survivors=survivors,
+        deadlines_seconds=(math.ceil(plan.cohort.deadline_seconds),) * NUM_DEADLINES,
+        **session_fields(plan.evaluation.pooled_metrics, request_sha256),
+    )
+    return fed.sums.open(work, attempt, descriptor, roster)

@@ -1,0 +1,1 @@
+"""Durable secure aggregation sessions at the server; ``privacy.secagg.server`` has the protocol."""

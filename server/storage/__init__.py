@@ -1,0 +1,1 @@
+"""The server's SQLite database and content-addressed files."""

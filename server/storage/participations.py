@@ -1,0 +1,241 @@
+"""Participations as the database remembers them: which sites were asked for what, and what became of it."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+
+from ...core.clock import Clock
+from ...errors import InvalidUpdate
+from ...protos.messages import Phase, UploadHeader, Work
+from .audit_log import append_event
+from .database import Store
+from .records import LEFT_OUT, Judgement, Participation, Verdict, participation_from
+
+_NONE: Mapping[str, int] = MappingProxyType({})
+
+
+@dataclass(frozen=True, slots=True)
+class ParticipationRecords:
+    """Queries over participations, and the named transaction that settles one; every change is journalled with it."""
+
+    store: Store
+    clock: Clock
+
+    def in_phase(self, run: str, round: int, phase: Phase) -> list[Participation]:
+        """Who was asked in a phase of a round and what became of it, by site name."""
+        rows = self.store.query(
+            "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? ORDER BY site", run, round, phase
+        )
+        return [participation_from(row) for row in rows]
+
+    def num_asked(self, work: Work) -> int:
+        """How many sites were asked for a piece of work."""
+        counted = "SELECT count(*) FROM participations WHERE run = ? AND round = ? AND phase = ?"
+        (row,) = self.store.query(counted, work.run, work.round, work.phase)
+        return int(row[0])
+
+    def asked_since(
+        self, first: Work, *, site: str | None = None, verdict: Verdict | None = None, combined_in: int | None = None
+    ) -> list[tuple[int, Participation]]:
+        """Who was asked for such work from its round on, each with the round's number; by that and the site's name.
+
+        Of one ``site`` alone, with one ``verdict``, or those whose update is in the model of round ``combined_in``.
+        """
+        wanted = {"run = ?": first.run, "round >= ?": first.round, "phase = ?": first.phase}
+        narrower = {"site = ?": site, "verdict = ?": verdict, "combined_in = ?": combined_in}
+        wanted |= {condition: value for condition, value in narrower.items() if value is not None}
+        sql = f"SELECT * FROM participations WHERE {' AND '.join(wanted)} ORDER BY round, site"  # noqa: S608
+        return [(row["round"], participation_from(row)) for row in self.store.query(sql, *wanted.values())]
+
+    def last_asked(self, first: Work) -> dict[str, tuple[int, int]]:
+        """When each site was asked for such work last, from its round on: the round, and the site's clock."""
+        rows = self.store.query(
+            "SELECT site, max(round) AS round, clock FROM participations "  # SQLite: the clock is that of this round
+            "WHERE run = ? AND round >= ? AND phase = ? GROUP BY site",
+            first.run,
+            first.round,
+            first.phase,
+        )
+        return {row["site"]: (row["round"], row["clock"]) for row in rows}
+
+    def find(self, work: Work, site: str) -> Participation | None:
+        """One site's part in a piece of work, or None if it was never asked."""
+        rows = self.store.query(
+            "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? AND site = ?",
+            work.run,
+            work.round,
+            work.phase,
+            site,
+        )
+        return participation_from(rows[0]) if rows else None
+
+    def took_part(self, run: str, site: str) -> bool:
+        """Whether a site was ever asked for anything in a run."""
+        return bool(self.store.query("SELECT 1 FROM participations WHERE run = ? AND site = ? LIMIT 1", run, site))
+
+    def worthless(self, run: str, number: int) -> list[str]:
+        """The sites whose update was refused for its values before a round closed, and after the one before it had."""
+        rows = self.store.query(
+            "SELECT DISTINCT site FROM participations WHERE run = ? AND combined_in = ? AND phase = 'train' "
+            "AND verdict = 'rejected' AND code = ? ORDER BY site",
+            run,
+            number,
+            InvalidUpdate.__name__,
+        )
+        return [row["site"] for row in rows]
+
+    def counted_in(self, run: str, rounds: range) -> set[str]:
+        """The sites with an accepted update in any of some rounds of a run, one after the other."""
+        rows = self.store.query(
+            "SELECT DISTINCT site FROM participations WHERE run = ? AND round >= ? AND round < ? AND phase = 'train' "
+            "AND verdict = 'accepted'",
+            run,
+            rounds.start,
+            rounds.stop,
+        )
+        return {row["site"] for row in rows}
+
+    def find_masked_cohorts(self, base_sha256: str, *, except_run: str) -> dict[Work, set[str]]:
+        """Return the sites in each secure aggregate of a model that may have been unmasked, oldest first.
+
+        An attempt that failed, or that still awaits an update, has not been unmasked.
+        """
+        rows = self.store.query(
+            "SELECT r.run, r.number, p.site FROM rounds r "
+            "JOIN participations p ON p.run = r.run AND p.round = r.number "
+            "WHERE r.base_sha256 = ? AND r.run != ? AND r.protection != 'none' AND p.phase = 'train' "
+            "AND (p.verdict = 'accepted' OR p.summed) AND (r.state != 'collecting' OR r.reason = '' AND NOT EXISTS ("
+            "SELECT 1 FROM participations WHERE run = r.run AND round = r.number AND phase = 'train' "
+            "AND verdict = 'asked')) ORDER BY r.started",
+            base_sha256,
+            except_run,
+        )
+        cohorts: dict[Work, set[str]] = {}
+        for row in rows:
+            cohorts.setdefault(Work(row["run"], row["number"], Phase.TRAIN), set()).add(row["site"])
+        return cohorts
+
+    def find_allowing_repeats(self, work: Work) -> set[str]:
+        """Return the sites whose upload allowed other cohorts to start from the same model."""
+        sql = "SELECT site FROM participations WHERE run = ? AND round = ? AND phase = ? AND allows_repeats"
+        return {row["site"] for row in self.store.query(sql, work.run, work.round, work.phase)}
+
+    def settle(
+        self,
+        work: Work,
+        site: str,
+        verdict: Verdict,
+        *,
+        code: str = "",
+        reason: str = "",
+        num_examples: int = 0,
+        metrics: Mapping[str, float] | None = None,
+        sha256: str | None = None,
+        seal: str = "",
+        upload: UploadHeader | None = None,
+    ) -> None:
+        """Record what became of a site that was asked (or, for late updates, had been absent).
+
+        ``sha256`` names what it has made, where that stays at the site, and ``seal`` ends its ledger of that.
+        """
+        if upload is not None:
+            num_examples, metrics, sha256 = upload.num_examples, upload.metrics, upload.sha256
+        with self.store.transaction(f"recording {site} in {work}") as db:
+            db.execute(
+                "UPDATE participations SET verdict = ?, code = ?, reason = ?, num_examples = ?, num_steps = ?, "
+                "sha256 = ?, metrics = ?, seal = ?, allows_repeats = coalesce(?, allows_repeats) "
+                "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
+                (
+                    verdict,
+                    code,
+                    reason,
+                    num_examples,
+                    upload.num_steps if upload else 0,
+                    sha256,
+                    json.dumps(dict(metrics or {})),
+                    seal,
+                    upload.allows_repeats if upload else None,
+                    work.run,
+                    work.round,
+                    work.phase,
+                    site,
+                ),
+            )
+            append_event(
+                db,
+                self.clock.now(),
+                f"work_{verdict}",
+                {"run": work.run, "round": work.round, "phase": work.phase, "site": site, "code": code},
+            )
+
+
+def ask(db: sqlite3.Connection, work: Work, cohort: Iterable[str], clocks: Mapping[str, int] = _NONE) -> None:
+    """Record who is asked, inside the transaction of what asks them; who was asked before stays as it is."""
+    db.executemany(
+        "INSERT INTO participations "
+        "(run, round, phase, site, verdict, code, reason, num_examples, num_steps, metrics, clock) "
+        "VALUES (?, ?, ?, ?, 'asked', '', '', 0, 0, '{}', ?) ON CONFLICT DO NOTHING",
+        [(work.run, work.round, work.phase, site, clocks.get(site, 0)) for site in cohort],
+    )
+
+
+def mark_absent(db: sqlite3.Connection, work: Work, absent: Mapping[str, str], code: str = "") -> None:
+    """Record why each of those who were asked, and have not answered, is absent; inside the transaction of a close."""
+    db.executemany(
+        "UPDATE participations SET verdict = 'absent', code = ?, reason = ? "
+        "WHERE run = ? AND round = ? AND phase = ? AND site = ? AND verdict = 'asked'",
+        [(code, reason, work.run, work.round, work.phase, site) for site, reason in absent.items()],
+    )
+
+
+def mark_combined(
+    db: sqlite3.Connection, run: str, number: int, updates: Iterable[tuple[int, str]], phase: Phase = Phase.TRAIN
+) -> None:
+    """Record the round in whose model updates from several rounds, each with its site, are; inside the transaction that
+    decides it."""
+    db.executemany(
+        "UPDATE participations SET combined_in = ? WHERE run = ? AND round = ? AND phase = ? AND site = ?",
+        [(number, run, origin, phase, site) for origin, site in updates],
+    )
+
+
+def mark_worthless(db: sqlite3.Connection, run: str, number: int) -> None:
+    """Record the round against which updates refused for their values count, whenever they began; inside its close."""
+    db.execute(
+        "UPDATE participations SET combined_in = ? WHERE run = ? AND phase = 'train' AND verdict = 'rejected' "
+        "AND code = ? AND combined_in IS NULL",
+        (number, run, InvalidUpdate.__name__),
+    )
+
+
+def mark_spent(
+    db: sqlite3.Connection, work: Work, code: str, reason: str, summed: Iterable[str], blamed: Iterable[str]
+) -> None:
+    """Record whose updates are in a sum that came to nothing, and who has spoilt it; inside the transaction of that."""
+    db.executemany(
+        "UPDATE participations SET summed = 1, code = ?, reason = ? "
+        "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
+        [(code, reason, work.run, work.round, work.phase, site) for site in summed],
+    )
+    db.executemany(
+        "UPDATE participations SET verdict = 'rejected', code = ?, reason = ? "
+        "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
+        [(code, reason, work.run, work.round, work.phase, site) for site in blamed],
+    )
+
+
+def record_judgements(db: sqlite3.Connection, run: str, judgements: Mapping[str, Judgement]) -> None:
+    """Record what the rule made of each update, inside the transaction that commits its round."""
+    db.executemany(
+        "UPDATE participations SET weight = ?, score = ? WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
+        [(judged.weight, judged.score, run, judged.round, site) for site, judged in judgements.items()],
+    )
+    db.executemany(
+        "UPDATE participations SET verdict = 'rejected', code = ?, reason = ? "
+        "WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
+        [(LEFT_OUT, judged.reason, run, judged.round, site) for site, judged in judgements.items() if judged.reason],
+    )

@@ -1,0 +1,159 @@
+"""Runs as the database remembers them.
+
+States are monotone and terminal ones final: every change names the states it may start from, in
+the same statement that makes it, so that a late writer can never undo a decision.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from ...core.clock import Clock
+from ...errors import RunStateError
+from ...plan import Plan
+from .audit_log import append_event
+from .database import Store
+from .noise import forget_secrets
+from .records import Notice, Run, RunState, run_from
+
+
+@dataclass(frozen=True, slots=True)
+class RunRecords:
+    """Queries and named transactions over runs; every change is journalled with it."""
+
+    store: Store
+    clock: Clock
+
+    def create(self, plan: Plan, initial_sha256: str, id: str = "") -> Run:
+        """Record a new run, queued; under an id of its own, unless one is given."""
+        id = id or secrets.token_hex(6)
+        with self.store.transaction("creating a run") as db:
+            db.execute(
+                "INSERT INTO runs VALUES (?, ?, 'queued', '', ?, ?, ?, NULL, NULL)",
+                (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256),
+            )
+            append_event(db, self.clock.now(), "run_created", {"run": id, "plan": plan.name})
+        return self.find(id)
+
+    def find(self, id: str) -> Run:
+        """The run with this id, or with this unique beginning of an id.
+
+        Raises:
+            NotFound: no run, or more than one, begins so.
+        """
+        return run_from(self.store.beginning_with(id, "runs", "run", "'foedus run ls' lists them"))
+
+    def all(self, states: Iterable[RunState] = RunState) -> list[Run]:
+        """All runs in these states, oldest first."""
+        wanted = tuple(states)
+        marks = ", ".join("?" * len(wanted))
+        query = f"SELECT * FROM runs WHERE state IN ({marks}) ORDER BY created, id"  # noqa: S608
+        return [run_from(row) for row in self.store.query(query, *wanted)]
+
+    def recent(self, number: int) -> list[Run]:
+        """The newest runs, newest first."""
+        rows = self.store.query("SELECT * FROM runs ORDER BY created DESC, id DESC LIMIT ?", number)
+        return [run_from(row) for row in rows]
+
+    def move(self, id: str, to: RunState, *, allowed: Iterable[RunState], reason: str = "") -> Run:
+        """Change a run's state, if its present state is among ``allowed``.
+
+        Raises:
+            RunStateError: it is in another state; nothing changed.
+        """
+        states = tuple(allowed)
+        marks = ", ".join("?" * len(states))
+        with self.store.transaction(f"setting run {id} to {to}") as db:
+            changed = db.execute(
+                f"UPDATE runs SET state = ?, reason = ? WHERE id = ? AND state IN ({marks})",  # noqa: S608
+                (to, reason, id, *states),
+            ).rowcount
+            if changed:
+                if to.terminal:
+                    forget_secrets(db, id)
+                append_event(db, self.clock.now(), f"run_{to}", {"run": id, "reason": reason})
+        run = self.find(id)
+        if not changed:
+            raise RunStateError(
+                f"run {id} is {run.state} and cannot become {to}", hint=f"that is possible from {', '.join(states)}"
+            )
+        return run
+
+    def explain(self, id: str, reason: str) -> None:
+        """Say what a run is waiting for, without changing its state."""
+        with self.store.transaction(f"explaining run {id}") as db:
+            db.execute("UPDATE runs SET reason = ? WHERE id = ? AND reason <> ?", (reason, id, reason))
+
+    def add_notice(self, id: str, notice: Notice, round: int) -> bool:
+        """Record that a notice occurred in a round, and return whether its code is new to the run."""
+        with self.store.transaction(f"recording a notice of run {id}") as db:
+            known = db.execute("SELECT 1 FROM notices WHERE run = ? AND code = ?", (id, notice.code)).fetchone()
+            db.execute(
+                "INSERT OR IGNORE INTO notices VALUES (?, ?, ?, ?, ?)",
+                (id, notice.code, round, notice.level, notice.text),
+            )
+        return known is None
+
+    def list_notices(self, id: str) -> list[Notice]:
+        """Return a run's recorded notices, one per code, oldest first."""
+        # SQLite takes the bare columns from the row that holds the minimum.
+        rows = self.store.query(
+            "SELECT code, text, level, min(round) AS first, sum(round > 0) FROM notices"
+            " WHERE run = ? GROUP BY code ORDER BY first, code",
+            id,
+        )
+        return [Notice(*row) for row in rows]
+
+    def list_metrics(self, id: str) -> list[str]:
+        """Return the names of the evaluation metrics reported in any round of a run."""
+        rows = self.store.query("SELECT DISTINCT key FROM rounds, json_each(evaluation_metrics) WHERE run = ?", id)
+        return [row["key"] for row in rows]
+
+    def list_maximised(self) -> list[Run]:
+        """Return the runs from schema 9 whose metric was maximised by default and that await ``correct_best``."""
+        rows = self.store.query("SELECT runs.* FROM runs JOIN maximised_runs ON run = id WHERE NOT corrected")
+        return [run_from(row) for row in rows]
+
+    def correct_best(self, id: str, best: tuple[str, float] | None) -> None:
+        """Replace such a run's best model and value, or confirm them with None. A replaced model's file is kept."""
+        with self.store.transaction(f"correcting the best model of run {id}") as db:
+            if best is None:
+                db.execute("DELETE FROM maximised_runs WHERE run = ?", (id,))
+                return
+            db.execute("UPDATE maximised_runs SET corrected = 1 WHERE run = ?", (id,))
+            db.execute("UPDATE runs SET best_sha256 = ?, best_value = ? WHERE id = ?", (*best, id))
+            append_event(db, self.clock.now(), "best_model_corrected", {"run": id, "model": best[0]})
+
+    def blobs_in_use(self) -> set[str]:
+        """Digests of the models and of the optimizers' and aggregators' states that any run still needs.
+
+        Sites of an asynchronous run may still have to fetch the model of an earlier round, and FedAsync needs that
+        of each update that is in no model yet.
+        """
+        rows = self.store.query(
+            """
+            SELECT initial_sha256 AS sha256 FROM runs UNION SELECT best_sha256 FROM runs
+            UNION SELECT best_sha256 FROM maximised_runs
+            UNION SELECT model_sha256 FROM rounds r WHERE number =
+                (SELECT max(number) FROM rounds WHERE run = r.run AND model_sha256 IS NOT NULL)
+            UNION SELECT optimizer_sha256 FROM rounds r WHERE number =
+                (SELECT max(number) FROM rounds WHERE run = r.run AND model_sha256 IS NOT NULL)
+            UNION SELECT aggregator_sha256 FROM rounds r WHERE number =
+                (SELECT max(number) FROM rounds WHERE run = r.run AND model_sha256 IS NOT NULL)
+            UNION SELECT model_sha256 FROM rounds JOIN runs ON runs.id = rounds.run
+                WHERE rounds.state = 'committed' AND runs.state IN ('queued', 'running', 'paused')
+            UNION SELECT base_sha256 FROM rounds WHERE state IN ('collecting', 'closed')
+            UNION SELECT base_aggregator_sha256 FROM rounds WHERE state IN ('collecting', 'closed')
+            UNION SELECT base_optimizer_sha256 FROM rounds WHERE state IN ('collecting', 'closed')
+            UNION SELECT base_sha256 FROM runs JOIN rounds ON rounds.run = runs.id
+                JOIN participations p ON p.run = runs.id AND p.round = rounds.number
+                WHERE runs.state IN ('queued', 'running', 'paused')
+                AND json_extract(plan_json, '$.coordinator') = 'asynchronous'
+                AND p.phase = iif(rounds.protection = 'none', 'train', 'prepare')
+                AND (p.verdict = 'asked' OR (p.verdict = 'accepted' AND (p.combined_in IS NULL OR p.combined_in IN
+                    (SELECT number FROM rounds WHERE run = runs.id AND state IN ('collecting', 'closed')))))
+            """
+        )
+        return {row["sha256"] for row in rows if row["sha256"]}

@@ -1,0 +1,1 @@
+"""The in-process round loop, which simulates training without networking or time."""

@@ -1,0 +1,126 @@
+"""The post between sites of one process: the same calls as over the network, and the same files, without a network."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from ...client_sdk.peers.transport import Arrival, Arrivals
+from ...core.files import sha256_file, storing
+from ...errors import AccessDenied, MessageTooLarge, NotFound, StaleRound
+from ...privacy.peers.envelopes import Exchange
+from ...privacy.peers.records import PeerCard, signed_card
+from ...privacy.secagg.crypto.keys import fresh_secret, public_key
+from ...privacy.secrets import Secret
+
+FEDERATION: Final = "simulated"
+
+Carry = Callable[[str, str, int], Awaitable[bool]]
+
+
+async def at_once(_sender: str, _receiver: str, _num_bytes: int) -> bool:
+    """Every parcel arrives, and takes no time."""
+    return True
+
+
+@dataclass(slots=True)
+class PostOffice:
+    """Where the sites of one simulation send and fetch.
+
+    Attributes:
+        folder: where what has arrived lies.
+        carry: takes as long as a parcel does from sender to receiver, given its size in bytes, and says whether it
+            arrives. One that is lost was sent as far as its sender knows.
+    """
+
+    folder: Path
+    carry: Carry = at_once
+    _posts: dict[str, SimulatedPost] = field(default_factory=dict)
+
+    def post(self, site: str) -> SimulatedPost:
+        """The post of a site; after a restart of the site the same, with what has arrived."""
+        if site not in self._posts:
+            self._posts[site] = SimulatedPost(self, site)
+        return self._posts[site]
+
+
+@dataclass(slots=True)
+class SimulatedPost:
+    """One site's ``Post``; ``signer`` is the key that signs for it."""
+
+    office: PostOffice
+    site: str
+    card: PeerCard = field(init=False)
+    signer: Ed25519PrivateKey = field(init=False)
+    _private: Secret = field(init=False)
+    _members: dict[Exchange, tuple[frozenset[str], int]] = field(default_factory=dict)
+    _arrivals: Arrivals = field(default_factory=Arrivals)
+
+    def __post_init__(self) -> None:
+        self.signer, self._private = Ed25519PrivateKey.generate(), fresh_secret()
+        keys = self.signer.public_key().public_bytes_raw(), public_key(self._private)
+        self.card = signed_card(self.signer, FEDERATION, PeerCard(self.site, 1, "", *keys))
+
+    def private_key(self, exchange_key: bytes) -> Secret:
+        """As ``Post``."""
+        if exchange_key != self.card.exchange_key:
+            raise NotFound(f"{self.site!r} has no such key")
+        return self._private
+
+    def expect(self, exchange: Exchange, members: Mapping[str, PeerCard], max_bytes: int) -> frozenset[str]:
+        """As ``Post``; everybody is believed."""
+        self._members[exchange] = frozenset(members), max_bytes
+        return frozenset(members)
+
+    async def send(self, exchange: Exchange, receiver: str, path: Path) -> None:
+        """As ``Post``; what the receiver does not expect yet waits for it."""
+        members, max_bytes = self._members.get(exchange, (frozenset(), 0))
+        if self._arrivals.is_over(exchange):
+            raise StaleRound(f"{exchange} is over")
+        if receiver not in members:
+            raise AccessDenied(f"{receiver!r} is in no exchange with {self.site!r} in {exchange}")
+        num_bytes = path.stat().st_size
+        if num_bytes > max_bytes:
+            raise MessageTooLarge(f"a parcel has {num_bytes} bytes, at most {max_bytes} are taken")
+        copy = self.office.folder / receiver / exchange.run / f"{exchange.round}.{exchange.attempt}" / self.site
+        with storing(f"sending {path}"):
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            sent = copy.with_name(f"{self.site}~{os.urandom(4).hex()}")
+            shutil.copyfile(path, sent)
+        if not await self.office.carry(self.site, receiver, num_bytes):
+            sent.unlink()
+            return
+        sent.replace(copy)
+        self.office.post(receiver).receive(Arrival(exchange, self.site, sha256_file(copy), copy))
+
+    async def send_again(self, exchange: Exchange, receiver: str, path: Path) -> None:
+        """As ``Post``."""
+        await self.send(exchange, receiver, path)
+
+    def receive(self, arrival: Arrival) -> None:
+        """Take what another site has sent, unless its round is over."""
+        if self._arrivals.is_over(arrival.exchange):
+            arrival.path.unlink()
+        else:
+            self._arrivals.add(arrival)
+
+    def arrived(self, exchange: Exchange) -> tuple[Arrival, ...]:
+        """As ``Post``."""
+        return self._arrivals.of(exchange)
+
+    def arrivals(self, exchange: Exchange) -> AsyncIterator[Arrival]:
+        """As ``Post``."""
+        return self._arrivals.follow(exchange)
+
+    def forget(self, run: str, through: int) -> None:
+        """As ``Post``."""
+        for arrival in self._arrivals.forget(run, through):
+            arrival.path.unlink(missing_ok=True)
+        for exchange in [known for known in self._members if self._arrivals.is_over(known)]:
+            del self._members[exchange]

@@ -1,0 +1,239 @@
+"""Strangers, other sites and the server lie to a site about other sites: it believes none of them."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import time
+from dataclasses import replace
+
+import grpc
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from foedus.client_sdk.home import Credentials as SiteCredentials
+from foedus.errors import (
+    AccessDenied,
+    CorruptTransfer,
+    MessageTooLarge,
+    NotFound,
+    PeerUntrusted,
+    ProtocolError,
+    ServerUnreachable,
+    SiteVeto,
+    StaleRound,
+)
+from foedus.privacy.peers.envelopes import Exchange, sealed, signed_label
+from foedus.privacy.peers.records import signed_card
+from foedus.privacy.pki import certificates as c
+from foedus.privacy.pki.anonymous import anonymous_certificate
+from foedus.privacy.pki.identity import Identity
+from foedus.protos.channel import CHANNEL_OPTIONS, SERVER_NAME
+from foedus.protos.status import from_rpc_error
+from foedus.protos.v1 import common_pb2, peers_pb2, peers_pb2_grpc
+from peer_sites import MAX_BYTES, connected, peer_trial
+
+CONTENT = b"a model" * 1000
+UNREACHABLE = (PeerUntrusted, ServerUnreachable)
+
+
+async def bring(address, credentials, messages, name="berlin.site.foedus"):
+    """Any messages on a stream of ``Deliver``; the replies. On a thread: see ``RawSite.send``."""
+
+    def blocking():
+        options = {**dict(CHANNEL_OPTIONS), "grpc.ssl_target_name_override": name}
+        secured = grpc.ssl_channel_credentials(
+            credentials.authority_pem, credentials.key_pem, credentials.certificate_pem
+        )
+        with grpc.secure_channel(address, secured, list(options.items())) as channel:
+            return list(peers_pb2_grpc.PeerExchangeStub(channel).Deliver(iter(messages), timeout=20))
+
+    try:
+        return await asyncio.to_thread(blocking)
+    except grpc.RpcError as error:
+        raise from_rpc_error(error) from None
+
+
+def parcel(exchange, sender, receiver, /, content=CONTENT, key=None, **changes):
+    """Label and chunk of a parcel that a site has sealed and signed, but for the changes; ``key`` signs instead."""
+    body = io.BytesIO()
+    source = io.BytesIO(content)
+    label = sealed(
+        source, len(content), body.write, exchange=exchange, sender=sender.post.card, receiver=receiver.post.card
+    )
+    label = signed_label(key or sender.home.signer(), replace(label, **changes))
+    return [
+        peers_pb2.ParcelMessage(label=label.to_bytes()),
+        peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=body.getvalue())),
+    ]
+
+
+async def test_strangers_are_not_let_in(tmp_path):
+    """Nobody is, who has no certificate of the federation as a site: not an operator, not the server itself."""
+    async with peer_trial(tmp_path, listening=("berlin",)) as trial, connected(trial.homes["berlin"]) as berlin:
+        address, local = berlin.post.card.address, trial.local
+        key, certificate = anonymous_certificate(time.time())
+        anonymous = SiteCredentials(local.authority, certificate, key)
+        other_key, other = c.new_authority("hearts", time.time(), 1000)
+        own = c.new_key_pem()
+        anna = Identity("hearts", "site", "anna")
+        forged = c.issue(other_key, other, c.new_request(own, "anna"), anna, time.time(), 99)
+        for stranger in (anonymous, SiteCredentials(local.authority, forged, own)):
+            with pytest.raises(UNREACHABLE):
+                await bring(address, stranger, [peers_pb2.ParcelMessage(label=b"?")])
+        for role in ("operator", "server"):
+            with pytest.raises((AccessDenied, *UNREACHABLE)):
+                await bring(address, local.certified(role, "anna"), [peers_pb2.ParcelMessage(label=b"?")])
+
+
+async def test_the_policy_is_asked_before_anything_is_read(tmp_path):
+    async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial:
+        home = trial.homes["berlin"]
+        home.policy.write_text(home.policy.read_text().replace('"*" = "any"', 'munich = "any"'))
+        async with connected(home) as berlin, connected(trial.homes["anna"]) as anna:
+            with pytest.raises(SiteVeto, match=r'"anna" = "any" under \[peers\]'):
+                await bring(berlin.post.card.address, trial.homes["anna"].credentials(), [])
+            exchange = await trial.exchange(anna, berlin)
+            (tmp_path / "state").write_bytes(CONTENT)
+            with pytest.raises(SiteVeto):
+                await anna.post.send(exchange, "berlin", tmp_path / "state")
+            with pytest.raises(AccessDenied, match="does not exchange models with this site"):
+                await berlin.post.send(exchange, "anna", tmp_path / "state")
+
+
+async def test_a_policy_may_name_the_key_with_which_a_site_signs(tmp_path):
+    async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial:
+        home, policies = trial.homes["berlin"], {}
+        async with connected(home) as berlin, connected(trial.homes["anna"]) as anna:
+            for key in (anna.post.card.id.hex(), "ab" * 16):
+                policies[key] = home.policy.read_text().replace('"*" = "any"', f'anna = "{key}"')
+            exchange = await trial.exchange(anna, berlin)
+            for (key, policy), refusal in zip(policies.items(), (None, SiteVeto), strict=True):
+                home.policy.write_text(policy)
+                if refusal is None:
+                    await bring(berlin.post.card.address, anna.home.credentials(), parcel(exchange, anna, berlin))
+                else:
+                    with pytest.raises(refusal, match=f"expects {key}"):
+                        await bring(berlin.post.card.address, anna.home.credentials(), parcel(exchange, anna, berlin))
+
+
+async def test_no_site_can_pose_as_the_server_nor_as_another(tmp_path):
+    """Whatever it is called."""
+    async with peer_trial(tmp_path, listening=("foedus.server",), dialling=("anna",)) as trial:
+        async with connected(trial.homes["foedus.server"]) as impostor:
+            credentials = trial.homes["anna"].credentials()
+            for name in (SERVER_NAME, "berlin.site.foedus", "127.0.0.1"):
+                with pytest.raises(UNREACHABLE):
+                    await bring(impostor.post.card.address, credentials, [], name)
+            with pytest.raises(ProtocolError, match="begins with its label"):
+                await bring(impostor.post.card.address, credentials, [], "foedus.server.site.foedus")
+
+
+async def test_a_server_that_changes_a_card_is_found_out(tmp_path):
+    """It sits between the sites, hands on their cards and certifies their names. It cannot sign for them."""
+    async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial:
+        async with connected(trial.homes["anna"]) as anna, connected(trial.homes["berlin"]) as berlin:
+            exchange = await trial.exchange(anna, berlin)
+            card, servers = berlin.post.card, Ed25519PrivateKey.generate()
+            public = servers.public_key().public_bytes_raw()
+            (tmp_path / "state").write_bytes(CONTENT)
+            for forged in (
+                replace(card, exchange_key=bytes(31) + b"\x09"),
+                replace(card, address="127.0.0.1:1"),
+                replace(card, incarnation=card.incarnation + 1),
+                signed_card(servers, "hearts", replace(card, signing_key=public, exchange_key=bytes(31) + b"\x09")),
+            ):
+                other = replace(exchange, attempt=exchange.attempt + 1)
+                anna.post.expect(other, {"berlin": forged}, MAX_BYTES)
+                with pytest.raises(AccessDenied, match="does not exchange models with this site"):
+                    await anna.post.send(other, "berlin", tmp_path / "state")
+            anna.post.expect(replace(exchange, attempt=3), {"munich": card}, MAX_BYTES)  # another site under its name
+            with pytest.raises(AccessDenied):
+                await anna.post.send(replace(exchange, attempt=3), "munich", tmp_path / "state")
+
+
+async def test_what_is_no_honest_parcel_is_refused(tmp_path):
+    async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna", "eve")) as trial:
+        async with (
+            connected(trial.homes["anna"]) as anna,
+            connected(trial.homes["berlin"]) as berlin,
+            connected(trial.homes["eve"]) as eve,
+        ):
+            exchange = await trial.exchange(anna, berlin, eve)
+            honest = parcel(exchange, anna, berlin)
+            short = peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=honest[1].chunk.data[:100]))
+            flipped = bytes([honest[1].chunk.data[0] ^ 1]) + honest[1].chunk.data[1:]
+            wrong = peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=flipped))
+            long = peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=honest[1].chunk.data + b"!"))
+            before = replace(anna.post.card, incarnation=anna.post.card.incarnation - 1)
+            before = signed_card(anna.home.signer(), "hearts", before)
+            cases = [
+                (anna, [honest[0], short], CorruptTransfer, "ended after 100 of"),
+                (anna, [honest[0], wrong], (CorruptTransfer, ProtocolError), "digest announced|starts at byte"),
+                (anna, [honest[0], long], ProtocolError, "more bytes came|starts at byte"),
+                (anna, honest[1:], ProtocolError, "begins with its label"),
+                (anna, [peers_pb2.ParcelMessage(label=bytes(3000))], ProtocolError, "at most 2048"),
+                (anna, parcel(exchange, anna, berlin, num_bytes=MAX_BYTES + 1), MessageTooLarge, "at most"),
+                (eve, honest, AccessDenied, "'eve' brings a parcel of 'anna'"),
+                (anna, parcel(exchange, anna, eve), AccessDenied, "a parcel for 'eve' was brought to 'berlin'"),
+                (anna, parcel(exchange, anna, berlin, key=eve.home.signer()), AccessDenied, "not signed by it"),
+                (anna, parcel(exchange, anna, berlin, sender=before), StaleRound, "incarnation"),
+                (anna, parcel(replace(exchange, attempt=2), anna, berlin), NotFound, "not heard"),
+            ]
+            for site, messages, refusal, told in cases:
+                with pytest.raises(refusal, match=told):
+                    await bring(berlin.post.card.address, site.home.credentials(), messages)
+                assert berlin.post.arrived(exchange) == ()
+            replies = await bring(berlin.post.card.address, anna.home.credentials(), parcel(exchange, anna, berlin))
+            assert [reply.WhichOneof("body") for reply in replies] == ["resume_offset", "receipt"]
+            # A second one changes nothing, and of a round that is over there is none.
+            other = parcel(exchange, anna, berlin, b"something else")
+            (reply,) = await bring(berlin.post.card.address, anna.home.credentials(), other)
+            assert reply.receipt.accepted
+            (arrival,) = berlin.post.arrived(exchange)
+            assert arrival.path.read_bytes() == CONTENT
+            berlin.post.forget(exchange.run, exchange.round)
+            assert not arrival.path.exists()
+            with pytest.raises(StaleRound, match="is over"):
+                await bring(berlin.post.card.address, anna.home.credentials(), honest)
+
+
+@pytest.mark.parametrize("relayed", [False, True])
+async def test_parcels_that_never_end_do_not_fill_the_disk(tmp_path, relayed):
+    async with peer_trial(tmp_path, listening=("berlin",), dialling=("eve",)) as trial:
+        async with connected(trial.homes["berlin"]) as berlin, connected(trial.homes["eve"]) as eve:
+            exchange = await trial.exchange(eve, berlin)
+            folder, address, name = berlin.home.peers, berlin.post.card.address, "berlin.site.foedus"
+            if relayed:
+                folder, address, name = trial.local.fed.inbox.folder, trial.local.address, SERVER_NAME
+            for _ in range(3):  # each is sealed with a key of its own, and so another file
+                label, chunk = parcel(exchange, eve, berlin)
+                short = peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=chunk.chunk.data[:-1]))
+                with pytest.raises(CorruptTransfer):
+                    await bring(address, eve.home.credentials(), [label, short], name)
+                (begun,) = folder.rglob("*.part")
+            rest = peers_pb2.ParcelMessage(
+                chunk=common_pb2.Chunk(offset=begun.stat().st_size, data=chunk.chunk.data[-1:])
+            )
+            await bring(address, eve.home.credentials(), [label, rest], name)
+            arrival = await anext(berlin.post.arrivals(exchange))
+            assert arrival.path.read_bytes() == CONTENT
+
+
+async def test_the_relay_takes_from_members_and_gives_to_the_receiver_alone(tmp_path):
+    async with peer_trial(tmp_path, dialling=("anna", "berlin", "eve")) as trial:
+        async with connected(trial.homes["anna"]) as anna, connected(trial.homes["berlin"]) as berlin:
+            exchange = await trial.exchange(anna, berlin)
+            outside = Exchange("elsewhere", 1)
+            async with connected(trial.homes["eve"]) as eve:
+                address, name = trial.local.address, SERVER_NAME
+                for site, messages, refusal, told in (
+                    (eve, parcel(exchange, eve, berlin), StaleRound, "eve and berlin are not both in"),
+                    (anna, parcel(exchange, anna, eve), StaleRound, "anna and eve are not both in"),
+                    (anna, parcel(outside, anna, berlin), StaleRound, "anna and berlin are not both in"),
+                    (eve, parcel(exchange, anna, berlin), AccessDenied, "in its own name"),
+                    (anna, parcel(exchange, anna, berlin, key=eve.home.signer()), AccessDenied, "not signed by it"),
+                    (anna, parcel(exchange, anna, berlin, num_bytes=1 << 40), MessageTooLarge, "at most"),
+                ):
+                    with pytest.raises(refusal, match=told):
+                        await bring(address, site.home.credentials(), messages, name)
+            assert not list(trial.local.fed.inbox.folder.rglob("*.label"))

@@ -1,0 +1,134 @@
+"""Jobs of real processes: what a launch gives, how it is stopped, what becomes of a lost rank."""
+
+import json
+import logging
+import os
+import signal
+import socket
+import threading
+from pathlib import Path
+
+import pytest
+from cluster_jobs import Toy, result_of
+from foedus.client_sdk.rounds.job import Interrupted
+from foedus.errors import ConfigError, InvalidUpdate, TaskFailed
+
+
+def test_a_job_brings_one_result_and_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FOEDUS_ROSTER_KEY", "secret")
+    monkeypatch.setenv("SITES_OWN", "kept")
+    toy, seen = Toy(tmp_path), []
+    assert toy.run(report=seen.append) == result_of(20)
+    assert seen == sorted(seen)
+    assert seen[-1] == 20
+    assert toy.worlds() == [2]
+    assert not toy.orphans()
+    assert not list((tmp_path / "jobs").iterdir())
+    environment = toy.notes(1)[0]["environment"]
+    assert "SITES_OWN" in environment
+    assert not [name for name in environment if name.startswith("FOEDUS")]
+
+
+def test_an_error_of_the_task_comes_back_as_it_is_and_is_not_tried_again(tmp_path: Path) -> None:
+    toy = Toy(tmp_path, faults=((0, 1, 7, "refuse"),))
+    with pytest.raises(InvalidUpdate, match="the training loss is nan at step 3") as raised:
+        toy.run()
+    assert raised.value.hint == "lower the learning rate"
+    assert toy.worlds() == [2]
+    assert not toy.orphans()
+
+
+@pytest.mark.slow
+def test_a_bug_in_the_task_is_tried_once_more_and_its_data_are_not_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    toy = Toy(tmp_path, faults=((0, 1, 7, "raise"),))
+    with caplog.at_level(logging.INFO), pytest.raises(TaskFailed, match=r"rank 1 raised ValueError at .*misbehave"):
+        toy.run()
+    assert toy.worlds() == [2, 2]
+    failed = [record for record in caplog.records if record.message == "rank_failed"]
+    assert any("misbehave" in frame for frame in failed[0].fields["frames"])  # type: ignore[attr-defined]
+    assert "4711" not in caplog.text + str([vars(record) for record in caplog.records])
+    assert not toy.orphans()
+
+
+def test_what_is_called_off_is_saved_and_goes_on_from_there(tmp_path: Path) -> None:
+    toy = Toy(tmp_path, steps=400, save_every=1000)
+
+    def report(steps: int) -> None:
+        if steps >= 3:
+            raise Interrupted
+
+    with pytest.raises(Interrupted):
+        toy.run(report=report)
+    assert not toy.orphans()
+    assert not list((tmp_path / "jobs").iterdir())
+    done, _ = json.loads((tmp_path / "saved.json").read_text())
+    assert 3 <= done < 400
+    again = Toy(tmp_path, steps=done + 2, save_every=1000)
+    assert again.run() == result_of(done + 2)
+    assert again.notes(1)[0]["from"] == done
+
+
+@pytest.mark.slow
+def test_ranks_that_a_scheduler_tells_to_go_save_first(tmp_path: Path) -> None:
+    toy, told = Toy(tmp_path, steps=80, pause=0.05, save_every=1000, settings={"max_restarts": 1}), []
+
+    def report(steps: int) -> None:
+        if steps >= 3 and not told:
+            told.append(steps)
+            os.kill(toy.notes(1)[1]["pid"], signal.SIGTERM)
+
+    assert toy.run(report=report) == result_of(80)
+    assert toy.worlds() == [2, 2]
+    assert toy.notes(2)[0]["from"] >= told[0]
+
+
+def test_who_stops_gets_what_is_done(tmp_path: Path) -> None:
+    toy, seen = Toy(tmp_path, steps=4000), []
+    result = toy.run(report=seen.append, should_stop=lambda: bool(seen) and seen[-1] >= 3)
+    assert result is not None
+    assert 3 <= result.num_steps < 4000
+    assert result == result_of(result.num_steps)
+
+
+@pytest.mark.slow
+def test_ranks_that_hang_say_where_and_are_started_again(tmp_path: Path) -> None:
+    toy = Toy(tmp_path, faults=((1, 1, 7, "hang"),), settings={"collective_timeout_seconds": 3})
+    assert toy.run() == result_of(20)
+    assert toy.worlds() == [2, 2]
+    (dump,) = (tmp_path / "dumps").iterdir()
+    assert "misbehave" in (dump / "rank-1.stacks").read_text()
+    assert "all_reduce" in (dump / "rank-0.stacks").read_text()
+    collectives = json.loads((dump / "rank-0.collectives.json").read_text())
+    assert "entries" in collectives
+    assert not toy.orphans()
+
+
+def test_a_machine_on_which_no_rank_can_be_started_ends_the_job(tmp_path: Path) -> None:
+    toy = Toy(tmp_path, command=(str(tmp_path / "no-such-program"),))
+    with pytest.raises(TaskFailed, match="no rank can be started on this machine"):
+        toy.run()
+
+
+def test_a_store_whose_port_is_taken_says_so(tmp_path: Path) -> None:
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.listen()
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        with pytest.raises(ConfigError, match=f"cannot listen at {address}"):
+            Toy(tmp_path, settings={"address": address}).run()
+
+
+def test_a_port_is_free_again_after_the_job_even_while_its_error_is_looked_at(tmp_path: Path) -> None:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        address = probe.getsockname()
+    toy = Toy(tmp_path, faults=((0, 1, 2, "refuse"),), settings={"address": f"127.0.0.1:{address[1]}"})
+    with pytest.raises(InvalidUpdate) as kept:
+        toy.run()
+    with socket.socket() as again:
+        again.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        again.bind(address)
+    assert kept.tb is not None
+    assert not [thread for thread in threading.enumerate() if thread.name == "cluster-agent"]

@@ -1,0 +1,62 @@
+"""What every rank finds of the site's task."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import torch
+from foedus.client_sdk.cluster.elastic.rank import Rank
+from foedus.client_sdk.cluster.jobs.site_task import first_batch, task_of
+from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.task_source import code_sha256
+from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.errors import ConfigError
+from torch import nn
+
+ON_A_GPU = """
+from torch import nn
+from foedus.client_sdk.tasks.torch_task import TorchTask
+
+task = TorchTask(
+    name="gpu", device="cuda", model=lambda: nn.Linear(2, 1), loss=lambda m, b: m(b).mean(), train_data=lambda: []
+)
+"""
+
+
+def test_ranks_try_a_model_on_the_same_batch_though_the_site_draws_where_it_loads() -> None:
+    task = TorchTask(
+        name="augmented",
+        model=lambda: nn.Linear(2, 1),
+        loss=lambda model, batch: model(batch).mean(),
+        train_data=lambda: [0.0, 1.0],
+        collate=lambda rows: torch.tensor(rows) + torch.rand(len(rows)),
+    )
+    torch.manual_seed(1)
+    expected = torch.rand(1)
+    torch.manual_seed(1)
+    one = first_batch(task, task.train_data(), 2)
+    assert torch.equal(torch.rand(1), expected)
+    assert torch.equal(first_batch(task, task.train_data(), 2), one)
+    assert len(first_batch(task, task.train_data(), 5)) == 2
+
+
+@pytest.mark.parametrize("local_rank", [0, 1, 2])
+def test_a_rank_without_a_gpu_of_its_own_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, local_rank: int
+) -> None:
+    (tmp_path / "code.py").write_text(ON_A_GPU)
+    entry = TaskEntry(entry="code.py:task")
+    job = SimpleNamespace(code_sha256=code_sha256(entry.entry, tmp_path))
+    rank: Any = SimpleNamespace(
+        local=SimpleNamespace(entry=entry, base_folder=tmp_path, job=job), place=SimpleNamespace(local_rank=local_rank)
+    )
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    if local_rank < 2:
+        assert task_of(cast("Rank", rank))[1] == torch.device("cuda", local_rank)
+    else:
+        with pytest.raises(ConfigError, match="this machine has 2 GPUs, task 'gpu' was to train on number 2"):
+            task_of(cast("Rank", rank))

@@ -1,0 +1,80 @@
+"""What a site's administrator reads in the ledger, in process."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from click.testing import CliRunner
+from foedus.cli import root
+from foedus.client_sdk.ledger.chain import Chain
+from foedus.client_sdk.ledger.entries import Use
+from foedus.client_sdk.ledger.ledger import Ledger
+from foedus.client_sdk.ledger.settings import DatasetSettings
+from foedus.core.clock import ManualClock
+from foedus.errors import Corrupt
+from foedus.privacy.accounting.accountant import epsilon
+from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, repeated
+
+ROUND = DiscreteGaussianSum(l2_sensitivity=1.0, site_variance=25.0, num_sites=1, num_coordinates=1)
+POLICY = """
+[tasks.heart]
+code_sha256 = "any"
+dataset = "patients"
+[datasets.patients]
+max_epsilon = 8.0
+metrics = "non-private"
+"""
+
+
+@pytest.fixture
+def home(tmp_path):
+    (tmp_path / "site.toml").write_text('name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n')
+    (tmp_path / "policy.toml").write_text(POLICY)
+    return tmp_path
+
+
+def said(home, *words):
+    result = CliRunner().invoke(root, ["ledger", *words, "--home", str(home)], catch_exceptions=False)
+    assert result.exit_code == 0
+    return json.loads(result.output)["data"] if "--json" in words else result.output.strip()
+
+
+def use(purpose="training", event=ROUND, dataset="patients"):
+    return Use(dataset=dataset, purpose=purpose, federation="hearts", run="run", round=1, events=(event,))
+
+
+def test_what_was_spent_and_how_long_the_rest_lasts(home):
+    assert "patients: training records: ε = 0 at δ = 1e-05" in said(home, "show")
+    assert not (home / "ledger").exists()  # whoever looks, makes nothing that the site could not write to
+    ledger = Ledger(Chain(home / "ledger" / "ledger", home / "ledger-counter.json"), ManualClock())
+    for one in (use(), use("evaluation", NoiselessRelease()), use(), use(event=NoiselessRelease(), dataset="old")):
+        ledger.charge(one, DatasetSettings(metrics="non-private"))
+    ledger.release("hearts", "run", 1, "ab")
+    old, patients = said(home, "show", "--json")
+    assert (old["dataset"], old["price"]["epsilon"], old["rounds_left"]) == ("old", None, None)
+    assert patients["price"]["epsilon"] == epsilon([repeated(ROUND, 2)], 1e-5)
+    assert (patients["num_charges"], patients["num_not_counted"]) == (3, 1)
+    left = patients["rounds_left"]
+    assert epsilon([repeated(ROUND, 2 + left)], 1e-5) <= 8 < epsilon([repeated(ROUND, 3 + left)], 1e-5)
+    first, _, guarantee, second, _ = said(home, "show").splitlines()
+    assert first.startswith("old: training records: not protected")
+    assert guarantee.startswith("patients: training records: not protected")  # exact metrics, and the split is unknown
+    assert f"neighbours: add or remove one; nothing rests on sampling; 8 allowed, which lasts {left} more" in second
+    assert "metrics left 1 times, declared non-private" in second
+
+    assert said(home, "export") == (home / "ledger" / "ledger").read_text().strip()
+    assert [entry["entry"] for entry in said(home, "export", "--json")] == ["Charge"] * 4 + ["Released"]
+    verified = said(home, "verify", "--json")
+    assert (verified["entries"], verified["sha256"]) == (5, said(home, "export").splitlines()[-1].split()[0])
+
+
+def test_a_ledger_that_was_changed_is_told(home):
+    Ledger(Chain(home / "ledger" / "ledger", home / "ledger-counter.json"), ManualClock()).charge(
+        use(), DatasetSettings()
+    )
+    path = home / "ledger" / "ledger"
+    path.write_text(path.read_text().replace("patients", "nobody"))
+    for command in ("show", "verify", "export"):
+        with pytest.raises(Corrupt, match="line 1 was changed"):
+            said(home, command)

@@ -1,0 +1,60 @@
+"""The doctor's questions about other sites, at real ones."""
+
+from __future__ import annotations
+
+import pytest
+from foedus.client_sdk.config import PeerPlace
+from foedus.client_sdk.diagnostics.doctor import examine
+from foedus.client_sdk.diagnostics.doctor_peers import check_listener, check_peers
+from foedus.client_sdk.policy import Policy
+from foedus.core.clock import SystemClock
+from peer_sites import EVERYBODY, connected, peer_trial
+
+ANYBODY = {"*": "any"}
+
+
+async def findings_of(home):
+    return {one.name: one for one in await examine(home, SystemClock())}
+
+
+async def test_who_can_be_dialled_is_seen_by_dialling(tmp_path):
+    async with peer_trial(tmp_path, listening=("anna", "berlin", "munich")) as trial:
+        homes = trial.homes
+        async with connected(homes["berlin"]) as berlin, connected(homes["munich"]) as munich:
+            async with connected(homes["anna"]) as anna:
+                place = PeerPlace(listen=anna.post.card.address)
+                running = await check_listener(place, homes["anna"].credentials())
+                assert (running.ok, running.detail) == (True, f"this site answers at {anna.post.card.address}")
+                elsewhere = PeerPlace(listen=place.listen, address=berlin.post.card.address)
+                other = await check_listener(elsewhere, homes["anna"].credentials())
+                assert not other.ok
+                assert "not forwarded" in other.mend
+                await trial.exchange(anna, berlin, munich)
+            munich.home.policy.write_text(munich.home.policy.read_text().replace(EVERYBODY, ""))
+            found = await findings_of(homes["anna"])
+            assert found["peers"].detail.endswith("every site on the roster")
+            assert found["listener"].detail.startswith("127.0.0.1:0 is free")
+            assert found["neighbours"].ok
+            assert found["neighbours"].detail.startswith("1 of 2 take models from here; munich: the site's policy")
+
+
+async def test_a_site_that_exchanges_nothing_is_not_asked(tmp_path):
+    async with peer_trial(tmp_path, dialling=("anna",)) as trial:
+        home = trial.homes["anna"]
+        assert (await findings_of(home))["neighbours"].detail.startswith("none is known")
+        home.policy.write_text(home.policy.read_text().replace(EVERYBODY, ""))
+        assert not {"peers", "listener", "neighbours"} & (await findings_of(home)).keys()
+
+
+@pytest.mark.parametrize(
+    ("policy", "told"),
+    [
+        ({}, "lets none of them in"),
+        ({"peers": ANYBODY, "protections": ["masks"]}, "refuses all gossip runs"),
+    ],
+)
+def test_a_policy_that_keeps_a_site_out_of_gossip_is_said(policy, told):
+    finding = check_peers(Policy.model_validate(policy))
+    assert not finding.ok
+    assert told in finding.detail
+    assert finding.mend

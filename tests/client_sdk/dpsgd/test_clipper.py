@@ -1,0 +1,198 @@
+"""Clipped sums against autograd of one example at a time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+
+import private_models as models
+import pytest
+import torch
+from foedus.client_sdk.dpsgd import clipping
+from foedus.client_sdk.dpsgd.clipper import Clipper, OnePass, trainable
+from foedus.client_sdk.dpsgd.clipping import Bound, Clipped
+from foedus.client_sdk.dpsgd.hooks import captured
+from foedus.client_sdk.dpsgd.opacus_clippers import Ghost
+from foedus.errors import ConfigError
+from private_models import IDS, IMAGES, built, error, one_at_a_time, summed_loss
+from torch import Tensor, nn
+from torch.nn import functional
+
+MODELS = [
+    (models.Attention, IDS),
+    (models.Positions, IDS),
+    (models.Recurrent, IDS),
+    (models.Recomputed, IDS),
+    (models.convolutions, IMAGES),
+    (models.other_convolutions, IMAGES),
+    (models.frozen, IDS),
+]
+
+
+def clipped(model: nn.Module, inputs: Tensor, labels: Tensor, clip: float) -> Clipped:
+    return OnePass(model)(lambda: summed_loss(model, inputs, labels), len(inputs), Bound(clip))
+
+
+@pytest.mark.parametrize(("build", "shape"), MODELS)
+def test_sums_and_norms_are_those_of_single_examples(build: Callable[[], nn.Module], shape: tuple[int, ...]) -> None:
+    model, inputs, labels = built(build, shape)
+    _, norms = one_at_a_time(model, inputs, labels, 1.0)
+    clip = float(norms.median())
+    expected, _ = one_at_a_time(model, inputs, labels, clip)
+    got = clipped(model, inputs, labels, clip)
+    assert error(got.sums, expected) <= 1e-5
+    torch.testing.assert_close(got.norms_B, norms, rtol=1e-5, atol=0)
+    assert all(p.grad is None for p in model.parameters())
+
+
+@pytest.mark.parametrize(("build", "shape"), MODELS)
+def test_each_tensor_has_an_equal_part_of_the_bound(build: Callable[[], nn.Module], shape: tuple[int, ...]) -> None:
+    model, inputs, labels = built(build, shape)
+    names = [name for name, p in model.named_parameters() if p.requires_grad]
+    alone = []  # each tensor's own sums, as if the others were frozen
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(name in names)
+    clip = 0.05
+    for name in names:
+        for other, parameter in model.named_parameters():
+            parameter.requires_grad_(other == name)
+        alone.append(one_at_a_time(model, inputs, labels, clip / math.sqrt(len(names)))[0])
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(name in names)
+    got = OnePass(model)(lambda: summed_loss(model, inputs, labels), len(inputs), Bound(clip, per_layer=True))
+    assert error(got.sums, {name: value for sums in alone for name, value in sums.items()}) <= 1e-5
+
+
+@pytest.mark.parametrize("bad", [torch.inf, torch.nan])
+@pytest.mark.parametrize("build", [models.convolutions, models.other_convolutions])
+def test_an_example_that_is_not_finite_counts_as_zero(build: Callable[[], nn.Module], bad: float) -> None:
+    model, inputs, labels = built(build, IMAGES)
+    inputs[2] = bad
+    expected, _ = one_at_a_time(model, inputs, labels, 0.5)
+    assert error(clipped(model, inputs, labels, 0.5).sums, expected) <= 1e-5
+
+
+@pytest.mark.parametrize("build", [models.convolutions, models.other_convolutions])
+def test_examples_that_are_all_not_finite_give_zeros(build: Callable[[], nn.Module]) -> None:
+    model, inputs, labels = built(build, IMAGES)
+    got = clipped(model, inputs * torch.inf, labels, 0.5)
+    assert all(bool((value == 0).all()) for value in got.sums.values())
+
+
+def test_one_bound_holds_over_all_tensors() -> None:
+    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
+    for parameter in model.parameters():
+        nn.init.ones_(parameter)
+    got = OnePass(model)(lambda: 5 * model(torch.ones(1, 1)).sum(), 1, Bound(0.1))
+    assert float(got.norms_B) == pytest.approx(5 * math.sqrt(2))
+    for value in got.sums.values():
+        assert float(value) == pytest.approx(0.1 / math.sqrt(2))
+
+
+def test_norms_are_totalled_before_factors_are_made() -> None:
+    model, inputs, labels = built(models.convolutions, IMAGES)
+    alone = clipped(model, inputs, labels, 1e-3)
+    gradients = captured(model, lambda: summed_loss(model, inputs, labels), len(inputs))
+    twice = clipping.clipped(trainable(model), gradients, len(inputs), Bound(1e-3), lambda squared_B: 4 * squared_B)
+    for name, value in alone.sums.items():
+        torch.testing.assert_close(twice.sums[name], value / 2)
+
+
+def test_half_precision_is_normed_and_summed_in_single() -> None:
+    torch.manual_seed(1)
+    layer, inputs = nn.Linear(300, 1, bias=False).half(), torch.full((4, 300), 200.0).half()  # 300 * 200² > 65504
+    got = OnePass(layer)(lambda: layer(inputs).float().sum(), 4, Bound(1.0))
+    torch.testing.assert_close(got.norms_B, torch.full((4,), 200 * math.sqrt(300)))
+    torch.testing.assert_close(got.sums["weight"], torch.full((1, 300), 4 / math.sqrt(300)))
+
+
+@pytest.mark.parametrize(
+    ("build", "shape", "word"),
+    [
+        (
+            lambda: nn.Sequential(
+                nn.Conv2d(2, 4, 3), nn.BatchNorm2d(4, affine=False), nn.Flatten(), nn.Linear(144, 11)
+            ),
+            IMAGES,
+            "GroupNorm",
+        ),
+        (
+            lambda: nn.Sequential(nn.InstanceNorm2d(2, track_running_stats=True), nn.Flatten(), nn.Linear(128, 11)),
+            IMAGES,
+            "statistics",
+        ),
+        (lambda: nn.Sequential(nn.Flatten(), models.Doubled(128, 11)), IMAGES, "'1', a Doubled, which has no rule"),
+        (models.Scaled, IMAGES, "Scaled, which has no rule"),
+        (lambda: nn.Sequential(nn.Embedding(11, 8, max_norm=1.0), nn.Flatten(), nn.Linear(40, 11)), IDS, "no rule"),
+        (lambda: nn.Sequential(nn.EmbeddingBag(11, 11)), IDS, "EmbeddingBag, which has no rule"),
+        (lambda: models.Recomputed(reentrant=True), IDS, "recomputes activations"),
+    ],
+)
+def test_what_cannot_be_clipped_is_refused_by_name(
+    build: Callable[[], nn.Module], shape: tuple[int, ...], word: str
+) -> None:
+    model, inputs, labels = built(build, shape)
+    with pytest.raises(ConfigError, match=word):
+        clipped(model, inputs, labels, 1.0)
+
+
+def test_a_weight_used_past_its_layer_is_refused() -> None:
+    table, ids = nn.Embedding(11, 8), torch.randint(0, 11, IDS)
+    with pytest.raises(ConfigError, match="outside its layer"):
+        OnePass(table)(lambda: functional.linear(table(ids), table.weight).sum(), 6, Bound(1.0))
+
+
+def test_rows_that_are_no_examples_are_refused() -> None:
+    places, head = nn.Embedding(5, 8), nn.Linear(8, 11)
+    model = nn.ModuleList([places, head])
+    with pytest.raises(ConfigError, match="sees 5 rows for 6 examples"):
+        OnePass(model)(lambda: head(places(torch.arange(5)) + torch.ones(6, 5, 8)).sum(), 6, Bound(1.0))
+
+
+def test_an_output_changed_in_place_keeps_its_own_gradient() -> None:
+    model, inputs, labels = built(models.convolutions, IMAGES)
+    model[2] = nn.ReLU(inplace=True)
+    expected, _ = one_at_a_time(model, inputs, labels, 0.5)
+    assert error(clipped(model, inputs, labels, 0.5).sums, expected) <= 1e-5
+
+
+def test_an_input_changed_in_place_is_refused() -> None:
+    layer, inputs = nn.Linear(3, 2), torch.randn(4, 3)
+
+    def run() -> Tensor:
+        outputs = layer(inputs)
+        inputs.mul_(2)
+        return outputs.sum()
+
+    with pytest.raises(ConfigError, match="in place"):
+        OnePass(layer)(run, 4, Bound(1.0))
+
+
+@pytest.mark.parametrize("clipper", [OnePass, Ghost])
+def test_gradients_that_nearly_cancel_stay_within_the_bound(clipper: Callable[[nn.Module], Clipper]) -> None:
+    """A server may choose a model in which they do: the norm of their sum is then lost in rounding."""
+
+    class Pairs(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.first, self.middle, self.last = nn.Linear(4, 32), nn.Linear(32, 32), nn.Linear(64, 2)
+
+        def forward(self, inputs: Tensor) -> Tensor:
+            found: Tensor = self.last(self.middle(self.first(inputs)).flatten(1))
+            return found
+
+    torch.manual_seed(1)
+    model, steep = Pairs(), torch.randn(2, 32)
+    with torch.no_grad():
+        model.first.bias.fill_(1e6)
+        model.middle.weight.zero_()
+        model.last.weight.copy_(torch.cat([steep, -steep], 1))
+
+    def losses(inputs: Tensor) -> Tensor:
+        return functional.cross_entropy(model(inputs), torch.tensor([1]), reduction="none")
+
+    clip = clipper(model)
+    for _ in range(5):
+        got = clip(partial(losses, torch.randn(1, 2, 4)), 1, Bound(1.0))
+        assert sum(value.double().square().sum() for value in got.sums.values()) <= 1.001

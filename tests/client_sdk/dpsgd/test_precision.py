@@ -1,0 +1,70 @@
+"""The clip norm holds under reduced precision. TF32 is emulated by rounding the operands of kernels."""
+
+from contextlib import suppress
+
+import pytest
+import torch
+from foedus.client_sdk.dpsgd.clipper import OnePass, SingleExample
+from foedus.client_sdk.dpsgd.clipping import Bound
+from torch import backends, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+MATMULS = (backends.cuda.matmul, backends.mkldnn.matmul)
+SETTINGS = {
+    "default": lambda: None,
+    "allow_tf32": lambda: setattr(backends.cuda.matmul, "allow_tf32", True),
+    "medium": lambda: torch.set_float32_matmul_precision("medium"),
+    "global": lambda: setattr(backends, "fp32_precision", "tf32"),
+    "cuda": lambda: setattr(backends.cuda.matmul, "fp32_precision", "tf32"),
+    "mkldnn": lambda: setattr(backends.mkldnn.matmul, "fp32_precision", "bf16"),
+}
+
+
+def round_to_tf32(value):
+    if not isinstance(value, torch.Tensor) or value.dtype != torch.float32:
+        return value
+    return ((value.contiguous().view(torch.int32) + 0x1000) & ~0x1FFF).view(torch.float32)
+
+
+class Tf32(TorchDispatchMode):
+    """Always rounds convolutions, and rounds matrix products where the settings allow it."""
+
+    def __torch_dispatch__(self, op, _types, args=(), kwargs=None):
+        name = op.overloadpacket.__name__
+        reduced = any(backend.fp32_precision in ("tf32", "bf16") for backend in MATMULS)
+        if name.startswith("convolution"):
+            args = tuple(map(round_to_tf32, args))
+        elif reduced and name in ("mm", "addmm", "baddbmm_"):  # sums but not norms: the worst case
+            args = (*args[:-2], *map(round_to_tf32, args[-2:]))
+        return op(*args, **(kwargs or {}))
+
+
+def read_settings():
+    values = [backend.fp32_precision for backend in (backends, *MATMULS)]
+    with suppress(RuntimeError):
+        values.append(torch.get_float32_matmul_precision())
+    return values
+
+
+@pytest.fixture(params=SETTINGS)
+def settings(request):
+    SETTINGS[request.param]()
+    yield read_settings()
+    torch.set_float32_matmul_precision("highest")
+    for backend in (backends, *MATMULS):
+        backend.fp32_precision = "none"
+
+
+@pytest.mark.parametrize("clipper", [OnePass, SingleExample])
+@pytest.mark.parametrize("autocast", [False, True])
+def test_cancelling_gradients_stay_within_the_bound(settings, clipper, autocast):
+    signs = (-1.0) ** torch.arange(16)
+    values = 1 + 2 ** (-8 if autocast else -11) + signs * 2**-16  # on both sides of a rounding boundary
+    for layer, inputs, weights in (
+        (nn.Conv2d(64, 64, 3, bias=False), values.expand(1, 64, 16, 16), signs[:14]),
+        (nn.Linear(8, 8, bias=False), values[:, None].expand(1, 16, 8), 1000 * signs[:, None]),
+    ):
+        with Tf32(), torch.autocast("cpu", enabled=autocast):
+            found = clipper(layer)(lambda: (layer(inputs) * weights).sum(), 1, Bound(1.0))  # noqa: B023
+        assert 0.01 < found.sums["weight"].double().norm() <= 1 + 1e-5
+    assert read_settings() == settings

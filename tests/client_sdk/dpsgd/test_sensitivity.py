@@ -1,0 +1,329 @@
+"""Adding any record moves the clipped sum by at most one clip norm, whatever the model, loss and collate function."""
+
+import logging
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from foedus import TorchTask, TrainingJob
+from foedus.client_sdk.dpsgd import model_state as state
+from foedus.client_sdk.dpsgd.sampling import micro_batches
+from foedus.client_sdk.losses import CausalLMLoss, ClassificationLoss
+from foedus.client_sdk.training.rng import isolated_randomness
+from foedus.client_sdk.training.trainer import Batches
+from foedus.errors import ConfigError
+from foedus.plan import ExamplePrivacy, LocalTraining
+from torch import nn
+from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, dropout
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import default_collate
+
+CLIP, WIDTH = 0.5, 4
+CPU = torch.device("cpu")
+WEIGHTS = torch.tensor([1.0, 1.0, 50.0])
+PER_EXAMPLE = ClassificationLoss(WEIGHTS).per_example
+
+
+class Apply(nn.Module):
+    def __init__(self, function, inner=None):
+        super().__init__()
+        self.function, self.inner = function, inner
+
+    def forward(self, x):
+        return self.function(self, x)
+
+
+class Stateful(nn.Module):
+    """Remembers its inputs in every kind of module state."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("in_place", torch.zeros(WIDTH))
+        self.register_buffer("rebound", torch.zeros(1).expand(WIDTH), persistent=False)
+        self.frozen = nn.Parameter(torch.zeros(WIDTH), requires_grad=False)
+        self.trained = nn.Parameter(torch.zeros(WIDTH))
+        self.queue, self.nested = [], SimpleNamespace(array=np.zeros(1))
+
+    def forward(self, x):
+        mean = x.detach().mean((0, 1))
+        x = x + self.in_place + self.rebound + self.frozen + self.trained + sum(self.queue)
+        x = x + self.nested.array[0] + getattr(self, "last", 0)
+        self.in_place += mean
+        self.rebound, self.last = mean, float(mean[0])
+        self.frozen.data.add_(mean)
+        self.trained.data = self.trained.data + mean
+        self.queue.append(mean)
+        self.nested.array += self.last
+        return x
+
+
+def batch_norm(**options):
+    layer = nn.BatchNorm1d(WIDTH, **options)
+    if layer.track_running_stats:
+        layer.running_mean.normal_()
+        layer.running_var.uniform_(0.5, 2)
+    return Apply(lambda self, x: self.inner(x.mT).mT, layer)
+
+
+def look_up(**options):
+    return Apply(lambda self, x: x + self.inner((x > 0).sum(2)), nn.Embedding(WIDTH + 1, WIDTH, **options))
+
+
+LAYERS = {
+    "plain": nn.Tanh,
+    "mixup": lambda: Apply(lambda self, x: (x + x.mean(0)) / 2 if self.training else x),
+    "detached mean": lambda: Apply(lambda self, x: x + x.detach().mean(0) if self.training else x),
+    "batch norm": batch_norm,
+    "batch statistics": partial(batch_norm, track_running_stats=False),
+    "stateful": Stateful,
+    "max norm": partial(look_up, max_norm=0.5),
+    "sparse": partial(look_up, sparse=True),
+    "lstm": lambda: Apply(lambda self, x: self.inner(x)[0], nn.LSTM(WIDTH, WIDTH, batch_first=True)),
+    "attention across the batch": lambda: nn.TransformerEncoderLayer(WIDTH, 2, 8, dropout=0),
+    "checkpoint": lambda: Apply(lambda self, x: checkpoint(self.inner, x, use_reentrant=True), nn.Linear(WIDTH, WIDTH)),
+    "no rule": nn.PReLU,
+}
+LOSSES = {
+    "weighted mean": lambda model, batch: cross_entropy(model(batch[0]), batch[1], WEIGHTS),
+    "hardest example": lambda model, batch: PER_EXAMPLE(model, batch).max(),
+    "root mean square": lambda model, batch: (model(batch[0])[:, 0] - batch[1]).square().mean().sqrt(),
+    "built-in": ClassificationLoss(WEIGHTS),
+}
+
+
+def pad(records):
+    inputs, labels = zip(*records, strict=True)
+    return pad_sequence(list(inputs), batch_first=True), torch.tensor(labels)
+
+
+def mix(records):
+    inputs, labels = pad(records)
+    return 0.6 * inputs + 0.4 * inputs.flip(0), labels
+
+
+def make_task(layer=nn.Tanh, **options):
+    def model():
+        pool = Apply(lambda self, x: x.tanh().mean(1))  # includes any padding
+        return nn.Sequential(nn.Linear(WIDTH, WIDTH), layer(), pool, nn.Linear(WIDTH, 3))
+
+    defaults = {"model": model, "loss": LOSSES["weighted mean"], "collate": pad}
+    return TorchTask(name="t", train_data=list, **(defaults | options))
+
+
+def draw(rng, length, scale=1.0, label=0):
+    return torch.tensor(rng.normal(size=(length, WIDTH)) * scale, dtype=torch.float32), label
+
+
+def draw_records(seed=0, count=6):
+    rng = np.random.default_rng(seed)
+    return [draw(rng, 3 + index % 2, label=int(rng.integers(2))) for index in range(count)]
+
+
+def clipped_sum(task, records, **options):
+    """Take one full-batch step with negligible noise. The result includes any change to the buffers."""
+    task = replace(task, train_data=lambda: records)
+    privacy = ExamplePrivacy(noise_multiplier=1e-9, clip_norm=CLIP, **options)
+    training = LocalTraining(steps=1, batch_size=len(records), learning_rate=len(records))
+    start = task.initial(0)
+    end = task.train_privately(
+        start, TrainingJob(run="r", round=1, site="s", seed=0, training=training, privacy=privacy)
+    )
+    return {name: value - end.model.arrays()[name] for name, value in start.arrays().items()}
+
+
+def reference(task, records, loss, per_layer=False):
+    """Clip in float64, with a new model for every record."""
+    total = {}
+    for record in records:
+        model = task.fresh().train()
+        for module in model.modules():
+            if isinstance(module, nn.BatchNorm1d):
+                module.eval()
+        loss(model, task.collate([record])).sum().backward()
+        grads = {name: p.grad.to_dense().double().numpy() for name, p in model.named_parameters() if p.grad is not None}
+        for name, grad in grads.items():
+            norm = np.linalg.norm(grad) * len(grads) ** 0.5 if per_layer else distance(grads, {})
+            if np.isfinite(norm):
+                total[name] = total.get(name, 0) + grad * CLIP / max(norm, CLIP)
+    return total
+
+
+def distance(first, second):
+    return np.sqrt(sum(np.square(value - second.get(name, 0)).sum() for name, value in first.items()))
+
+
+def check_bound(task, seed, **options):
+    rng, records = np.random.default_rng(seed), draw_records(seed)
+    before = clipped_sum(task, records, **options)
+    assert distance(before, {}) > 0.01
+    for record in (draw(rng, 40, label=2), draw(rng, 3, rng.choice([255, 1e30]), 2), draw(rng, 3, np.nan)):
+        place = rng.integers(len(records) + 1)
+        after = clipped_sum(task, [*records[:place], record, *records[place:]], **options)
+        assert distance(after, before) <= CLIP * (1 + 1e-4)
+    return records, before
+
+
+@pytest.fixture
+def logged(caplog):
+    caplog.set_level(logging.INFO, logger="foedus")
+    return lambda event="dp_sgd_path_chosen": [record.fields for record in caplog.records if record.msg == event]
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+@pytest.mark.parametrize("layer", LAYERS)
+def test_default_path_is_bounded_and_matches_reference(layer, seed):
+    """The eight seeds give every layer every combination of loss and collate function."""
+    number = seed + list(LAYERS).index(layer)
+    task = make_task(LAYERS[layer], loss=list(LOSSES.values())[number % 4], collate=(pad, mix)[number // 4 % 2])
+    records, found = check_bound(task, number)
+    assert distance(found, reference(task, records, task.loss)) < 1e-4
+
+
+@pytest.mark.parametrize("layer", LAYERS)
+def test_declared_path_is_bounded_and_falls_back_where_needed(layer, logged):
+    task = make_task(LAYERS[layer], example_losses=PER_EXAMPLE, collate=mix)
+    records, found = check_bound(task, 1)
+    assert distance(found, reference(task, records, PER_EXAMPLE)) < 1e-4
+    assert (logged()[0]["path"] == "batched") == (layer in ("plain", "batch norm", "sparse", "no rule"))
+
+
+@pytest.mark.parametrize("clipper", ["foedus", "hooks", "functorch", "ghost"])
+def test_plan_cannot_force_batches(clipper, logged):
+    check_bound(make_task(LAYERS["mixup"]), 2, clipper=clipper)
+    assert all(fields["path"] == "one example at a time" and "example_losses" in fields["hint"] for fields in logged())
+    check_bound(make_task(example_losses=PER_EXAMPLE), 2, clipper=clipper)
+    assert logged()[-1]["path"] == "batched"
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_buffers_of_a_scripted_layer_are_restored():
+    task = make_task(lambda: Apply(lambda self, x: self.inner(x.mT).mT, torch.jit.script(nn.BatchNorm1d(WIDTH))))
+    records = draw_records()
+    assert distance(clipped_sum(task, records), reference(task, records, task.loss)) < 1e-4
+
+
+def test_per_layer_clipping_matches_reference():
+    task = make_task(LAYERS["mixup"])
+    records, found = check_bound(task, 3, clipping="per-layer")
+    assert distance(found, reference(task, records, task.loss, per_layer=True)) < 1e-4
+
+
+def test_added_record_does_not_shift_dropout_masks():
+    masks = set()
+
+    def drop(_self, x):
+        mask = dropout(torch.ones_like(x))
+        masks.add(tuple(mask.flatten().tolist()))
+        return x * mask
+
+    task = make_task(lambda: Apply(drop))
+    records = draw_records(count=64)
+    assert distance(clipped_sum(task, records), clipped_sum(task, records[1:])) <= CLIP * (1 + 1e-4)
+    assert len(masks) > 60
+
+
+def test_batched_dropout_uses_the_whole_secret_seed(logged):
+    clipped_sum(make_task(nn.Dropout, example_losses=PER_EXAMPLE), draw_records())
+    assert logged()[0]["path"] == "batched"
+    data = Batches(range(4), 4, default_collate, CPU)
+    with isolated_randomness(0, CPU):
+        first, second = (next(micro_batches(data, np.arange(4), 4, secret, 0)).seed for secret in (b"a", b"b"))
+    draws = []
+    for seed in (first, second, first ^ (1 << 200), first):
+        with isolated_randomness(seed, CPU):
+            draws.append(float(torch.rand(10_000).mean()))
+    assert len(set(draws)) == 3
+    assert draws == pytest.approx([0.5] * 4, abs=0.02)
+
+
+def test_stock_layers_with_a_built_in_loss_are_batched_unless_hooked(logged):
+    def model(hooked):
+        layers = nn.Sequential(nn.Flatten(), nn.Linear(3 * WIDTH, 3))
+        if hooked:
+            layers.register_forward_hook(lambda module, args, output: output)
+        return layers
+
+    for hooked in (False, True):
+        task = make_task(model=partial(model, hooked), loss=ClassificationLoss(), collate=default_collate)
+        records = draw_records()[::2]
+        assert distance(clipped_sum(task, records), reference(task, records, task.loss)) < 1e-4
+    assert [fields["path"] for fields in logged()] == ["batched", "one example at a time"]
+
+
+def test_loss_that_squeezes_the_batch_dimension_trains():
+    def loss(model, batch, dims=()):
+        return binary_cross_entropy_with_logits(model(batch[0])[:, :1].squeeze(*dims), batch[1].float())
+
+    task, records = make_task(loss=loss), draw_records()
+    assert distance(clipped_sum(task, records), reference(task, records, partial(loss, dims=[1]))) < 1e-4
+
+
+@pytest.mark.parametrize(
+    ("layer", "event"),
+    [("batch norm", "statistics_frozen"), ("stateful", "state_discarded"), ("plain", "objective_changed")],
+)
+def test_differences_from_plain_training_are_logged(layer, event, logged):
+    records = [(inputs, index % 3) for index, (inputs, _) in enumerate(draw_records()[::2])]
+    clipped_sum(make_task(nn.Dropout, loss=ClassificationLoss()), records)
+    assert not logged(f"dp_sgd_{event}")
+    clipped_sum(make_task(LAYERS[layer]), records)
+    assert logged(f"dp_sgd_{event}")
+
+
+def test_state_outside_the_model_is_refused():
+    seen = []
+
+    def mix_with_previous(records):
+        inputs, labels = pad(records)
+        seen.append(inputs.mean())
+        return inputs + sum(seen), labels
+
+    with pytest.raises(ConfigError, match="changes from call to call"):
+        clipped_sum(make_task(collate=mix_with_previous), draw_records())
+
+
+def test_write_to_a_large_frozen_parameter_is_refused(monkeypatch):
+    monkeypatch.setattr(state, "FROZEN_COPY_BYTES", 0)
+    layer = Stateful()
+    snapshot = state.ModelState(layer)
+    snapshot.verify()
+    layer(torch.ones(1, 1, WIDTH))
+    snapshot.restore()
+    with pytest.raises(ConfigError, match=r"model\.frozen"):
+        snapshot.verify()
+
+
+@pytest.mark.parametrize("declared", [False, True])
+@pytest.mark.parametrize("lora", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_llama_with_its_own_token_mean_loss(lora, declared, logged):
+    import peft
+    import transformers
+
+    def model():
+        config = transformers.LlamaConfig(
+            vocab_size=48, hidden_size=16, intermediate_size=32, num_hidden_layers=1, num_attention_heads=2
+        )
+        base = transformers.LlamaForCausalLM(config)
+        return peft.get_peft_model(base, peft.LoraConfig(r=2, init_lora_weights=False)) if lora else base
+
+    def record(seed, length):
+        ids = torch.randint(3, 48, (64,), generator=torch.Generator().manual_seed(seed))
+        mask = (torch.arange(64) < length).long()
+        return {"input_ids": ids * mask, "attention_mask": mask, "labels": ids.masked_fill(mask == 0, -100)}
+
+    def loss(model, batch):
+        output = model(**batch, output_hidden_states=True)  # installs hooks during the first forward pass
+        assert len(output.hidden_states) == 2
+        return output.loss
+
+    per_example = CausalLMLoss().per_example if declared else None
+    task = make_task(model=model, loss=loss, collate=default_collate, example_losses=per_example)
+    records = [record(99, 64), *(record(seed, 4) for seed in range(7))]
+    found = clipped_sum(task, records)
+    assert distance(found, clipped_sum(task, records[1:])) <= CLIP * (1 + 1e-4)
+    assert distance(found, reference(task, records, loss)) < 1e-4 * distance(found, {})
+    assert (logged()[0]["path"] == "batched") == declared

@@ -1,0 +1,130 @@
+"""Real processes under every protection, with a site that drops out and a server that is killed: no secret, share,
+update, product of updates or distance between them is in any log, however much is logged."""
+
+from __future__ import annotations
+
+import sys
+from itertools import chain
+from pathlib import Path
+
+import numpy as np
+import pytest
+from foedus.layout import layout_of
+from foedus.modelfile import Model
+from foedus.plan import AggregatorPlan, Cohort, LocalTraining
+from query_federation import RECORDS, ages_of, asked, sexes_of
+from telling import forms
+
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
+
+LAUNCHER = Path(__file__).parents[1] / "telltale.py"
+# Updates whose whole numbers, and whose products, are long ones that nothing else is.
+VALUES = {site: 1.0 + 0.012345 * place for place, site in enumerate("abcdefghix")}
+SIZE = 40
+RULES = {
+    "masks": AggregatorPlan(weighting="uniform"),
+    "groups": AggregatorPlan(name="median"),
+    "sketch": AggregatorPlan(name="multi-krum", f=1),
+    "shares": AggregatorPlan(name="multi-krum", f=1),
+}
+MEAN = {"kind": "mean", "column": "age", "low": 0, "high": 120}
+QUERIES = {"exact": asked(MEAN), "noisy": asked({"kind": "count", "column": "age"}, noise={"multiplier": 2.0})}
+DIGITS = 9  # of a number by which it is known
+
+
+class Watched:
+    """One federation whose processes write down what must not be logged."""
+
+    def __init__(self, trial, secure):
+        self.trial, self.fed, self.secure = trial, trial.fed, secure
+        self.told = trial.folder / "told"
+        self.told.mkdir()
+        self.command = [sys.executable, str(LAUNCHER), str(self.told)]
+        self.fed.start_server(self.command)
+        records = trial.folder / "records.py"
+        records.write_text(RECORDS)
+        for place, (site, value) in enumerate(VALUES.items()):
+            trial.add(site, value, start=False, size=SIZE)
+            parameters = {"ages": ages_of(place), "sexes": sexes_of(place), "people": []}
+            self.fed.open_records(site, f"{records}:records", parameters, policy={"columns": ["age", "sex"]})
+        self.fed.sign_roster()
+        trial.spawn("sites", [*self.command, "sites", *(str(trial.folder / site) for site in VALUES)])
+        secure.connected(trial, *VALUES)
+
+    def run(self, protection):
+        """A round in which the server is killed while sites train, and x is shut out."""
+        plan = self.trial.plan(
+            1,
+            cohort=Cohort(minimum=10, quorum=9, deadline_seconds=60.0),
+            protection=protection,
+            aggregator=RULES[protection],
+            training=LocalTraining(steps=1),
+        )
+        before = len(self.secure.trained(self.trial))
+        self.trial.hold("train")
+        arrays = {"w": np.full(SIZE, before, np.float32)}  # a model of its own for each run
+        run = self.fed.submit(plan, Model.of(layout_of(arrays), arrays))
+        self.trial.until(lambda: len(self.secure.trained(self.trial)) == before + len(VALUES), "all train")
+        self.trial.hold("train", "x")
+        self.fed.kill("server")
+        self.fed.start_server(self.command)
+        self.trial.let_go("train")
+        self.trial.change_site("x", "suspend")
+        self.trial.finished(run)
+        assert self.trial.verdicts(run, 1)["x"] == "rejected"
+        self.trial.let_go("train", "x")
+        self.trial.change_site("x", "approve")
+        self.secure.connected(self.trial, "x")
+
+    def noted(self):
+        """The secrets, and the numbers that tell of updates."""
+        lines = {line for path in self.told.iterdir() for line in path.read_text().splitlines()}
+        numbers = {line.removeprefix("#") for line in lines if line.startswith("#")}
+        return {bytes.fromhex(line) for line in lines if not line.startswith("#")}, numbers
+
+    def logs(self):
+        return "".join(path.read_text() for path in sorted(self.trial.folder.glob("*.log")))
+
+
+@pytest.fixture(scope="module")
+def watched(tmp_path_factory, module_trial, secure):
+    return Watched(module_trial(tmp_path_factory.mktemp("watched"), log_level="debug"), secure)
+
+
+def leaks(text, secrets, numbers):
+    """What of it a text shows."""
+    told = {number[:DIGITS] for number in numbers if len(number.partition(".")[0]) >= DIGITS}
+    return [form for form in chain(told, *map(forms, secrets)) if form in text]
+
+
+def require_silence(watched, least):
+    secrets, numbers = watched.noted()
+    assert len(secrets) > least
+    updates = {np.full(SIZE, value, "<f4").tobytes() for value in VALUES.values()}
+    text = watched.logs()
+    assert leaks(text, secrets | updates, numbers) == []
+    for told in (min(secrets).hex(), repr(max(updates))):  # which would be found
+        assert leaks(text + told, secrets | updates, numbers)
+    return text, secrets, numbers
+
+
+@pytest.mark.quick("masks")
+@pytest.mark.parametrize("protection", RULES)
+def test_a_round_under(watched, protection):
+    before, known = watched.noted()
+    watched.run(protection)
+    # Two keys, two seeds and what they are sealed under, of ten sites; and of each pair of them a key at least.
+    text, secrets, numbers = require_silence(watched, len(before) + 10 * 4 + 10 * 9)
+    assert any(len(words) == 64 and np.ptp(np.frombuffer(words, "<i4")) <= 1 for words in secrets - before)  # an update
+    assert (len(numbers) > len(known)) is (protection in ("sketch", "shares"))
+    assert "round_committed" in text
+    assert "update_delivered" in text
+
+
+@pytest.mark.parametrize("query", QUERIES.values(), ids=QUERIES)
+def test_a_question(watched, query):
+    before, _ = watched.noted()
+    watched.fed.ask(query)
+    text, _, _ = require_silence(watched, len(before) + 10 * 4 + 10 * 9)
+    assert "query_counted" in text
+    assert "query_answered" in text

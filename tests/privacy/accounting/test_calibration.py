@@ -1,0 +1,62 @@
+"""How much noise a target needs, and how long a budget lasts."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from foedus.errors import ConfigError
+from foedus.privacy.accounting.accountant import epsilon
+from foedus.privacy.accounting.calibration import noise_multiplier_for, rounds_left
+from foedus.privacy.events import Event, Gaussian, NoiselessRelease, PoissonSampledGaussian
+
+BUDGET = json.loads((Path(__file__).parent / "federated.json").read_text())["budget_refusal"]
+ROUND = PoissonSampledGaussian(
+    noise_multiplier=BUDGET["sigma"], sampling_probability=BUDGET["q"], steps=BUDGET["steps_per_round"]
+)
+
+
+def test_how_many_rounds_a_budget_lasts() -> None:
+    allowed = BUDGET["rounds_allowed"]
+    assert rounds_left((), (ROUND,), BUDGET["budget_epsilon"], BUDGET["delta"]) == allowed
+    assert rounds_left((ROUND,) * 300, (ROUND,), BUDGET["budget_epsilon"], BUDGET["delta"]) == allowed - 300
+    assert rounds_left((ROUND,), (ROUND,), 0.1, BUDGET["delta"]) == 0
+    assert rounds_left((NoiselessRelease(),), (ROUND,), 100.0, 1e-5) == 0
+    with pytest.raises(ConfigError, match="costs nothing"):
+        rounds_left((), (), 1.0, 1e-5)
+
+
+def test_noise_is_never_next_to_none() -> None:
+    """Who is drawn once in a million times could do without, as far as ε and δ go."""
+    assert noise_multiplier_for(50.0, 1e-5, 1e-6, 1) == 0.3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("target", "q", "steps", "before"),
+    [
+        (8.0, 0.1, 300, ()),
+        (1.0, 0.01, 3000, ()),
+        (8.0, 1.0, 10, ()),
+        (3.0, 0.02, 500, (Gaussian(noise_multiplier=2.5),)),
+    ],
+)
+def test_noise_meets_the_target_and_not_much_less_would(
+    target: float, q: float, steps: int, before: tuple[Event, ...]
+) -> None:
+    z = noise_multiplier_for(target, 1e-5, q, steps, before)
+
+    def spent(noise_multiplier: float) -> float:
+        training = PoissonSampledGaussian(noise_multiplier=noise_multiplier, sampling_probability=q, steps=steps)
+        return epsilon((*before, training), 1e-5)
+
+    assert spent(z) <= target < spent(0.998 * z)
+
+
+def test_what_was_spent_before_is_part_of_the_target() -> None:
+    spent = (PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=0.05, steps=200),)
+    with pytest.raises(ConfigError, match=r"can be met by no noise: 4\.766 is spent"):
+        noise_multiplier_for(3.0, 1e-5, 0.05, 200, spent)
+    with pytest.raises(ConfigError, match="expected a positive number"):
+        noise_multiplier_for(0.0, 1e-5, 0.05, 200)

@@ -1,0 +1,115 @@
+"""Sealing chunk by chunk: what is dropped, repeated, moved, cut or of another message does not open."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from io import BytesIO
+
+import numpy as np
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from foedus.privacy.secagg.crypto import stream_encryption as sealing
+from foedus.privacy.secagg.crypto.stream_encryption import Envelope, Opener, Sealer, sealed_bytes
+from foedus.privacy.secrets import Secret
+from foedus.privacy.sharing.field import P, to_bytes
+from hypothesis import given
+from hypothesis import strategies as st
+
+KEY, SID, FROM, TO = bytes(range(32)), b"s" * 32, b"f" * 16, b"t" * 16
+CHUNK = 4  # elements
+TAG = 16
+
+
+@pytest.fixture(autouse=True)
+def short_chunks(monkeypatch):
+    monkeypatch.setattr(sealing, "CHUNK_BYTES", 8 * CHUNK)
+
+
+def envelope(count: int) -> Envelope:
+    return Envelope(Secret(KEY), SID, "deal", FROM, TO, 8 * count)
+
+
+def elements(count: int) -> np.ndarray:
+    return np.arange(1, count + 1, dtype=np.uint64)
+
+
+def sealed(count: int, pieces: int = 3) -> bytes:
+    out: list[bytes] = []
+    sealer, plain = Sealer(envelope(count), out.append), to_bytes(elements(count))
+    for start in range(0, len(plain), pieces):
+        sealer.write(plain[start : start + pieces])
+    return b"".join(out)
+
+
+def opened(data: bytes, count: int, **changes) -> np.ndarray:
+    return Opener(replace(envelope(count), **changes), BytesIO(data).read).elements(count)
+
+
+@given(st.integers(1, 40), st.integers(1, 50), st.lists(st.integers(1, 9), min_size=1))
+def test_what_was_sealed_is_opened_however_it_is_written_and_read(count, pieces, reads):
+    data = sealed(count, pieces)
+    assert len(data) == sealed_bytes(8 * count) == 8 * count + TAG * -(-count // CHUNK)
+    opener, found = Opener(envelope(count), BytesIO(data).read), []
+    while sum(map(len, found)) < count:
+        left = count - sum(map(len, found))
+        found.append(opener.elements(min(left, reads[len(found) % len(reads)])))
+    assert np.concatenate(found).tolist() == elements(count).tolist()
+
+
+def test_each_chunk_has_its_number_as_nonce_and_the_count_in_what_is_authenticated():
+    beside = SID + b"deal" + FROM + TO
+    assert sealed(4) == AESGCM(KEY).encrypt(bytes(12), to_bytes(elements(4)), beside)  # one chunk, as ever
+    plain, many = to_bytes(elements(6)), beside + (2).to_bytes(4, "big")
+    first = AESGCM(KEY).encrypt(bytes(12), plain[:32], many)
+    assert sealed(6) == first + AESGCM(KEY).encrypt(bytes(11) + b"\1", plain[32:], many)
+
+
+ONE = 8 * CHUNK + TAG  # a whole chunk, sealed
+
+
+@pytest.mark.parametrize(
+    ("change", "lost"),
+    [
+        (lambda data: data[ONE : 2 * ONE] + data[:ONE] + data[2 * ONE :], [0, 1]),  # swapped
+        (lambda data: data[:ONE] + data[:ONE] + data[2 * ONE :], [1]),  # repeated
+        (lambda data: data[:ONE] + data[2 * ONE :], [1, 2]),  # dropped
+        (lambda data: data[:-1], [2]),  # truncated
+        (lambda data: data[: 2 * ONE], [2]),  # the last one dropped
+        (lambda data: data[: ONE + 5] + bytes([data[ONE + 5] ^ 1]) + data[ONE + 6 :], [1]),  # a bit
+        (lambda _data: b"", [0, 1, 2]),
+    ],
+)
+def test_a_chunk_that_is_not_where_it_was_counts_as_zeros(change, lost):
+    expected = elements(10)
+    for chunk in lost:
+        expected[CHUNK * chunk : CHUNK * (chunk + 1)] = 0
+    assert opened(change(sealed(10)), 10).tolist() == expected.tolist()
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"key": Secret(bytes(32))}, {"sid": b"o" * 32}, {"kind": "agree"}, {"sender": TO}, {"receiver": FROM}],
+)
+def test_what_is_of_another_message_does_not_open(changes):
+    assert not opened(sealed(10), 10, **changes).any()
+
+
+def test_the_same_chunk_of_a_longer_message_does_not_open():
+    assert opened(sealed(16)[: 2 * ONE], 8).tolist() == [0] * 8
+
+
+def test_a_chunk_that_holds_something_else_than_field_elements_counts_as_zeros():
+    out: list[bytes] = []
+    values = elements(10)
+    values[5] = P
+    Sealer(envelope(10), out.append).write(values.astype("<u8").tobytes())
+    expected = elements(10)
+    expected[4:8] = 0
+    assert opened(b"".join(out), 10).tolist() == expected.tolist()
+
+
+def test_more_than_was_sealed_is_not_there():
+    opener = Opener(envelope(5), BytesIO(sealed(5)).read)
+    opener.elements(5)
+    with pytest.raises(ValueError, match="more elements are asked for"):
+        opener.elements(1)

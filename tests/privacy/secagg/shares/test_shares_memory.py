@@ -1,0 +1,120 @@
+"""What sharing a long update keeps in memory: a few copies of the update, however many sites there are, and of each
+box a chunk. Counted in copies of the update as it is trained, four bytes a value."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import BinaryIO
+
+import numpy as np
+import pytest
+from apart_sums import ApartServer, apart_server, short_messages
+from foedus.client_sdk.secagg.files import SumFiles
+from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, files_needed
+from foedus.privacy.secagg.client.share_update import share_update
+from foedus.privacy.secagg.client.state import stored
+from foedus.privacy.secagg.protocol import dealing
+from foedus.privacy.secagg.server.share_files import read_deal
+from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.unmasking import SecureSum
+from foedus.server.secagg.share_files import require_elements, sums_in
+from secure_sums import Site, federation
+from shared_sums import PHASES, shared
+
+TEN = federation(10)
+CHUNK_ELEMENTS = 4096
+NUM_VALUES = 400_000
+COPY = 4 * NUM_VALUES  # what is shared among ten sites, in two blocks, takes 9 of these, and a site holds as many
+
+
+@dataclass(frozen=True)
+class DiskFiles:
+    """A site's real files, as the tests' server reaches into them."""
+
+    files: SumFiles
+    sid: bytes
+
+    def create(self, sid: bytes, name: str):
+        return self.files.create(sid, name)
+
+    def open(self, sid: bytes, name: str) -> BinaryIO:
+        return self.files.open(sid, name)
+
+    def has(self, sid: bytes, name: str) -> bool:
+        return self.files.has(sid, name)
+
+    @property
+    def held(self) -> DiskFiles:
+        return self
+
+    def __getitem__(self, key: tuple[bytes, str]) -> bytes:
+        return self.files.path(*key).read_bytes()
+
+    def __setitem__(self, key: tuple[bytes, str], data: bytes) -> None:
+        (self.files.folder(key[0]) / key[1]).write_bytes(data)
+
+    def keep_only(self, names: Collection[str]) -> None:
+        self.files.keep_only(self.sid, names)
+
+
+def copies(work: Callable[[], object]) -> float:
+    """The most memory that some work takes beyond what there was, in copies of the update."""
+    tracemalloc.start()
+    try:
+        work()
+        return tracemalloc.get_traced_memory()[1] / COPY
+    finally:
+        tracemalloc.stop()
+
+
+def on_disk(run: ApartServer, folder: Path) -> ApartServer:
+    for site in run.sites.values():
+        files = DiskFiles(SumFiles(folder / site.id.hex()), run.described.sid)
+        site.member = replace(site.member, files=files)
+    return run
+
+
+def deals(run: ApartServer, site: Site) -> None:
+    site.stored = stored(share_update(site.state, run.updates[site.id], site.member).state)
+
+
+@pytest.mark.slow
+def test_a_few_copies_of_the_update_are_in_memory_at_a_site_and_at_the_server(monkeypatch, tmp_path):
+    short_messages(monkeypatch, chunk_elements=CHUNK_ELEMENTS)
+    monkeypatch.setattr(dealing, "PART", CHUNK_ELEMENTS)
+    monkeypatch.setattr("foedus.privacy.sharing.sums.PART", CHUNK_ELEMENTS)
+    run = on_disk(apart_server(TEN, shared(TEN, num_coordinates=NUM_VALUES, scale=32.0)), tmp_path)
+    site, most = run.sites[TEN.ids[0]], {}
+    run.to(Phase.KEYS)
+    run.send()
+    most["deal"] = copies(lambda: deals(run, site))
+    path = site.member.files.files.path(run.described.sid, DEAL)
+    assert path.stat().st_size > 8 * COPY
+    with path.open("rb") as file:
+        most["server: a deal"] = copies(lambda: read_deal(file))
+    run.plain[site.id] = np.zeros(0)
+    run.take_deal(site.id, path.read_bytes())
+    run.deal()
+    for phase in PHASES[2:]:
+        run.outbox = run.collection.close()
+        if run.collection.phase is Phase.PRODUCTS:
+            for other in run.sites.values():
+                run.fetch(other)
+        most[phase.name.lower()] = copies(lambda: run.take(site.receive(run.outbox[site.id])))
+        for other in run.sites.values():
+            if other is not site:
+                run.take(other.receive(run.outbox[other.id]))
+            other.member.files.keep_only(files_needed(other.state))
+        assert len(site.stored.reveal_bytes()) < COPY
+    assert not run.refusals
+    paths = {id: other.member.files.files.path(run.described.sid, ANSWER) for id, other in run.sites.items()}
+    run.collection.sums = {id: sums_in(path) for id, path in paths.items()}
+    most["server: sums of a site"] = copies(lambda: require_elements(paths[site.id]))
+    opened: list[SecureSum] = []
+    most["server: open"] = copies(lambda: opened.extend(add_up_shares(run.collection)))
+    print(most)
+    assert max(most.values()) < 4.5, most

@@ -1,0 +1,52 @@
+"""What protects the round after one that is spent."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from foedus.errors import SecureSumFailed
+from foedus.plan import Plan, Protection
+from foedus.server.coordinators.secure_recovery import protection_after
+from foedus.server.storage.records import RoundState, Verdict
+from loopback import plan
+
+SKETCHED = plan(
+    protection="sketch",
+    cohort={"minimum": 19},
+    aggregator={"name": "mda", "f": 1},
+    secure={"fallback": "groups", "regroup": "round", "group_size": 5},
+    max_failed_rounds=3,
+)
+
+
+def after(run: Plan, protection: Protection, *, named: bool = False, state: RoundState = RoundState.SPENT) -> str:
+    """What follows on a second round that had this protection."""
+    previous: Any = SimpleNamespace(number=2, state=state, protection=protection, reason="of no use")
+    verdicts = {"eve": (Verdict.REJECTED, "bad-dealer") if named else (Verdict.ACCEPTED, "")}
+    parts = [SimpleNamespace(site=site, verdict=verdict, code=code) for site, (verdict, code) in verdicts.items()]
+    fed: Any = SimpleNamespace(
+        rounds=SimpleNamespace(spent_before=lambda *_: [previous]),
+        participations=SimpleNamespace(in_phase=lambda *_: parts),
+    )
+    asked: Any = SimpleNamespace(id="spring", plan=run)
+    return protection_after(fed, asked, previous)
+
+
+def test_after_a_spent_fallback_round_of_groups_none_can_rest() -> None:
+    assert after(SKETCHED, "sketch") == "groups"
+    with pytest.raises(SecureSumFailed, match="of no use; every group was summed, and none can rest"):
+        after(SKETCHED, "groups", named=True)
+
+
+def test_after_a_spent_fallback_round_of_shares_the_others_share_once_more_if_it_is_known_who_spoilt_it() -> None:
+    run = SKETCHED.model_copy(update={"secure": SKETCHED.secure.model_copy(update={"fallback": "shares"})})
+    assert after(run, "shares", named=True) == "shares"
+    with pytest.raises(SecureSumFailed, match="nobody knows who has spoilt it"):
+        after(run, "shares")
+
+
+@pytest.mark.parametrize("protection", ["groups", "sketch"])
+def test_after_a_round_that_came_to_something_the_plans_own_protection_returns(protection: Protection) -> None:
+    assert after(SKETCHED, protection, state=RoundState.EVALUATED) == "sketch"

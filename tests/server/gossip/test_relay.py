@@ -1,0 +1,110 @@
+"""What sites leave for each other at the server lies there until it is fetched, through a restart too."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import pytest
+from foedus.client_sdk.transport.transfer import download
+from foedus.errors import AccessDenied
+from foedus.privacy.peers.envelopes import Label
+from foedus.protos.messages import ParcelTaken
+from foedus.server.gossip.relay import Relay
+from loopback import loopback
+from peer_sites import MAX_BYTES, connected, peer_trial
+
+
+def lying(local):
+    return [path for path in local.fed.inbox.folder.glob("*/*/~parcels/*") if not path.suffix]
+
+
+async def test_a_parcel_waits_for_its_receiver_through_a_restart_of_the_server(tmp_path):
+    content = os.urandom(1_500_000)
+    (tmp_path / "state").write_bytes(content)
+    async with peer_trial(tmp_path, dialling=("anna", "berlin", "eve")) as trial:
+        address, homes = trial.local.address, trial.homes
+        async with connected(homes["anna"]) as anna:
+            async with connected(homes["berlin"]) as berlin:
+                exchange = await trial.exchange(anna, berlin)
+                cards = {"anna": anna.post.card, "berlin": berlin.post.card}
+            await anna.post.send(exchange, "berlin", tmp_path / "state")
+        (path,) = lying(trial.local)
+        assert content[:1000] not in path.read_bytes()
+        for thief in ("anna", "eve"):
+            channel = homes[thief].credentials().channel(address)
+            with pytest.raises(AccessDenied):
+                await download(lambda: channel, tmp_path, path.name, path.stat().st_size, lambda _: None)  # noqa: B023
+            await channel.close()
+    async with loopback(tmp_path, listen=address) as local:
+        assert lying(local) == [path]
+        async with connected(homes["berlin"]) as berlin:
+            berlin.post.expect(exchange, cards, MAX_BYTES)
+            async for arrival in berlin.post.arrivals(exchange):
+                assert arrival.path.read_bytes() == content
+                break
+            while lying(local):  # until berlin has said so
+                await asyncio.sleep(0.01)
+        assert [file.suffix for file in path.parent.iterdir()] == [".taken"]
+        async with connected(homes["berlin"]) as berlin:
+            berlin.post.expect(exchange, cards, MAX_BYTES)
+            assert [arrival.sender for arrival in berlin.post.arrived(exchange)] == ["anna"]
+
+
+async def test_a_site_may_leave_so_many_and_the_newest_attempt_takes_the_place_of_the_one_before(tmp_path):
+    (tmp_path / "state").write_bytes(b"a model")
+    async with peer_trial(tmp_path, dialling=("anna", "berlin", "cork"), limits={"relayed_parcels": 1}) as trial:
+        async with connected(trial.homes["anna"]) as anna:
+            async with connected(trial.homes["berlin"]) as berlin, connected(trial.homes["cork"]) as cork:
+                exchange = await trial.exchange(anna, berlin, cork)
+                second = type(exchange)(exchange.run, exchange.round, 2)
+                trial.expect(second, anna, (anna, berlin, cork))
+            await anna.post.send(exchange, "berlin", tmp_path / "state")
+            (first,) = lying(trial.local)
+            await anna.post.send(second, "berlin", tmp_path / "state")
+            (only,) = lying(trial.local)
+            assert only != first
+            too_many = asyncio.create_task(anna.post.send(exchange, "cork", tmp_path / "state"))
+            async with connected(trial.homes["berlin"]) as berlin:
+                trial.expect(second, berlin, (anna, berlin, cork))
+                await too_many  # goes on trying until berlin has fetched its own
+                assert [arrival.sender for arrival in berlin.post.arrived(second)] == ["anna"]
+
+
+async def test_what_lies_there_goes_with_its_round(tmp_path):
+    (tmp_path / "state").write_bytes(b"a model")
+    async with peer_trial(tmp_path, dialling=("anna", "berlin")) as trial:
+        async with connected(trial.homes["anna"]) as anna:
+            async with connected(trial.homes["berlin"]) as berlin:
+                exchange = await trial.exchange(anna, berlin)
+            await anna.post.send(exchange, "berlin", tmp_path / "state")
+            (path,) = lying(trial.local)
+            relay = Relay(trial.local.fed)
+            assert relay.file_for("berlin", path.name) == path
+            trial.local.fed.inbox.forget_round(exchange.run, exchange.round)
+            assert relay.file_for("berlin", path.name) is None
+            relay.taken("berlin", ParcelTaken(path.name))  # it was fetched just before
+            (tmp_path / "state").write_bytes(b"another model")
+            async with connected(trial.homes["berlin"]) as berlin:
+                trial.expect(exchange, berlin, (anna, berlin))
+                await anna.post.send(exchange, "berlin", tmp_path / "state")
+                async for arrival in berlin.post.arrivals(exchange):
+                    assert arrival.path.read_bytes() == b"another model"
+                    break
+
+
+async def test_a_parcel_is_given_up_when_it_is_refused_unless_its_sender_will_send_once_more(tmp_path, monkeypatch):
+    (tmp_path / "state").write_bytes(b"a model")
+    async with peer_trial(tmp_path, dialling=("anna", "berlin", "cork")) as trial:
+        async with connected(trial.homes["anna"]) as anna:
+            async with connected(trial.homes["berlin"]) as berlin, connected(trial.homes["cork"]) as cork:
+                exchange = await trial.exchange(anna, berlin, cork)
+            for receiver in ("berlin", "cork"):
+                await anna.post.send(exchange, receiver, tmp_path / "state")
+        relay, heard = Relay(trial.local.fed), []
+        monkeypatch.setattr(trial.local.fed.collector, "hear", lambda site, said: heard.append((site, said.sha256)))
+        for receiver, code in {"berlin": "StaleRound", "cork": "AccessDenied"}.items():
+            (waits,) = relay.waiting(receiver)
+            relay.taken(receiver, ParcelTaken(Label.from_bytes(waits.label).sealed_sha256.hex(), code, "no"))
+        assert heard == [("cork", "")]
+        assert lying(trial.local) == []

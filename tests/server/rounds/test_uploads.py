@@ -1,0 +1,136 @@
+"""Uploads on their way in: whose they are, and whether they fit."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from apart_sums import apart_server, files_of, short_messages
+from foedus.errors import AccessDenied, DiskFull
+from foedus.privacy.secagg.client.share_files import ANSWER
+from foedus.privacy.secagg.crypto.signing import Kind, Signed
+from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.protos.messages import Phase, Receipt, UploadHeader, Work
+from foedus.server.rounds import uploads as intake_module
+from foedus.server.rounds.uploads import Incoming, Intake
+from foedus.server.secagg.sessions import Session, Sums
+from foedus.server.storage.blobs import Inbox
+from foedus.server.storage.records import RoundState
+from secure_sums import federation
+from shared_sums import shared
+
+WORK = Work("spring", 3, Phase.TRAIN)
+LAYOUT = SimpleNamespace(digest="0" * 64, update_bytes=1000)
+
+
+class Server:
+    """As much of a server as an upload meets in a round that is being collected."""
+
+    def __init__(self, folder: Path, protection: str, sums: Any = None) -> None:
+        self.inbox, self.held = Inbox(folder), []
+        plan = SimpleNamespace(protection=protection, gossip=None)
+        run = SimpleNamespace(id="spring", plan=plan, initial_sha256="", state=SimpleNamespace(terminal=False))
+        round = SimpleNamespace(state=RoundState.COLLECTING, attempt=1, number=3, base_sha256="0" * 64)
+        part = SimpleNamespace(verdict=None)
+        fed = SimpleNamespace(
+            participations=SimpleNamespace(find=lambda *_: part),
+            rounds=SimpleNamespace(find=lambda *_: round),
+            runs=SimpleNamespace(find=lambda *_: run),
+            layout=lambda _: LAYOUT,
+            sums=sums(self.inbox) if sums else None,
+            inbox=self.inbox,
+            collector=SimpleNamespace(alive=lambda _: None, settle=lambda *_, **__: None),
+            metrics=SimpleNamespace(bytes_moved=lambda *_: None),
+            hold=lambda run, _: self.held.append(run),
+        )
+        self.intake = Intake(fed)  # type: ignore[arg-type]
+
+    async def begin(self, site: str, data: bytes, masked: bytes = b"") -> Incoming | Receipt:
+        header = UploadHeader(
+            run=WORK.run,
+            round=WORK.round,
+            model_sha256="0" * 64,
+            layout_sha256=LAYOUT.digest,
+            num_bytes=len(data),
+            sha256=hashlib.sha256(data).hexdigest(),
+            num_examples=1,
+            num_steps=1,
+            masked=masked,
+        )
+        return await self.intake.begin(site, header)
+
+    async def upload(self, site: str, data: bytes, masked: bytes) -> Receipt:
+        incoming = await self.begin(site, data, masked)
+        if isinstance(incoming, Receipt):
+            return incoming
+        self.intake.write(incoming, 0, memoryview(data))
+        return await self.intake.finish(incoming)
+
+
+async def test_shares_of_sums_that_were_taken_are_not_replaced_in_another_sites_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    short_messages(monkeypatch)
+    made = federation(10)
+    run = apart_server(made, shared(made))
+    run.to(SumPhase.ACKS)
+    run.outbox = run.collection.close()
+    names = {id: f"s{place}" for place, id in enumerate(made.ids)}
+    session = Session(1, run.collection, names)
+    records: Any = SimpleNamespace(append=lambda *_: None)
+    other: Any = None
+    server = Server(
+        tmp_path, "shares", lambda inbox: Sums(records, other, other, lambda *_: (), inbox, {WORK: session})
+    )
+    eve, silent = made.ids[0], made.ids[9]
+    for id in made.ids[:9]:
+        reply = run.sites[id].receive(run.outbox[id]) or b""
+        assert (await server.upload(names[id], files_of(run.sites[id]).held[run.described.sid, ANSWER], reply)).accepted
+    taken = server.inbox.sums(WORK.run, WORK.round, names[eve])
+    before, bad = taken.read_bytes(), bytes(run.collection.sum_bytes)
+    own = Signed.from_bytes(run.sites[eve].sent[-1])
+    forged = Signed(Kind.SUM, own.sid, silent, own.body, own.signature)
+    with pytest.raises(AccessDenied, match=f"s0 sent a message of site {silent.hex()[:12]}"):
+        await server.upload("s0", bad, forged.to_bytes())
+    assert (await server.upload("s0", bad, own.to_bytes())).accepted  # it was before; what it is now, nobody looks at
+    assert taken.read_bytes() == before
+    (found,) = add_up_shares(run.collection)
+    assert found.liars == ()
+
+
+async def test_an_update_needs_room_beside_those_that_are_on_their_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Of 1000 bytes each, and as many again for the last; a disk of 3500 holds two."""
+
+    def usage(_: Path) -> Any:
+        used = sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file())
+        return SimpleNamespace(free=3500 - used)
+
+    monkeypatch.setattr(intake_module.shutil, "disk_usage", usage)
+    server, updates = Server(tmp_path, "none"), [bytes([place]) * 1000 for place in range(3)]
+    first = await server.begin("a", updates[0])
+    second = await server.begin("b", updates[1])
+    assert isinstance(first, Incoming)
+    assert isinstance(second, Incoming)
+    server.intake.write(first, 0, memoryview(updates[0])[:600])
+    with pytest.raises(
+        DiskFull, match="does not fit into the 2900 bytes left on the disk, of which 1400 are for others"
+    ):
+        await server.begin("c", updates[2])
+    assert server.held == ["spring"]
+    server.intake.abandon(first)
+    again = await server.begin("a", updates[0])  # of which 400 bytes are missing
+    assert isinstance(again, Incoming)
+    assert again.file.received == 600
+    for incoming in (again, second):
+        server.intake.abandon(incoming)
+    assert shutil.disk_usage(tmp_path).free == 2900
+    third = await server.begin("c", updates[2])  # nobody is on the way any more
+    assert isinstance(third, Incoming)
+    server.intake.abandon(third)

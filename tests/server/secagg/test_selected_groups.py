@@ -1,0 +1,227 @@
+"""Bulyan over shares as the server does it: the engine's first stage on distances, its second on means of groups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from by_definition import combined, geometry, uniform
+from foedus.aggregators.rules.bulyan import Bulyan
+from foedus.core.configuration import validate
+from foedus.errors import ConfigError, InvalidUpdate
+from foedus.plan import Plan
+from foedus.privacy.secagg.planning.validation import require_protectable
+from foedus.privacy.secagg.protocol.dealing import Dealing
+from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.share_verification import Judged
+from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.sharing.field import Elements, add
+from foedus.server.secagg.selection import combination_of_groups, decision_of, selected_by
+from hypothesis import given
+from hypothesis import strategies as st
+from secure_sums import federation
+from shared_sums import GROUPED, ShareServer, share_server, shared_in_groups
+from sketch_attacks import dealing_badly
+
+MADE = federation(17)
+LIAR = MADE.ids[6]
+LIARS = MADE.ids[:2]
+
+
+def planned(num_sites: int = 17, f: int = 1, **changes: object) -> Plan:
+    values = {
+        "name": "toy",
+        "task": "toy",
+        "rounds": 1,
+        "protection": "shares",
+        "cohort": {"count": num_sites, "minimum": num_sites},
+        "training": {"steps": 1},
+        "aggregator": {"name": "bulyan", "f": f},
+        "secure": {"colluders": 1, "min_sites": 4, "group_size": 4},
+    }
+    return validate(Plan, {**values, **changes}, "a test")
+
+
+def run_of(plan: Plan, num_coordinates: int = 31) -> ShareServer:
+    described = shared_in_groups(MADE, num_coordinates=num_coordinates)
+    return share_server(MADE, described, choose=lambda judged: selected_by(plan, described, judged), policy=GROUPED)
+
+
+def aggregate(run: ShareServer, plan: Plan) -> tuple[np.ndarray, np.ndarray]:
+    """What comes of a session, and the means of the groups, by definition."""
+    judged, described, groups = run.collection.judged, run.described, run.collection.groups
+    assert judged is not None
+    sums_GD = np.array([np.mean([run.plain[site] for site in group], axis=0) for group in groups])
+    means_GD = sums_GD[:, : described.num_coordinates] / described.scale  # without the blinds behind
+    found_GD = np.array([found.mean_D() for found in add_up_shares(run.collection)])
+    np.testing.assert_allclose(found_GD, means_GD, rtol=1e-6)
+    combination = combination_of_groups(plan, judged, decision_of(plan, described, judged), len(groups))
+    return combined(combination, found_GD), means_GD
+
+
+def test_both_stages_are_the_engines_own() -> None:
+    plan = planned()
+    run = run_of(plan)
+    run.run()
+    rows_ND = np.array([run.plain[site] for site in MADE.ids]) / run.described.scale
+    chosen = Bulyan(1).judge(geometry(rows_ND), uniform(17)).selected
+    assert run.collection.selected == tuple(MADE.ids[place] for place in chosen)
+    aggregate_D, means_GD = aggregate(run, plan)
+    np.testing.assert_allclose(aggregate_D, np.median(means_GD, axis=0), rtol=1e-6)  # one of three is kept
+
+
+def test_a_liar_in_one_coordinate_is_selected_and_spoils_one_group_alone() -> None:
+    """Where the plain mean of the selected follows it."""
+    plan = planned()
+    run = run_of(plan, 1000)
+    honest_ND = np.array([update_D for site, update_D in run.updates.items() if site != LIAR])
+    run.updates[LIAR] = honest_ND.mean(axis=0)
+    run.updates[LIAR][9] += 16
+    run.run()
+    assert LIAR in run.collection.selected
+    aggregate_D, means_GD = aggregate(run, plan)
+    spoilt = [LIAR in group for group in run.collection.groups]
+    good_GD = means_GD[~np.array(spoilt)]
+    assert sum(spoilt) == 1
+    assert good_GD[:, 9].min() - 1e-6 <= aggregate_D[9] <= good_GD[:, 9].max() + 1e-6
+    selected_D = np.mean([run.plain[site] for site in run.collection.selected], axis=0) / run.described.scale
+    assert selected_D[9] > good_GD[:, 9].max() + 0.5
+    assert selected_D[9] > honest_ND[:, 9].mean() + 1
+
+
+def test_who_has_lied_is_expected_in_no_group() -> None:
+    plan, judged = planned(), Judged(MADE.ids[1:], geometry(np.eye(16)).squared_PP, {}, 0, (), None)  # type: ignore[arg-type]
+    decision = decision_of(plan, shared_in_groups(MADE), judged)
+    assert combination_of_groups(plan, judged, decision, 3).statistic.count == 1  # type: ignore[union-attr]
+    refused = replace(judged, refused={MADE.ids[0]: "because"}, num_liars=1)
+    assert len(decision_of(plan, shared_in_groups(MADE), refused).selected) == 14
+    assert combination_of_groups(plan, refused, decision, 3).statistic.count == 3  # type: ignore[union-attr]
+    with pytest.raises(InvalidUpdate, match="2 of 18 updates are worthless"):
+        combination_of_groups(plan, replace(judged, refused=dict.fromkeys(LIARS, ""), num_liars=2), decision, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_sites", "f"), [(20, 1), (31, 2)])
+def test_two_that_contradict_each_other_are_one_liar_less(
+    monkeypatch: pytest.MonkeyPatch, num_sites: int, f: int
+) -> None:
+    """Of two liars, the one that is not found yet is selected, and spoils one group alone."""
+    made, plan = federation(num_sites), planned(num_sites, f)
+    fields = {"byzantine": f, "wrong_holders": f, "privacy_threshold": 1, "dropouts": 2, "packing": 2}
+    described = shared_in_groups(made, num_coordinates=200, **fields)
+    policy = replace(GROUPED, colluding_percent=3, colluding_percent_in_groups=3)
+    run = share_server(made, described, choose=lambda judged: selected_by(plan, described, judged), policy=policy)
+    run.to(Phase.KEYS)
+    run.send()
+    victim, other = made.ids[-1], made.ids[7]
+    liar = next(site for site in made.ids[:5] if site not in run.collection.dealing.mask_dealers)
+
+    def to_the_victim(_: Dealing, rows: Elements) -> None:
+        rows[-1, 0] = add(rows[-1:, 0], np.uint64(1))[0]
+
+    dealing_badly(monkeypatch, [liar], to_the_victim)
+    if f == 2:
+        honest_ND = np.array([run.updates[site] for site in made.ids if site not in (liar, other)])
+        run.updates[other] = honest_ND.mean(axis=0)
+        run.updates[other][9] += 16
+    run.deal()
+    run.to(Phase.SUMS)
+    judged, groups = run.collection.judged, run.collection.groups
+    assert judged is not None
+    assert (set(judged.refused), judged.num_liars) == ({liar, victim}, 1)
+    decision = decision_of(plan, described, judged)
+    found_GD = np.array([found.mean_D() for found in add_up_shares(run.collection)])
+    combination = combination_of_groups(plan, judged, decision, len(groups))
+    spoilt = np.array([f == 2 and other in group for group in groups])
+    assert spoilt.sum() == f - 1
+    good_G, found = found_GD[~spoilt, 9], combined(combination, found_GD)[9]
+    assert good_G.min() - 1e-6 <= found <= good_G.max() + 1e-6
+
+
+@pytest.mark.parametrize(("f", "selected", "kept"), [(0, 14, 3), (1, 14, 3), (2, 12, 1)])
+def test_who_is_too_long_is_one_liar_less_unless_none_is_expected(f: int, selected: int, kept: int) -> None:
+    """Of 17 one is refused for its norm."""
+    rows_ND = np.eye(17)
+    rows_ND[4] *= 100
+    described, judged = shared_in_groups(MADE), Judged(MADE.ids, geometry(rows_ND * 4096).squared_PP, {}, 0, (), None)  # type: ignore[arg-type]
+    plan = planned(aggregator={"name": "bulyan", "f": f, "reject_norm": 10.0})
+    decision = decision_of(plan, described, judged)
+    assert (set(decision.refused), len(decision.selected)) == ({4}, selected)
+    assert combination_of_groups(plan, judged, decision, 3).statistic.count == kept  # type: ignore[union-attr]
+
+
+@given(
+    st.integers(1, 3).flatmap(
+        lambda f: st.tuples(
+            st.just(f),
+            st.lists(st.floats(-5, 5), min_size=f + 1, max_size=f + 5),
+            st.lists(st.floats(-1e9, 1e9), min_size=f, max_size=f),
+        )
+    ),
+    st.randoms(use_true_random=False),
+)
+def test_as_many_spoilt_groups_as_liars_move_no_coordinate_far(
+    case: tuple[int, Sequence[float], Sequence[float]], random: np.random.Generator
+) -> None:
+    f, good, bad = case
+    means = [*good, *bad]
+    random.shuffle(means)
+    found = combined(Bulyan(f).second_stage(range(len(means))), np.array(means)[:, None])[0]
+    width = max(good) - min(good)
+    assert min(good) - width - 1e-6 <= found <= max(good) + width + 1e-6
+
+
+def test_one_spoilt_group_more_moves_it_anywhere() -> None:
+    assert combined(Bulyan(1).second_stage(range(3)), np.array([[0.0], [1e9], [1e9]]))[0] == 1e9
+
+
+# plans
+
+
+@pytest.mark.parametrize(
+    ("num_sites", "f", "changes", "reason"),
+    [
+        (15, 1, {}, r"selects 11 updates where 15 are asked, and needs 3 groups of 4 .* f = 1: set cohort.count to 16"),
+        (25, 2, {}, r"selects 19 updates where 25 are asked, and needs 5 groups of 4 .* f = 2: set cohort.count to 26"),
+        (20, 1, {"secure": {}}, r"needs 3 groups of 7 .*: set cohort.count to 34"),
+        (60, 3, {"secure": {}}, r"needs 7 groups of 15 .*: lower f, or assume fewer to collude"),
+        (17, 1, {"cohort": {"count": 17, "quorum": 15}}, r"set cohort.count to 18 and cohort.quorum to 16"),
+        (16, 1, {"cohort": {"count": 16, "over_selection": 1.0}, "secure": {"min_sites": 4}}, r"where 32 are asked"),
+        (
+            34,
+            1,
+            {"cohort": {"minimum": 34}, "secure": {}},
+            r"selects 32 updates where 36 are asked, and needs 3 groups of 11",
+        ),
+    ],
+)
+def test_a_plan_with_a_cohort_that_makes_too_few_groups_is_refused(
+    num_sites: int, f: int, changes: dict[str, object], reason: str
+) -> None:
+    with pytest.raises(ConfigError, match=reason):
+        require_protectable(planned(num_sites, f, **changes))
+
+
+@pytest.mark.parametrize(
+    ("num_sites", "f", "changes"),
+    [
+        (16, 1, {}),
+        (26, 2, {}),
+        (34, 1, {"secure": {}}),
+        (18, 1, {"cohort": {"count": 18, "quorum": 16}}),
+        (14, 1, {"aggregator": {"name": "bulyan", "f": 1, "selections": "n-2f"}}),
+    ],
+)
+def test_what_a_refusal_asks_for_is_taken(num_sites: int, f: int, changes: dict[str, object]) -> None:
+    require_protectable(planned(num_sites, f, **changes))
+
+
+def test_over_sketches_the_selection_alone_is_taken() -> None:
+    with pytest.raises(ConfigError, match="masks leave one: take bulyan-selection"):
+        require_protectable(planned(protection="sketch"))
+    require_protectable(planned(protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}))
+    require_protectable(planned(aggregator={"name": "bulyan-selection", "f": 1}))
+    with pytest.raises(ConfigError, match="aggregator 'bulyan-selection' selects 3 of 7 updates, and sites expect 5"):
+        require_protectable(planned(7, protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}, secure={}))

@@ -1,0 +1,87 @@
+"""Runs jobs of ``cluster_toy_rank`` ranks, in this process or in a client of its own that may be killed."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import cluster_toy_rank
+import psutil
+from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob, LocalJob, Result, job_folder
+from foedus.client_sdk.cluster.elastic.launch import launch
+from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.task import never, no_report
+
+TOY = (sys.executable, "-P", cluster_toy_rank.__file__)
+
+
+@dataclass(frozen=True)
+class Toy:
+    """A toy job: what its ranks note lies in ``folder``."""
+
+    folder: Path
+    steps: int = 20
+    pause: float = 0.02
+    save_every: int = 5
+    faults: tuple[tuple[int, int, int, str], ...] = ()
+    layout: dict[str, int] = field(default_factory=lambda: {"dp": 2})
+    settings: dict[str, Any] = field(default_factory=dict)
+    command: tuple[str, ...] = TOY
+
+    def entry(self) -> TaskEntry:
+        parameters = {
+            "folder": str(self.folder),
+            "steps": self.steps,
+            "pause": self.pause,
+            "save_every": self.save_every,
+            "faults": [list(fault) for fault in self.faults],
+        }
+        return TaskEntry(entry="toy.py:task", parameters=parameters)
+
+    def run(self, report: Callable[[int], None] = no_report, should_stop: Callable[[], bool] = never) -> Result | None:
+        job = ClusterJob(
+            kind="train",
+            task="toy",
+            code_sha256="",
+            received_sha256="",
+            layout=ParallelLayout(**self.layout),
+            settings=ClusterSettings(**self.settings),
+        )
+        local = LocalJob(job=job, entry=self.entry(), base_folder=self.folder)
+        with job_folder(self.folder / "jobs") as folder:
+            return launch(
+                local, folder, self.folder / "dumps", report=report, should_stop=should_stop, command=self.command
+            )
+
+    def notes(self, generation: int) -> dict[int, dict[str, Any]]:
+        """What the ranks of a generation noted when they began, by rank."""
+        found = self.folder.glob(f"rank-{generation}-*.json")
+        return {int(path.stem.rsplit("-", 1)[1]): json.loads(path.read_text()) for path in found}
+
+    def worlds(self) -> list[int]:
+        """How many ranks each generation had."""
+        found = {int(path.stem.split("-")[1]) for path in self.folder.glob("rank-*.json")}
+        return [next(iter(self.notes(generation).values()))["world"] for generation in sorted(found)]
+
+    def pids(self) -> list[int]:
+        """Every process that ever was a rank."""
+        return [json.loads(path.read_text())["pid"] for path in self.folder.glob("rank-*.json")]
+
+    def orphans(self) -> list[int]:
+        """Those that still run."""
+        return [pid for pid in self.pids() if psutil.pid_exists(pid)]
+
+
+def result_of(steps: int) -> Result:
+    """What any job of so many steps comes to."""
+    total = float(cluster_toy_rank.expected(steps))
+    return Result(num_examples=cluster_toy_rank.NUM_EXAMPLES, num_steps=steps, metrics={"total": total})
+
+
+if __name__ == "__main__":
+    print(Toy(Path(sys.argv[1]), **json.loads(sys.argv[2])).run(), flush=True)

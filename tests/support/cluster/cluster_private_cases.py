@@ -1,0 +1,180 @@
+"""What ranks do in the tests of DP-SGD over several processes."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+from unittest.mock import patch
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from cluster_cases import BY_SEQUENCE, CPU, TRAINING, job, whole_state
+from cluster_models import ModelName, task
+from foedus.client_sdk.cluster.mesh import make_mesh
+from foedus.client_sdk.cluster.parallel.build import build
+from foedus.client_sdk.cluster.parallel.dp_clipping import PartClipper, SharedLayers
+from foedus.client_sdk.cluster.parallel.gradient_norm import local
+from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
+from foedus.client_sdk.cluster.state.shards import piece_of
+from foedus.client_sdk.cluster.training import dpsgd as private
+from foedus.client_sdk.cluster.training.dpsgd import PrivateDescent
+from foedus.client_sdk.cluster.training.trainer import train
+from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.dpsgd.clipper import trainable
+from foedus.client_sdk.task import Terms
+from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.trainer import Batches
+from foedus.plan import ExamplePrivacy
+from torch.distributed.tensor import DTensor
+
+CLIP_NORM, LITTLE, MUCH = 1.0, 1e-9, 2.0  # noise multipliers: too small to see, and large
+NUM, EXPECTED, AT_ONCE = 22, 8, 3
+NOISY_STEPS = 14
+SAMPLES = ([], [3], [1, 2, 5, 7, 11, 12, 20, 21])  # the last is dealt out evenly
+
+Clipping = Literal["flat", "per-layer", "adaptive"]
+Mistake = Literal[
+    "replicas of a weight counted twice", "a shard ignored", "parts not added", "norms over all ranks", "noise by rank"
+]
+
+
+@dataclass(frozen=True)
+class Case:
+    """One model in one layout, with a mistake or without."""
+
+    layout: ParallelLayout
+    model: ModelName = "tied"
+    by_sequence: bool = False
+    mistake: Mistake | None = None
+    clipping: Clipping = "flat"
+    batched: bool = True
+
+
+@dataclass(frozen=True)
+class Found:
+    """What a rank found out of a case.
+
+    Attributes:
+        sums: the clipped sum of each sample, every tensor in full; with a mistake, of the last alone.
+        noise: of some steps without examples (with a mistake, of one), this rank's pieces by name and place.
+    """
+
+    case: Case
+    sums: list[dict[str, np.ndarray]]
+    noise: dict[tuple[str, tuple[int, ...]], np.ndarray]
+
+
+@dataclass(frozen=True)
+class Group:
+    """A case's task over the ranks of this launch."""
+
+    work: TorchTask
+    model: ShardedModel
+    data: Batches
+
+    @staticmethod
+    def of(case: Case, num: int = NUM) -> Group:
+        work = task(case.model, num)
+        work = replace(work, tensor_parallel=BY_SEQUENCE) if case.by_sequence else work
+        work = replace(work, example_losses=example_losses) if case.batched else work
+        data = Batches(work.train_data(), EXPECTED, work.collate, CPU)
+        settings, mesh = ClusterSettings(micro_batch_size=AT_ONCE), make_mesh(case.layout, "cpu")
+        return Group(work, build(work, mesh, settings, TRAINING, CPU, data.batch(range(2))), data)
+
+    def dp_sgd(self, noise_multiplier: float, clipping: Clipping, expected: int = EXPECTED) -> PrivateDescent:
+        privacy = ExamplePrivacy(noise_multiplier=noise_multiplier, clip_norm=CLIP_NORM, clipping=clipping)
+        terms = Terms(privacy, len(self.data.examples), expected, 10, noise_multiplier)
+        return PrivateDescent(self.model, self.work, self.data, 3, terms, AT_ONCE)
+
+    @property
+    def parameters(self) -> dict[str, torch.nn.Parameter]:
+        return trainable(self.model.parts[0])
+
+
+def example_losses(model, batch):
+    logits, targets = model(batch[0]), batch[1]
+    losses = torch.nn.functional.cross_entropy(logits.flatten(0, -2), targets.flatten(), reduction="none")
+    return losses.view(len(targets), -1).mean(1)
+
+
+def found(cases: list[Case]) -> list[Found]:
+    """Go through several cases."""
+    return [_found(case) for case in cases]
+
+
+def _found(case: Case) -> Found:
+    samples = SAMPLES[-1:] if case.mistake else SAMPLES
+    with _mistaken(case.mistake):
+        group = Group.of(case)
+        little, much = group.dp_sgd(LITTLE, case.clipping), group.dp_sgd(MUCH, case.clipping)
+        sums = [_sums(group, little, step, sample) for step, sample in enumerate(samples)]
+        steps = []
+        for step in range(1 if case.mistake else NOISY_STEPS):
+            much.differentiate(step, np.array([], dtype=np.int64), 1.0)
+            steps.append({_place(name, p): local(p.grad).flatten() for name, p in group.parameters.items()})
+    noise = {place: EXPECTED * torch.stack([step[place] for step in steps]).numpy() for place in steps[0]}
+    return Found(case, sums, noise)
+
+
+def trained_on_few(layouts: list[ParallelLayout]) -> list[dict[str, np.ndarray]]:
+    """Ten steps on three examples, of which most steps draw fewer than there are ranks; NaN where ranks disagree.
+
+    They would if one did not have the others' bound, which is adaptive.
+    """
+    states = []
+    for layout in layouts:
+        group = Group.of(Case(layout), num=3)
+        train(group.model, group.data, job(), AT_ONCE, method=group.dp_sgd(0.05, "adaptive", expected=1))
+        states.append(whole_state(group.model.parts))
+    return states
+
+
+def one_at_a_time(name: ModelName, clipping: Clipping) -> list[dict[str, np.ndarray]]:
+    """The sums in one process, by autograd."""
+    work = task(name)
+    examples, parameters = work.train_data(), trainable(work.fresh())
+    sums = []
+    for sample in SAMPLES:
+        total = {key: np.zeros(tuple(p.shape)) for key, p in parameters.items()}
+        for index in sample:
+            model = work.fresh().train(name != "cnn")  # BatchNorm uses its running statistics
+            parameters = trainable(model)
+            grads = torch.autograd.grad(work.loss(model, work.collate([examples[index]])), list(parameters.values()))
+            norms = np.array([float(grad.norm()) for grad in grads])
+            limits = CLIP_NORM / (len(norms) ** 0.5 * norms if clipping == "per-layer" else np.linalg.norm(norms))
+            for value, grad, factor in zip(total.values(), grads, np.minimum(1.0, limits + 0 * norms), strict=True):
+                value += grad.numpy() * factor
+        sums.append(total)
+    return sums
+
+
+def _sums(group: Group, method: PrivateDescent, step: int, sample: list[int]) -> dict[str, np.ndarray]:
+    method.differentiate(step, np.array(sample, dtype=np.int64), 1.0)
+    return {name: EXPECTED * _whole(p.grad) for name, p in group.parameters.items()}
+
+
+def _whole(tensor: Any) -> np.ndarray:
+    return (tensor.full_tensor() if isinstance(tensor, DTensor) else tensor).numpy().copy()
+
+
+def _place(name: str, parameter: torch.Tensor) -> tuple[str, tuple[int, ...]]:
+    return name, piece_of(name, parameter).box.offsets
+
+
+def _mistaken(mistake: Mistake | None) -> AbstractContextManager[Any]:
+    part, shared = PartClipper._part, SharedLayers.gradient
+    match mistake:
+        case "replicas of a weight counted twice":
+            return patch.object(PartClipper, "_part", lambda *args: replace(part(*args), is_counted=True))
+        case "a shard ignored":
+            return patch.object(PartClipper, "_total", lambda _self, squared: squared)
+        case "parts not added":
+            return patch.object(SharedLayers, "gradient", lambda *args: shared(*args[:-1], local(args[-1])))
+        case "norms over all ranks":
+            return patch.object(PartClipper, "_total", lambda _self, squared: dist.all_reduce(squared) or squared)
+        case "noise by rank":
+            return patch.object(private, "from_rank_0", lambda draw, _doing: draw())
+        case None:
+            return nullcontext()

@@ -1,0 +1,108 @@
+"""What ranks do in the tests of measuring; run by ``cluster_launching.launch``."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from cluster_cases import TRAINING
+from foedus.client_sdk.cluster.collective_errors import CalledOff, go_on
+from foedus.client_sdk.cluster.jobs.probe_blocks import Measured, Walk, measure
+from foedus.client_sdk.cluster.jobs.probe_overheads import sharing_seconds, update_seconds
+from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.errors import ConfigError
+from torch import nn
+
+NAMES = ("0", "1", "2")
+DEVICE = torch.device("cpu", 0)  # told from the CPU that waiting blocks are on
+
+
+class Narrow(nn.Linear):
+    """A layer that works in place on its input, and has room for few examples on one of the ranks."""
+
+    def __init__(self, room: float) -> None:
+        super().__init__(4, 4)
+        self.room = room if dist.get_rank() == 1 else math.inf
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if len(x) > self.room:
+            raise torch.OutOfMemoryError("no room")
+        x += 1
+        return super().forward(x)
+
+
+def in_little_room(
+    room: float, largest: int, names: tuple[str, ...] | None = NAMES, memory: float = math.inf
+) -> tuple[Measured | str, list[str]]:
+    """Measure three blocks; what was found or why nothing was, and which modules were on the device together."""
+    model = nn.Sequential(nn.Linear(3, 4), Narrow(room), nn.BatchNorm1d(4))
+    called = {id(module): name or "all" for name, module in model.named_modules()}
+    there: set[str] = set()
+    together: list[str] = []
+    move = nn.Module.to
+
+    def moving(module: nn.Module, device: torch.device) -> nn.Module:
+        (there.add if device == DEVICE else there.discard)(called[id(module)])
+        together.append("+".join(sorted(there)))
+        return move(module, device)
+
+    with patch.object(nn.Module, "to", moving):
+        try:
+            found: Measured | str = _measured(model, names, lambda: None, largest, memory)
+        except ConfigError as error:
+            found = str(error)
+    assert all(parameter.grad is None for parameter in model.parameters())
+    return found, together
+
+
+def called_off() -> tuple[bool, int]:
+    """Rank 1 alone is asked to stop after the second block. Whether this rank left, after how many blocks."""
+    model = nn.Sequential(nn.Linear(3, 4), nn.ReLU(inplace=True), nn.Linear(4, 1))
+    passed = 0
+
+    def tell() -> None:
+        nonlocal passed
+        passed += 1
+        go_on(dist.get_rank() == 1 and passed == 2)
+
+    try:
+        _measured(model, NAMES, tell, 8, math.inf)
+    except CalledOff:
+        return True, passed
+    return False, passed
+
+
+class Whole(nn.Linear):
+    """A layer that refuses to be computed in halves."""
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if torch.is_autocast_enabled("cpu"):
+            raise TypeError("no halves")
+        return super().forward(x)
+
+
+def half_speedups() -> tuple[float, ...]:
+    """How many times faster bfloat16 makes a model that allows it, and one that does not."""
+    models = (nn.Sequential(nn.Linear(3, 4), last(4, 1)) for last in (nn.Linear, Whole))
+    found = [_measured(model, ("0", "1"), lambda: None, 8, math.inf) for model in models]
+    return tuple(one.half_speedup for one in found)
+
+
+def overheads() -> tuple[tuple[float, float], float, float]:
+    """What the optimizer takes, and what layers cost that two ranks share, or one has alone."""
+    update = update_seconds(TRAINING, torch.float32, torch.device("cpu"))
+    return update, *(sharing_seconds(torch.device("cpu"), ranks, (1e12, 0.0)) for ranks in (2, 1))
+
+
+def _measured(
+    model: nn.Module, names: tuple[str, ...] | None, tell: Callable[[], None], largest: int, memory: float
+) -> Measured:
+    def loss(model: Any, batch: Any) -> torch.Tensor:
+        return model(batch).square().mean()
+
+    walk = Walk(model=model, names=names, loss=loss, settings=ClusterSettings(), device=DEVICE, passed=tell)
+    return measure(walk, lambda size: torch.ones(size, 3), largest, memory)

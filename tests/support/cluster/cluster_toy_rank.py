@@ -1,0 +1,79 @@
+"""A rank without a model: the ranks add up numbers together, save what they have, and misbehave when told to.
+
+``parameters`` of the task entry: ``folder`` for what the ranks note, ``steps``, ``pause`` (seconds a step takes),
+``save_every``, and ``faults``: a list of [generation, rank, step, what].
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from foedus.client_sdk.cluster.elastic.job_folder import Result
+from foedus.client_sdk.cluster.elastic.rank import Rank
+from foedus.client_sdk.cluster.jobs.rank import run_rank
+from foedus.core.files import write
+from foedus.errors import InvalidUpdate
+
+NUM_EXAMPLES = 12
+
+
+def expected(steps: int) -> int:
+    """What the ranks come to, however many they are."""
+    return sum((step + 1) * (example + 3) for step in range(steps) for example in range(NUM_EXAMPLES))
+
+
+def perform(rank: Rank) -> None:
+    told = rank.local.entry.parameters
+    notes, place = Path(told["folder"]), rank.place
+    saved = notes / "saved.json"
+    step, total = json.loads(saved.read_text()) if saved.exists() else (0, 0)
+    note = {"pid": os.getpid(), "world": place.world_size, "from": step, "environment": sorted(os.environ)}
+    write(notes / f"rank-{place.generation}-{place.rank}.json", json.dumps(note))
+    order: str | None = None
+    while step < told["steps"] and order is None:
+        misbehave(told.get("faults", []), place.generation, place.rank, step)
+        mine = sum((step + 1) * (e + 3) for e in range(NUM_EXAMPLES) if e % place.world_size == place.rank)
+        both = torch.tensor([mine, int(rank.lifeline.should_stop())])
+        dist.all_reduce(both)
+        total, step = total + int(both[0]), step + 1
+        rank.lifeline.report(step)
+        if int(both[1]):
+            heard: list[Any] = [None] * place.world_size
+            dist.all_gather_object(heard, rank.lifeline.order)
+            order = "save" if "save" in heard else "finish"
+        if place.rank == 0 and (step % told["save_every"] == 0 or order == "save"):
+            write(saved, json.dumps([step, total]))
+        time.sleep(told["pause"])
+    rank.lifeline.report(None)
+    misbehave(told.get("faults", []), place.generation, place.rank, -1)
+    if place.rank == 0 and order != "save":
+        rank.folder.commit(Result(num_examples=NUM_EXAMPLES, num_steps=step, metrics={"total": float(total)}))
+
+
+def misbehave(faults: list[list[Any]], generation: int, rank: int, step: int) -> None:
+    for which, whose, when, what in faults:
+        if (generation == which or which == 0) and rank == whose and step == when:
+            if what == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            if what == "stop":
+                os.kill(os.getpid(), signal.SIGSTOP)
+            if what == "exit":
+                os._exit(3)
+            if what == "hang":
+                time.sleep(10_000)
+            if what == "refuse":
+                raise InvalidUpdate("the training loss is nan at step 3", hint="lower the learning rate")
+            if what == "raise":
+                raise ValueError("patient 4711 has no age")
+
+
+if __name__ == "__main__":
+    run_rank(Path(sys.argv[1]), perform)

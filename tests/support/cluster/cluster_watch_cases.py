@@ -1,0 +1,124 @@
+"""What ranks do in the tests of observing; run by ``cluster_launching.launch``."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from cluster_cases import CPU, TRAINING, job, whole_state
+from cluster_models import ModelName, task, token_loss
+from foedus.client_sdk.cluster.collective_errors import CalledOff
+from foedus.client_sdk.cluster.mesh import make_mesh
+from foedus.client_sdk.cluster.model.blocks import find_blocks
+from foedus.client_sdk.cluster.model.proxy import model_inputs
+from foedus.client_sdk.cluster.monitor.breakdown import profiled
+from foedus.client_sdk.cluster.monitor.sinks import Observation
+from foedus.client_sdk.cluster.monitor.watch import Watch, Watched
+from foedus.client_sdk.cluster.parallel.build import build
+from foedus.client_sdk.cluster.parallel.tensor_check import divisible
+from foedus.client_sdk.cluster.training.evaluation import evaluate
+from foedus.client_sdk.cluster.training.trainer import train
+from foedus.client_sdk.cluster_settings import ClusterSettings, ObserveSettings, ParallelLayout
+from foedus.client_sdk.training.trainer import Batches
+from torch.utils.data import Subset
+
+SLOW_SECONDS = 0.1
+CLOSELY = ObserveSettings(every_steps=2, max_overhead=1e9, tell_server=True)
+
+
+@dataclass
+class Memory:
+    """A sink that keeps everything."""
+
+    seen: list[Observation] = field(default_factory=list)
+
+    def write(self, seen: Observation) -> None:
+        self.seen.append(seen)
+
+    def close(self) -> None:
+        pass
+
+
+def watched(layout: ParallelLayout, slow_rank: int | None, observe: ObserveSettings = CLOSELY) -> Any:
+    """Train ten steps of eight micro-batches; on one rank every call of the loss takes long.
+
+    Returns this rank's observations, its summary, and the trained state.
+    """
+    work, settings = task("dropout"), ClusterSettings(micro_batch_size=1)
+    fast_loss, slow = work.loss, dist.get_rank() == slow_rank
+    calls = 0
+
+    def loss(model: Any, batch: Any) -> Any:
+        nonlocal calls
+        calls += 1
+        if slow:
+            # On a busy machine the other rank is slower too, so the delay grows with the load.
+            time.sleep(SLOW_SECONDS * max(1.0, os.getloadavg()[0] / len(os.sched_getaffinity(0))))
+        return fast_loss(model, batch)
+
+    work = replace(work, loss=loss)
+    training = TRAINING.model_copy(update={"batch_size": 8})
+    data = Batches(Subset(work.train_data(), range(16)), 8, work.collate, CPU)
+    model = build(work, make_mesh(layout, "cpu"), settings, training, CPU, data.batch(range(2)))
+    memory = Memory()
+    watch = Watch(
+        Watched(
+            layout=layout, device=CPU, micro_batch_size=1, gradient_bytes=1e3, flops_per_example=1e6, peak_flops=1e12
+        ),
+        observe,
+        [memory] if dist.get_rank() == 0 else [],
+    )
+    calls = 0
+    train(model, data, job(training), 1, observer=watch)
+    watch.close()
+    return memory.seen, dict(watch.summary()), whole_state(model.parts), calls
+
+
+def evaluation_called_off(layout: ParallelLayout) -> tuple[bool, int]:
+    """Rank 1 alone is asked to stop before the second of two batches. Whether this rank left, after how many calls."""
+    calls = 0
+
+    def loss(model: Any, batch: Any) -> Any:
+        nonlocal calls
+        calls += 1
+        return token_loss(model, batch)
+
+    work = task("transformer")
+    examples = work.test_data()
+    assert examples is not None
+    sample = work.collate([examples[0], examples[1]])
+    model = build(work, make_mesh(layout, "cpu"), ClusterSettings(), TRAINING, CPU, sample)
+    try:
+        evaluate(model, replace(work, loss=loss), examples, lambda: dist.get_rank() == 1 and calls > 0)
+    except CalledOff:
+        return True, calls
+    return False, calls
+
+
+def late_for_a_collective() -> tuple[float, float]:
+    """Rank 1 comes late. What each rank waited, and the whole."""
+    tensor = torch.ones(1000)
+    dist.all_reduce(tensor)
+    with profiled(CPU):  # the first start of the profiler takes long, and not equally long on all ranks
+        pass
+    dist.barrier()
+    with profiled(CPU) as found:
+        if dist.get_rank() == 1:
+            time.sleep(10 * SLOW_SECONDS)
+        dist.all_reduce(tensor)
+    assert found.breakdown is not None
+    return found.breakdown.waiting, found.breakdown.whole
+
+
+def what_is_divided(name: ModelName) -> Any:
+    """The degrees of tensor parallelism that work, and what they divide of each block."""
+    work = task(name)
+    data = work.train_data()
+    sample = work.collate([data[0], data[1]])
+    names = find_blocks(work.fresh(), work.blocks, model_inputs(work.loss, sample))
+    degrees, parts = divisible(work, names, sample, dist.get_world_size())
+    return degrees, [(part.share, part.exchanges) for part in parts]

@@ -1,0 +1,42 @@
+"""What tests of servers that lie have in common."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from foedus.privacy.secagg.client.state import Stage
+from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
+from foedus.privacy.secagg.server.state_machine import Phase
+from secure_sums import Server, Site, federation, server, session
+
+TEN = federation(10)
+
+
+def up_to(phase: Phase, made: Any = TEN, described: SessionDescriptor | None = None, **settings: Any) -> Server:
+    """An honest run that has reached a phase."""
+    run = server(made, described or session(made, num_coordinates=20), **settings)
+    run.offer()
+    if phase >= Phase.SHARES:
+        run.send()
+    if phase >= Phase.MASKED:
+        run.send()
+    if phase >= Phase.ACKS:
+        run.mask()
+        run.send()
+    if phase >= Phase.UNMASK:
+        run.send()
+    return run
+
+
+def requires(site: Site, message: bytes, code: str, *, ended: bool = True) -> None:
+    """The message is refused under that code, nothing is sent, and no secret is left if that ends the session."""
+    before, stage = len(site.sent), site.state.stage
+    assert site.receive(message) is None
+    assert site.refusal is not None
+    assert site.refusal.code == code, site.refusal
+    assert len(site.sent) == before
+    state = site.state
+    assert state.stage is (Stage.ENDED if ended else stage)
+    if ended:
+        own = (state.seal_key, state.mask_key, state.seed, state.rounding)
+        assert not any((*own, state.held, state.answers, state.sharing))

@@ -1,0 +1,47 @@
+"""What dealers and holders do with vectors that lie in memory whole; the product goes through them part by part.
+
+Shape suffixes: N dealers, H holders who answered, L columns of a block, B bits, A pairs of dealers, Z dealers of masks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from foedus.privacy.sharing.dealer_checks import combined
+from foedus.privacy.sharing.field import Elements, Stream, add, inner_products
+from foedus.privacy.sharing.gram import masked_products
+from foedus.privacy.sharing.packing import Packing, hidden
+from foedus.privacy.sharing.sums import WeightedSums, columns_of, summed_read
+
+
+def hidden_blocks(packing: Packing, vector: Elements, stream: Stream) -> Elements:
+    """The vector, padded with zeros, as K rows, and T uniform rows below them: (K + T) x L.
+
+    ``deal`` makes the shares of them; the dealer needs the first K again for its bits.
+    """
+    blocks = np.zeros((packing.blocks, packing.columns(vector.size)), np.uint64)
+    blocks.reshape(-1)[: vector.size] = vector
+    return hidden(packing, blocks, stream)
+
+
+def degree_answers(shares_NL: Elements, bits_NB: Elements, masks_N: Elements, stream: Stream) -> Elements:
+    """What a holder answers for each dealer's degree test: ⟨ρ, (share, bits)⟩ + mask, ρ from the public ``stream``.
+
+    Args:
+        bits_NB: shares of bits, with no column where none were dealt.
+        masks_N: the holder's shares of ``degree_masks``, one from each dealer.
+    """
+    return add(add(combined(shares_NL, stream), combined(bits_NB, stream)), masks_N)
+
+
+def product_answers(shares_NL: Elements, masks_ZA: Elements) -> Elements:
+    """What a holder answers: the masked products of its shares of each two vectors, ordered as ``np.triu_indices``."""
+    return masked_products(inner_products(shares_NL, shares_NL), masks_ZA)
+
+
+def summed(
+    packing: Packing, length: int, bounds: Sequence[int], holders: Sequence[int], answers_HA: Elements, stream: Stream
+) -> WeightedSums | None:
+    """The sums of vectors of this length, from the answers of H holders in memory; as ``summed_read``."""
+    return summed_read(packing, length, bounds, holders, [columns_of(answer_A) for answer_A in answers_HA], stream)
