@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 ROOT = Path(__file__).resolve().parents[3]
-SOURCE = ROOT / "aggregators" / "kernels.c"
+SOURCE = ROOT / "aggregators" / "compute" / "kernels.c"
 # What the compiler may use, and what the processor must have for that.
 VARIANTS = {
     "as shipped": ([], set()),
