@@ -8,7 +8,7 @@ from typing import get_args
 
 from foedus.privacy.merges.ledger import Fault
 
-PAGE = Path(__file__).parents[2] / "docs" / "merge-ledger.md"
+PAGE = Path(__file__).parents[2] / "docs" / "design" / "merge-ledger.md"
 
 
 def test_every_fault_is_on_the_page():

@@ -13,7 +13,7 @@ from foedus.core.configuration import load, validate
 from foedus.errors import ConfigError
 from foedus.privacy.analytics.query import MAX_STEPS, Query
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "secure-aggregation.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "design" / "secagg" / "analytics.md"
 FILE = """
 name = "How old are our patients?"
 min_sites = 6
@@ -45,7 +45,7 @@ def test_a_file_is_a_query(tmp_path: Path) -> None:
 
 
 def test_the_query_on_the_page_is_one() -> None:
-    (shown,) = re.findall(r"^```toml\n(.*?)^```", PAGE.read_text().split("## Analytics\n")[1], re.DOTALL | re.MULTILINE)
+    (shown,) = re.findall(r"^```toml\n(.*?)^```", PAGE.read_text().split("## Queries\n")[1], re.DOTALL | re.MULTILINE)
     found = validate(Query, tomllib.loads(shown), "the page")
     (question,) = found.questions
     assert question.kind == "quantile"
