@@ -95,7 +95,7 @@ def test_panels_do_not_overlap_and_use_the_chosen_source() -> None:
 
 
 def test_every_metric_is_documented_and_no_other() -> None:
-    page = (ROOT / "docs" / "operations.md").read_text()
+    page = (ROOT / "docs" / "reference" / "metrics.md").read_text()
     rows = re.findall(r"^\| `(foedus_\w+)(?:\{([\w,]+)\})?` \|", page, re.MULTILINE)
     assert {name: set(filter(None, labels.split(","))) for name, labels in rows} == labels_by_metric()
 

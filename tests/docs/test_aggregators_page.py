@@ -1,4 +1,4 @@
-"""docs/operations.md names every rule with the parameters it takes, and its settings are ones that are taken."""
+"""The robust aggregation guide lists every rule with its parameters, and its examples are valid."""
 
 from __future__ import annotations
 
@@ -13,15 +13,14 @@ from foedus.plan import AggregatorPlan, Plan
 from foedus.server.config import Reputation
 from foedus.server.validation import require_coherent
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations.md").read_text()
-SECTION = PAGE.split("## Aggregators\n")[1].split("\n## ")[0]
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "robust-aggregation.md").read_text()
 ROWS = {
     cells[0].strip("`"): set(re.findall(r"`(\w+)`", cells[1]))
     for cells in (
-        [cell.strip() for cell in line.strip("|").split("|")] for line in SECTION.splitlines() if line.startswith("| `")
+        [cell.strip() for cell in line.strip("|").split("|")] for line in PAGE.splitlines() if line.startswith("| `")
     )
 }
-BLOCKS = [tomllib.loads(block) for block in re.findall(r"^```toml\n(.*?)^```", SECTION, re.DOTALL | re.MULTILINE)]
+BLOCKS = [tomllib.loads(block) for block in re.findall(r"^```toml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)]
 PLANS = [block for block in BLOCKS if "aggregator" in block]
 
 

@@ -1,4 +1,4 @@
-"""docs/errors.md lists every error, with what errors.py says of it."""
+"""The error reference matches the classes in errors.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from foedus import errors
 from foedus.plan import Cohort
 from foedus.server.config import Limits
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "errors.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "reference" / "errors.md").read_text()
 
 
 def rows() -> dict[str, list[str]]:
@@ -25,12 +25,12 @@ def test_every_error_is_explained_and_no_other() -> None:
 
 
 def test_each_row_says_what_the_code_does() -> None:
-    for name, (status, grpc_status, cause, mend) in rows().items():
+    for name, (status, grpc_status, cause, fix) in rows().items():
         error = errors.error_classes()[name]
         assert int(status) == error.exit_status, name
         assert grpc_status == error.grpc_status, name
         assert cause == (error.__doc__ or "").strip().splitlines()[0], name
-        assert mend.endswith("."), name
+        assert fix.endswith("."), name
 
 
 def test_every_exit_status_is_explained() -> None:

@@ -1,4 +1,4 @@
-"""docs/gossip.md: its figures are worked out again."""
+"""The gossip guide covers every setting, and the documented figures can be recomputed."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from foedus.aggregators.gossip.weights import spectral_gap
 from foedus.plan import Gossip
 from gossip_rounds import names
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "gossip.md").read_text()
-TOPOLOGIES = re.findall(r"^\| `([a-z-]+)` \| .+ \| (\d+) \| (\d+) \| (\d+) \|$", PAGE, re.M)
-METHODS = re.findall(r"^\| `([a-z-]+)` \| .+ \| (\d+ .+) \| .+ \| .+ \|$", PAGE, re.M)
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "gossip.md").read_text()
+RESULTS = (Path(__file__).resolve().parents[2] / "docs" / "results" / "simulation.md").read_text()
+TOPOLOGIES = re.findall(r"^\| `([a-z-]+)` \| (\d+) \| (\d+) \| (\d+) \|$", RESULTS, re.M)
+METHODS = re.findall(r"^\| `([a-z-]+)` \| .+ \| (\d+%? .+) \| .+ \| .+ \|$", PAGE, re.M)
 
 
 def test_everything_there_is_is_on_the_page() -> None:
@@ -25,7 +26,8 @@ def test_everything_there_is_is_on_the_page() -> None:
     named = {name for name, *_ in TOPOLOGIES} | {"random-peer", "edges", "leader", "cyclic"}
     assert named == set(fields["topology"].annotation.__args__)
     assert [name for name, _ in METHODS] == list(fields["mixing"].annotation.__args__)
-    assert all(f"`{field}`" in PAGE for field in fields if field not in ("topology", "mixing", "edges", "liars"))
+    assert all(f"`{field}`" in PAGE for field in fields)
+    assert all(f"| `{name}` |" in PAGE for name in named)
 
 
 @pytest.mark.parametrize(("topology", "ten", "hundred", "sent"), TOPOLOGIES)
@@ -48,4 +50,4 @@ def test_so_much_is_sent() -> None:
     model_D = np.random.default_rng(0).standard_normal(10_000).astype(np.float32)
     state = State(model_D, links={"other": Link(0 * model_D, 0 * model_D, 1)})
     num_bytes = sum(part.nbytes for part in Choco(0.1, 0.1).outgoing(state, "other").arrays().values())
-    assert dict(METHODS)["choco"] == f"{num_bytes / model_D.nbytes:.0%} of one".replace("%", " %")
+    assert dict(METHODS)["choco"] == f"{num_bytes / model_D.nbytes:.0%} of a model"

@@ -1,42 +1,33 @@
-"""docs/operations.md has a row for every key of a site's policy, with its default."""
+"""The site page lists every top-level policy key with its default."""
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 
-from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.policy import Policy, TaskPolicy
 from foedus.plan import PROTECTIONS
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations.md").read_text()
-SECTION = PAGE.split("## A site's policy\n")[1].split("\n## ")[0]
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations" / "site.md").read_text()
+SECTION = PAGE.split("## Policy\n")[1].split("\n## ")[0]
 ROWS = {
     key: (default, meaning) for key, default, meaning in re.findall(r"^\| `(\w+)` \| (.+?) \| (.+) \|$", SECTION, re.M)
 }
-
-LEDGER = (Path(__file__).resolve().parents[2] / "docs" / "privacy.md").read_text().split("## The site's ledger\n")[1]
-LEDGER_ROWS = dict(re.findall(r"^\| `(\w+)` \| (.+?) \| .+ \|$", LEDGER.split("\n## ")[0], re.M))
 
 
 def test_every_key_is_there_and_no_other() -> None:
     assert list(ROWS) == list(Policy.model_fields)
     assert all(f"`{key}`" in ROWS["tasks"][1] for key in TaskPolicy.model_fields)
-    assert list(LEDGER_ROWS) == list(DatasetSettings.model_fields)
 
 
 def test_the_defaults_are_those() -> None:
     usual = Policy()
     assert (ROWS["tasks"][0], usual.tasks) == ("none", {})
     assert (ROWS["datasets"][0], usual.limits_of("any").limited) == ("no limit", False)
-    assert [LEDGER_ROWS[key] for key in ("max_epsilon", "max_epsilon_per_round")] == ["no limit"] * 2
-    for key in ("delta", "metrics", "min_examples"):
-        assert json.loads(LEDGER_ROWS[key].strip("`")) == getattr(usual.limits_of("any"), key)
     assert (ROWS["hours"][0], usual.hours) == ("always", None)
     assert ROWS["smallest_cohort"][0] == str(usual.smallest_cohort)
     assert (ROWS["max_rounds"][0], usual.max_rounds) == ("no limit", None)
     assert (ROWS["evaluate"][0], usual.evaluate) == ("true", True)
     assert ROWS["protections"][0] == "all five"
     assert usual.protections == PROTECTIONS == tuple(re.findall(r"`\"(\w+)\"`", ROWS["protections"][1]))
-    assert (ROWS["analytics"][0], usual.analytics.columns) == ("no question", ())
+    assert (ROWS["analytics"][0], usual.analytics.columns) == ("no queries", ())

@@ -1,4 +1,4 @@
-"""The files that operations.md shows for questions are files that we take."""
+"""The query, site configuration and policy in the analytics guide are valid."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from foedus.client_sdk.policy import Policy, QuerySettings
 from foedus.core.configuration import validate
 from foedus.privacy.analytics.query import Query
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations.md").read_text()
-SECTION = PAGE.split("## Questions\n")[1].split("\n## ")[0]
-BLOCKS = [tomllib.loads(block) for block in re.findall(r"^```toml\n(.*?)^```", SECTION, re.DOTALL | re.MULTILINE)]
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "analytics.md").read_text()
+BLOCKS = [tomllib.loads(block) for block in re.findall(r"^```toml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)]
 
 
 def test_the_query_and_the_sites_files() -> None:
@@ -23,7 +22,7 @@ def test_the_query_and_the_sites_files() -> None:
     assert config.records is not None
     allowed = validate(Policy, policy, "the page").analytics
     allowed.require(asked)
-    left_out = set(re.findall(r"^# (\w+) = ", SECTION, re.MULTILINE))
+    left_out = set(re.findall(r"^# (\w+) = ", PAGE, re.MULTILINE))
     assert set(policy["analytics"]) | left_out == set(QuerySettings.model_fields)
     assert QuerySettings().min_records == 5
-    assert "5 by default" in SECTION
+    assert "5 by default" in PAGE

@@ -41,7 +41,7 @@ def shell(tmp_path: Path) -> Iterator[tuple[Path, dict[str, str], list[subproces
 
 def test_the_page_counts_its_commands_rightly() -> None:
     assert len(commands()) + 1 == 11
-    assert PAGE.startswith("# From nothing")
+    assert PAGE.startswith("# Quickstart")
     assert "Eleven commands" in PAGE
     for site in ("st-anna", "st-bernard"):
         assert sum(line.startswith("foedus site") and site in line for line in commands()) == COMMANDS_PER_SITE

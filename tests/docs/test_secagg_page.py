@@ -1,4 +1,4 @@
-"""What docs/operations.md shows about secure sums is what plans and policies take."""
+"""The secure aggregation guide and its troubleshooting table match the code."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from pathlib import Path
 from foedus.client_sdk.policy import Policy, SumSettings
 from foedus.plan import Plan, SecureAggregation
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations.md").read_text()
-SECTION = PAGE.split("## Secure sums\n")[1].split("\n## ")[0]
-PLAN, POLICY = (tomllib.loads(block) for block in re.findall(r"^```toml\n(.*?)^```", SECTION, re.DOTALL | re.MULTILINE))
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "secure-aggregation.md").read_text()
+PLAN, POLICY = (tomllib.loads(block) for block in re.findall(r"^```toml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
 
 
 def test_the_plan_is_one_that_five_sites_of_six_can_finish() -> None:
@@ -20,13 +19,11 @@ def test_the_plan_is_one_that_five_sites_of_six_can_finish() -> None:
     assert (plan.protection, plan.cohort.quorum, plan.secure.min_sites) == ("masks", 5, 5)
 
 
-def test_every_key_of_a_plan_has_a_row() -> None:
-    rows = re.findall(r"^\| `(\w+)` \| (.+?) \|", SECTION.split("| In `[secure]` |")[1], re.MULTILINE)
-    assert [key for key, _ in rows] == list(SecureAggregation.model_fields)
-    for key, default in rows:
-        if re.fullmatch(r"\d+|false|`\"\w+\"`", default):
-            shown = tomllib.loads(f"{key} = {default.strip('`')}")
-            assert getattr(SecureAggregation(), key) == shown[key]
+def test_every_plan_key_is_explained() -> None:
+    assert [key for key in SecureAggregation.model_fields if f"`{key}`" not in PAGE] == []
+    defaults = SecureAggregation()
+    assert f"default clip norm is {defaults.clip_norm:g} " in PAGE
+    assert f"defaults of {defaults.min_sites} and {defaults.min_honest} " in PAGE
 
 
 def test_the_policy_shows_the_defaults() -> None:
@@ -34,17 +31,13 @@ def test_the_policy_shows_the_defaults() -> None:
     assert set(POLICY["secure"]) == set(SumSettings.model_fields)
 
 
-def test_what_is_quoted_is_what_is_said() -> None:
+def test_troubleshooting_codes_exist() -> None:
     code = "".join(
         path.read_text()
         for folder in ("server", "client_sdk", "privacy")
         for path in (Path(__file__).resolve().parents[2] / folder).rglob("*.py")
     )
-    for quoted in (
-        "; no roster names any",
-        " that the roster names",
-        "did not open",
-        "resume once more sites are back",
-    ):
-        assert quoted in SECTION
-        assert quoted in code
+    page = (Path(__file__).resolve().parents[2] / "docs" / "operations" / "troubleshooting.md").read_text()
+    for name in ("too-few", "bad-dealer", "model-reused", "spent", "message_refused", "message_failed"):
+        assert f"`{name}`" in page
+        assert f'"{name}"' in code

@@ -1,4 +1,4 @@
-"""What stands on the page about simulations can be done, one thing after the other."""
+"""The examples in the simulation guide run in order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from foedus.simulations.scenarios.settings import read_scenario
 from foedus.simulations.scenarios.sites import sites_of
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "simulations.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "simulation.md"
 
 
 def test_the_code_runs_from_top_to_bottom() -> None:

@@ -39,7 +39,7 @@ def test_a_slow_rank_is_found_and_gets_less_to_do_with_the_same_result() -> None
         seen[0].numbers
     )
     assert {"examples_per_second", "waiting_share", "imbalance"} <= set(summary)
-    listed = set(re.findall(r"`(\w+)`", (ROOT / "docs" / "cluster.md").read_text()))
+    listed = set(re.findall(r"`(\w+)`", (ROOT / "docs" / "reference" / "metrics.md").read_text()))
     assert set(first.numbers) | set(RankStep.names()) <= listed
     (_, _, alone, _), *_ = launch(watched, 1, ParallelLayout(), None)
     assert max(float(np.abs(state[name] - alone[name]).max()) for name in alone) < 1e-12
