@@ -30,7 +30,7 @@ def write_bug_report(error: BaseException) -> Path:
     return Path(file.name)
 
 
-NOUNS = {
+COMMANDS = {
     "server": ("foedus.server.commands.server:server", "Run the aggregation server and admit sites."),
     "site": ("foedus.client_sdk.commands.site:site", "Join a federation and take part in its runs."),
     "ledger": (
@@ -51,18 +51,18 @@ class LazyGroup(click.Group):
     """A group whose commands are imported when they are called, and listed without importing them."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(NOUNS)
+        return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in NOUNS:
+        if cmd_name not in COMMANDS:
             return None
-        module, _, name = NOUNS[cmd_name][0].partition(":")
+        module, _, name = COMMANDS[cmd_name][0].partition(":")
         command: click.Command = getattr(importlib.import_module(module), name)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(noun, text) for noun, (_, text) in NOUNS.items()])
+            formatter.write_dl([(noun, text) for noun, (_, text) in COMMANDS.items()])
 
 
 @click.group(cls=LazyGroup, epilog="Run 'foedus COMMAND --help' for more.")

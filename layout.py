@@ -188,7 +188,7 @@ class Layout:
         return views
 
 
-def layout_of(arrays: Mapping[str, npt.NDArray[Any]], roles: Mapping[str, Role] | None = None) -> Layout:
+def infer_layout(arrays: Mapping[str, npt.NDArray[Any]], roles: Mapping[str, Role] | None = None) -> Layout:
     """The layout of named arrays: floats are trainable, integers counters, unless ``roles`` says else."""
     roles = roles or {}
     return Layout(tuple(_spec(name, array, roles.get(name)) for name, array in arrays.items()))

@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
-from .core.files import replacing, sha256_file
+from .core.files import atomic_write, sha256_file
 from .errors import ConfigError, Corrupt, LayoutMismatch
 from .layout import Layout, Role, TensorSpec, first_not_finite
 
@@ -238,7 +238,7 @@ def write_model(path: Path, model: Model) -> ModelFile:
     Raises:
         StoreError: the file could not be written; nothing is left behind.
     """
-    with replacing(path) as file:
+    with atomic_write(path) as file:
         for block in _blocks(model):
             file.write(block)
     return ModelFile(path, model.layout, len(header(model.layout)))

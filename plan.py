@@ -17,8 +17,8 @@ Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
 
-LEAST_CLIP_NORM, MOST_CLIP_NORM = 1e-6, 1e6  # beyond, float32 can clip to twice as much, or to nothing
-ClipNorm = Annotated[float, Field(ge=LEAST_CLIP_NORM, le=MOST_CLIP_NORM)]
+MIN_CLIP_NORM, MAX_CLIP_NORM = 1e-6, 1e6  # beyond, float32 can clip to twice as much, or to nothing
+ClipNorm = Annotated[float, Field(ge=MIN_CLIP_NORM, le=MAX_CLIP_NORM)]
 
 Protection = Literal["none", "masks", "groups", "sketch", "shares"]
 PROTECTIONS: tuple[Protection, ...] = get_args(Protection)

@@ -18,14 +18,14 @@ import numpy as np
 import numpy.typing as npt
 
 from ..errors import ConfigError, InvalidUpdate, TooFewExamples, TooFewUpdates
-from .compute.engine import NotFinite, combine_into, rows_not_finite, squared_norms
+from .compute.engine import NotFinite, combine_into, find_non_finite_rows, squared_norms
 from .compute.kernel_numpy import NumpyKernel
-from .compute.rows import ArrayRows, Rows, chosen, stacked
+from .compute.rows import ArrayRows, Rows, select_rows, stack_rows
 from .compute.workers import Threads, Workers
 from .decision import Combination, Decision, WeightedSum
 from .preaggregation import NearestNeighbourMixing
-from .protocols import DistanceRule, Rule, SampleRule, expecting, require_count, require_positive
-from .rule_input import Mixing, Shown
+from .protocols import DistanceRule, Rule, SampleRule, replace_f, require_count, require_positive
+from .rule_input import Mixing, RuleInput
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -129,7 +129,7 @@ class Aggregator:
             replace(step, f=max(0, step.f - num_refused)) if isinstance(step, NearestNeighbourMixing) else step
             for step in self.pre
         )
-        return replace(self, rule=expecting(self.rule, self.rule.f - num_refused), pre=pre)
+        return replace(self, rule=replace_f(self.rule, self.rule.f - num_refused), pre=pre)
 
     def shares(self, num_examples_N: npt.ArrayLike) -> npt.NDArray[np.float64]:
         """What each of N updates may weigh: float64, summing to 1; 0 for one that rests on no example.
@@ -198,7 +198,7 @@ class Aggregator:
         _require_reference(self, rows, reference)
         factors_N, bounded = self._bounded(rows, workers)
         refused = {**bounded, **refused}
-        shown = Shown.of(
+        shown = RuleInput.from_rows(
             rows,
             factors_N * np.asarray(discounts_N, np.float64),
             refused,
@@ -206,10 +206,10 @@ class Aggregator:
             history=self.rule.reference == "history",
         )
         if isinstance(self.rule, DistanceRule) or any(step.needs_distances for step in self.pre):
-            shown = shown.measured(workers)
+            shown = shown.compute_geometry(workers)
         if isinstance(self.rule, SampleRule):
-            shown = shown.sampled(self.rule, seed, workers)
-        bad = shown.not_finite(workers)
+            shown = shown.sample_geometries(self.rule, seed, workers)
+        bad = shown.find_non_finite(workers)
         refused |= {shown.indices[position]: NOT_FINITE for position in bad}
         shown = shown.without(bad)
         why = "".join(f"; update {index}: {reason}" for index, reason in sorted(refused.items()))
@@ -248,7 +248,7 @@ class Aggregator:
             update_D = _combined(rows, beside, decision.combination)
         except NotFinite:
             # Looked for only now, so that a round of good updates pays for no scan of its own.
-            refused = dict.fromkeys(set(rows_not_finite(rows)) & set(decision.selected), NOT_FINITE)
+            refused = dict.fromkeys(set(find_non_finite_rows(rows)) & set(decision.selected), NOT_FINITE)
             if not refused:
                 raise InvalidUpdate("the updates are finite, but what they add up to is not") from None
             decision = self.decide(rows, counts_N, reference=beside, refused=refused, seed=seed)
@@ -271,9 +271,13 @@ class Aggregator:
             return factors_N, {}
         norms_N = np.sqrt(squared_norms(rows, workers=workers))
         suspects = np.flatnonzero(~np.isfinite(norms_N)).tolist()
-        bad = {suspects[k] for k in rows_not_finite(chosen(rows, suspects), workers=workers)} if suspects else set()
+        bad = (
+            {suspects[k] for k in find_non_finite_rows(select_rows(rows, suspects), workers=workers)}
+            if suspects
+            else set()
+        )
         limit = math.inf if self.reject_norm is None else self.reject_norm
-        refused = too_long(norms_N, limit) | dict.fromkeys(bad, NOT_FINITE)
+        refused = find_over_norm(norms_N, limit) | dict.fromkeys(bad, NOT_FINITE)
         if self.clip_norm is not None:
             taken = [index for index in range(rows.num_rows) if index not in refused]
             factors_N[taken] = self.clip_norm / np.maximum(norms_N[taken], self.clip_norm)
@@ -284,12 +288,12 @@ def _most_liars(rule: Rule, n: int) -> int:
     """The largest f under which the rule's theorem still covers n updates."""
     for f in range(n - 1, 0, -1):
         with suppress(TooFewUpdates):
-            expecting(rule, f).require(n)
+            replace_f(rule, f).require(n)
             return f
     return 0
 
 
-def too_long(norms_N: npt.NDArray[np.float64], limit: float) -> dict[int, str]:
+def find_over_norm(norms_N: npt.NDArray[np.float64], limit: float) -> dict[int, str]:
     """Why each update with a norm above the limit is refused, by its index."""
     return {
         index: f"its norm is {norms_N[index]:.3g}, at most {limit:g} is accepted"
@@ -316,7 +320,7 @@ def as_rows(updates: Rows | npt.ArrayLike) -> Rows:
 
 def _combined(rows: Rows, reference: Rows | None, combination: Combination) -> npt.NDArray[Any]:
     if isinstance(combination, WeightedSum) and combination.weights_N.size > rows.num_rows and reference is not None:
-        rows = stacked(rows, reference)
+        rows = stack_rows(rows, reference)
     if isinstance(rows, ArrayRows) and np.issubdtype(rows.updates_ND.dtype, np.integer):
         exact_D = np.empty(rows.num_columns, np.float64)
         combine_into(exact_D, ArrayRows(rows.updates_ND, np.float64), combination, kernel=NumpyKernel())

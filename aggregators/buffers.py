@@ -14,7 +14,7 @@ from .aggregator import Aggregator
 from .decision import Combination, Coordinatewise, Decision, Middle, WeightedSum
 
 
-def beside(aggregator: Aggregator, decision: Decision, num_updates: int) -> Combination:
+def choose_buffer_combination(aggregator: Aggregator, decision: Decision, num_updates: int) -> Combination:
     """What to make of buffers and counters, which no rule looks at.
 
     As of the updates, where each coordinate has its own defence and where the rule withstands nobody
@@ -29,7 +29,7 @@ def beside(aggregator: Aggregator, decision: Decision, num_updates: int) -> Comb
     return Coordinatewise(Middle((len(shown) - 1) // 2), shown)
 
 
-def as_mean(combination: Combination, num_updates: int) -> Combination | None:
+def normalise_combination(combination: Combination, num_updates: int) -> Combination | None:
     """The combination with weights that sum to 1, since a mean of variances is a variance only under
     such weights; None where no update weighs anything."""
     match combination:
@@ -44,7 +44,7 @@ def as_mean(combination: Combination, num_updates: int) -> Combination | None:
             return combination if mix_MN is None else replace(combination, mix_MN=mix_MN / mix_MN.sum(1, keepdims=True))
 
 
-def counted(
+def merge_counters(
     before_C: npt.NDArray[np.int64], values_UC: npt.NDArray[np.int64], combination: Combination
 ) -> npt.NDArray[np.int64]:
     """The next counters: the largest of those before and of the updates that enter the combination.

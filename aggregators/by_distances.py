@@ -10,7 +10,7 @@ from dataclasses import replace
 import numpy as np
 
 from ..errors import ConfigError
-from .aggregator import Aggregator, too_long
+from .aggregator import Aggregator, find_over_norm
 from .decision import Decision, WeightedSum
 from .geometry import Geometry
 from .protocols import DistanceRule, PlainRule
@@ -33,7 +33,7 @@ def decide_by_distances(aggregator: Aggregator, geometry: Geometry, *, num_refus
     if aggregator.pre or aggregator.clip_norm is not None or not isinstance(rule, DistanceRule | PlainRule):
         raise ConfigError(f"{aggregator.name} needs more than the distances between updates")
     norms_N = geometry.norms_N
-    refused = {} if limit is None else too_long(norms_N, limit)
+    refused = {} if limit is None else find_over_norm(norms_N, limit)
     # A rule that withstands nobody has the bound instead, and goes on without whoever exceeds it.
     able = aggregator.without(num_refused + (len(refused) if rule.f != 0 else 0), n + num_refused)
     kept = [index for index in range(n) if index not in refused]

@@ -96,7 +96,7 @@ class Decision:
         return self.combination.weights_N if isinstance(self.combination, WeightedSum) else None
 
 
-def weighed(weights_N: npt.NDArray[np.float64], scores_N: npt.NDArray[np.float64]) -> Decision:
+def decide_weighted_sum(weights_N: npt.NDArray[np.float64], scores_N: npt.NDArray[np.float64]) -> Decision:
     """The weighted sum; the updates that weigh more than nothing take part.
 
     ``weights_N`` may go on to the reference rows; ``scores_N`` has one entry per update.
@@ -105,8 +105,8 @@ def weighed(weights_N: npt.NDArray[np.float64], scores_N: npt.NDArray[np.float64
     return Decision(WeightedSum(weights_N), tuple(weighing.tolist()), scores_N)
 
 
-def mean_of(chosen: Sequence[int], scores_N: npt.NDArray[np.float64]) -> Decision:
+def decide_mean(chosen: Sequence[int], scores_N: npt.NDArray[np.float64]) -> Decision:
     """The plain mean of the chosen updates."""
     weights_N = np.zeros(len(scores_N))
     weights_N[list(chosen)] = 1 / len(chosen)
-    return weighed(weights_N, scores_N)
+    return decide_weighted_sum(weights_N, scores_N)

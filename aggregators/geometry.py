@@ -91,11 +91,11 @@ class Geometry:
 
 
 # T, in units of the distances that count: D is then 1e10 of their squares at most, which leaves float64 six digits.
-REACH = 1e5
+MAX_DISTANCE_RATIO = 1e5
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Reachable:
+class ClippedPoints:
     """Points of which none is farther from the centre than the reach.
 
     Attributes:
@@ -113,14 +113,14 @@ class Reachable:
         mixed_P = self.squared_PP @ weights_P
         return np.asarray(np.maximum(mixed_P - weights_P @ mixed_P / 2, 0))
 
-    def given_back(self, weights_P: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+    def to_original_weights(self, weights_P: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """The weights of the points as they were that give the same sum."""
         kept_P = weights_P * self.factors_P
         kept_P[self.centre] += np.sum(weights_P * (1 - self.factors_P))
         return kept_P
 
 
-def within_reach(squared_PP: npt.NDArray[np.float64], centre: int, reach: float) -> Reachable:
+def clip_to_radius(squared_PP: npt.NDArray[np.float64], centre: int, reach: float) -> ClippedPoints:
     """Bring the points that are farther than ``reach`` from one of them within reach."""
     squared_P = squared_PP[centre]
     lengths_P = np.sqrt(squared_P)
@@ -135,7 +135,7 @@ def within_reach(squared_PP: npt.NDArray[np.float64], centre: int, reach: float)
     nearer_PP = np.add.outer(lengths_P**2, lengths_P**2) - 2 * np.clip(inner_PP, -most_PP, most_PP)
     nearer_PP = np.where(np.logical_or.outer(far_P, far_P), nearer_PP, squared_PP)
     np.fill_diagonal(nearer_PP, 0)
-    return Reachable(nearer_PP, factors_P, centre)
+    return ClippedPoints(nearer_PP, factors_P, centre)
 
 
 def cosines(geometry: Geometry) -> npt.NDArray[np.float64]:
@@ -148,7 +148,7 @@ def cosines(geometry: Geometry) -> npt.NDArray[np.float64]:
     squared_V = geometry.squared_PP[:-1, -1]
     norms_V = np.sqrt(squared_V)
     has_direction_V = (norms_V > 0) & np.isfinite(norms_V)
-    comparable_VV = norms_V[:, None] <= REACH * norms_V[None, :]
+    comparable_VV = norms_V[:, None] <= MAX_DISTANCE_RATIO * norms_V[None, :]
     seen_VV = comparable_VV & comparable_VV.T & has_direction_V[:, None] & has_direction_V[None, :]
     first, second = np.nonzero(seen_VV)
     products = (squared_V[first] + squared_V[second] - geometry.squared_PP[first, second]) / 2

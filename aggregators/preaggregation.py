@@ -101,10 +101,10 @@ class Bucketing:
             TooFewUpdates: there is no update.
         """
         self.require(n)
-        return in_buckets(np.random.default_rng(seed).permutation(n), self.size)
+        return bucket_matrix(np.random.default_rng(seed).permutation(n), self.size)
 
 
-def in_buckets(order_N: npt.NDArray[np.intp], size: int) -> npt.NDArray[np.float64]:
+def bucket_matrix(order_N: npt.NDArray[np.intp], size: int) -> npt.NDArray[np.float64]:
     """W of buckets of ``size``, filled with the updates in the order given."""
     starts = range(0, len(order_N), size)
     mix_MN = np.zeros((len(starts), len(order_N)))
@@ -114,7 +114,7 @@ def in_buckets(order_N: npt.NDArray[np.intp], size: int) -> npt.NDArray[np.float
     return mix_MN
 
 
-def mixed(geometry: Geometry, mix_MN: npt.NDArray[np.float64]) -> Geometry:
+def mix_geometry(geometry: Geometry, mix_MN: npt.NDArray[np.float64]) -> Geometry:
     """The geometry of the mixtures; reference rows and the origin stay as they are.
 
     With A = W D Wᵀ, ‖y_i - y_j‖² = A_ij - (A_ii + A_jj) / 2. An infinite distance makes the mixtures it enters

@@ -85,7 +85,7 @@ Rule: TypeAlias = PlainRule | DistanceRule | SampleRule
 R = TypeVar("R", bound=_Conditions)
 
 
-def expecting(rule: R, f: int) -> R:
+def replace_f(rule: R, f: int) -> R:
     """The same rule with another f: fewer liars are left once some have been refused."""
     return cast(R, replace(cast(Any, rule), f=f))
 

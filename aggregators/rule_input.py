@@ -13,19 +13,19 @@ import numpy as np
 import numpy.typing as npt
 
 from ..errors import InvalidUpdate, TooFewExamples
-from .compute.engine import rows_not_finite, sampled_columns, squared_distances
-from .compute.rows import Rows, ScaledRows, chosen, stacked
+from .compute.engine import find_non_finite_rows, gather_columns, squared_distances
+from .compute.rows import Rows, ScaledRows, select_rows, stack_rows
 from .compute.workers import Workers
 from .decision import Combination, Coordinatewise, Decision, WeightedSum
 from .geometry import Geometry
-from .preaggregation import Bucketing, NearestNeighbourMixing, mixed
+from .preaggregation import Bucketing, NearestNeighbourMixing, mix_geometry
 from .protocols import DistanceRule, PlainRule, Rule, SampleRule
 
 Mixing: TypeAlias = NearestNeighbourMixing | Bucketing
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Shown:
+class RuleInput:
     """The updates that were not refused.
 
     Attributes:
@@ -48,31 +48,31 @@ class Shown:
     samples: tuple[Geometry, ...] = ()
 
     @staticmethod
-    def of(
+    def from_rows(
         rows: Rows,
         factors_N: npt.NDArray[np.float64],
         refused: Collection[int],
         reference: Rows | None,
         *,
         history: bool,
-    ) -> Shown:
+    ) -> RuleInput:
         """All updates but the refused ones."""
         indices = tuple(index for index in range(rows.num_rows) if index not in refused)
         factors_K = factors_N[list(indices)]
         if history and reference is not None:
-            return Shown(chosen(reference, indices), indices, factors_K, rows.num_rows, 0)
-        updates = chosen(rows, indices)
+            return RuleInput(select_rows(reference, indices), indices, factors_K, rows.num_rows, 0)
+        updates = select_rows(rows, indices)
         if (factors_K != 1).any():
             updates = ScaledRows(updates, factors_K)
         if reference is None:
-            return Shown(updates, indices, factors_K, rows.num_rows, 0)
-        return Shown(stacked(updates, reference), indices, factors_K, rows.num_rows, reference.num_rows)
+            return RuleInput(updates, indices, factors_K, rows.num_rows, 0)
+        return RuleInput(stack_rows(updates, reference), indices, factors_K, rows.num_rows, reference.num_rows)
 
-    def measured(self, workers: Workers) -> Shown:
+    def compute_geometry(self, workers: Workers) -> RuleInput:
         """With its geometry."""
         return replace(self, geometry=Geometry(squared_distances(self.rows, workers=workers), self.num_references))
 
-    def sampled(self, rule: SampleRule, seed: int, workers: Workers) -> Shown:
+    def sample_geometries(self, rule: SampleRule, seed: int, workers: Workers) -> RuleInput:
         """With the samples that the rule wants."""
         num_columns, generator = self.rows.num_columns, np.random.default_rng(seed)
         if rule.coordinates >= num_columns:
@@ -81,11 +81,11 @@ class Shown:
         samples = []
         for _ in range(rule.samples):
             columns_S = np.sort(generator.choice(num_columns, rule.coordinates, replace=False, shuffle=False))
-            sample = sampled_columns(self.rows, columns_S)
+            sample = gather_columns(self.rows, columns_S)
             samples.append(Geometry(squared_distances(sample, workers=workers), self.num_references))
         return replace(self, samples=tuple(samples))
 
-    def not_finite(self, workers: Workers) -> tuple[int, ...]:
+    def find_non_finite(self, workers: Workers) -> tuple[int, ...]:
         """The positions of updates that hold NaN or an infinity; only rows of infinite length are looked at.
 
         Raises:
@@ -95,12 +95,12 @@ class Shown:
         suspects = sorted({k for g in measured for k in np.flatnonzero(~np.isfinite(g.squared_PP[:-1, -1])).tolist()})
         if not suspects:
             return ()
-        bad = tuple(suspects[k] for k in rows_not_finite(chosen(self.rows, suspects), workers=workers))
+        bad = tuple(suspects[k] for k in find_non_finite_rows(select_rows(self.rows, suspects), workers=workers))
         if any(position >= len(self.indices) for position in bad):
             raise InvalidUpdate("the reference holds a value that is not finite")
         return bad
 
-    def without(self, positions: Collection[int]) -> Shown:
+    def without(self, positions: Collection[int]) -> RuleInput:
         """The other updates."""
         if not positions:
             return self
@@ -108,7 +108,7 @@ class Shown:
         updates = kept[: len(self.indices) - len(positions)]
         return replace(
             self,
-            rows=chosen(self.rows, kept),
+            rows=select_rows(self.rows, kept),
             indices=tuple(self.indices[position] for position in updates),
             factors_K=self.factors_K[updates],
             geometry=self.geometry and self.geometry.without(positions),
@@ -129,7 +129,7 @@ class Shown:
             mix_MK = step_MM @ mix_MK
             if isinstance(step, Bucketing):  # mixing by neighbours keeps each in its place
                 mixture_K = np.argmax(step_MM[:, mixture_K] > 0, axis=0)
-            geometry = geometry and mixed(geometry, step_MM)
+            geometry = geometry and mix_geometry(geometry, step_MM)
         shares_M = mix_MK @ shares_N[list(self.indices)]
         if not shares_M.any():
             raise TooFewExamples(
@@ -141,7 +141,7 @@ class Shown:
             case PlainRule():
                 decision = rule.decide(shares_M)
             case SampleRule():
-                samples = [mixed(sample, mix_MK) if pre else sample for sample in self.samples]
+                samples = [mix_geometry(sample, mix_MK) if pre else sample for sample in self.samples]
                 decision = rule.judge_samples(samples, shares_M)
             case DistanceRule():
                 assert geometry is not None  # noqa: S101  (measured for every such rule)

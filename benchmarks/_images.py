@@ -6,7 +6,7 @@ from functools import cache
 from pathlib import Path
 
 from foedus.errors import ConfigError
-from foedus.simulations.datasets.images import Images, images
+from foedus.simulations.datasets.images import Images, load_images
 
 
 @cache
@@ -17,6 +17,6 @@ def images_from(folder: Path | None) -> Images:
         SystemExit: there are none, with where to find them.
     """
     try:
-        return images("digits" if folder is None else str(folder))
+        return load_images("digits" if folder is None else str(folder))
     except ConfigError as error:
         raise SystemExit(f"{error}. {error.hint}") from None

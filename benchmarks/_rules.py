@@ -17,7 +17,7 @@ from foedus.aggregators import rule
 from foedus.aggregators.compute import engine
 from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.aggregators.compute.kernel_numpy import NumpyKernel
-from foedus.aggregators.compute.rows import ArrayRows, Rows, chosen
+from foedus.aggregators.compute.rows import ArrayRows, Rows, select_rows
 from foedus.aggregators.compute.workers import Threads
 
 # Parameters beside f, which each takes but the mean.
@@ -107,7 +107,7 @@ def both_passes(name: str, rows: Rows, size: Size, *, threads: int | None = None
     *pre, last = name.split(" + ")
     aggregator = rule(last, pre=pre, **({} if last == "mean" else {"f": size.f}), **RULES[name])
     counts_N, workers = np.ones(rows.num_rows), Threads(threads or size.threads)
-    reference = {"required": chosen(rows, [0]), "history": rows}.get(aggregator.rule.reference)
+    reference = {"required": select_rows(rows, [0]), "history": rows}.get(aggregator.rule.reference)
 
     def work() -> None:
         decision = aggregator.decide(rows, counts_N, reference=reference, workers=workers)

@@ -15,16 +15,16 @@ import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.privacy.secagg.client.join import join
 from foedus.privacy.secagg.client.masking import mask
-from foedus.privacy.secagg.client.member import Local, Member
+from foedus.privacy.secagg.client.member import LocalContext, Member
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import SiteState, Step
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.crypto.prg import Ring, Suite, Words
-from foedus.privacy.secagg.crypto.roster import Roster, signed_roster
-from foedus.privacy.secagg.crypto.signing import Signed, site_id
+from foedus.privacy.secagg.crypto.roster import Roster, create_roster
+from foedus.privacy.secagg.crypto.signing import SignedMessage, site_id
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
 
 FEDERATION = "bench"
 DIGEST = hashlib.sha256(b"the same work for all").digest()
@@ -40,9 +40,9 @@ class Group:
     descriptor: SessionDescriptor
 
     @property
-    def known(self) -> Local:
+    def known(self) -> LocalContext:
         """What every site knows of the work by itself."""
-        return Local(
+        return LocalContext(
             num_coordinates=self.descriptor.num_coordinates,
             layout_digest=DIGEST,
             model_digest=DIGEST,
@@ -62,7 +62,7 @@ class Session:
     """
 
     group: Group
-    collection: SumCollection
+    collection: MaskingServer
     before: dict[Phase, tuple[SiteState, bytes]] = field(default_factory=dict)
     taken: list[tuple[bytes, bytes | None] | None] = field(default_factory=list)
     rows: dict[bytes, Words] = field(default_factory=dict)
@@ -72,7 +72,7 @@ def group(n: int, d: int) -> Group:
     """Sites with fresh keys, a fifth of which may collude, and the session of them all."""
     operator = Ed25519PrivateKey.generate()
     keys = sorted((Ed25519PrivateKey.generate() for _ in range(n)), key=lambda key: site_id(_public(key)))
-    roster = signed_roster(operator, FEDERATION, 1, tuple(map(_public, keys)))
+    roster = create_roster(operator, FEDERATION, 1, tuple(map(_public, keys)))
     colluders = -(-n * COLLUDING_PERCENT // 100)
     descriptor = SessionDescriptor(
         suite=Suite.AES_256_CTR,
@@ -106,7 +106,7 @@ def group(n: int, d: int) -> Group:
 
 def session(of: Group, update_D: npt.NDArray[np.float32], gone: int = 0) -> Session:
     """A whole session in which every site sends the same update, but the last ``gone``, which deal shares and leave."""
-    collection = SumCollection(of.descriptor, of.roster)
+    collection = MaskingServer(of.descriptor, of.roster)
     made, states = Session(of, collection), {}
     leave = {member.site for member in of.members[len(of.members) - gone :]}
     members = {member.site: member for member in of.members}
@@ -138,7 +138,7 @@ def masked_state(of: Session) -> SiteState:
 
 def collected(of: Session) -> Mapping[Phase, float]:
     """CPU seconds of the server for all messages of a phase and for ending it, as the session went."""
-    collection, seconds, begun = SumCollection(of.group.descriptor, of.group.roster), {}, time.process_time()
+    collection, seconds, begun = MaskingServer(of.group.descriptor, of.group.roster), {}, time.process_time()
     num_bytes = of.group.descriptor.num_words * of.group.descriptor.ring.word_bytes
     for item in [*of.taken, None]:
         phase = collection.phase
@@ -157,7 +157,10 @@ def bytes_up(of: Session) -> int:
     """What the first site has sent."""
     site = of.group.members[0].site
     messages = [item[0] for item in of.taken if item is not None]
-    return sum(len(message) for message in messages if Signed.from_bytes(message).sender == site) + of.rows[site].nbytes
+    return (
+        sum(len(message) for message in messages if SignedMessage.from_bytes(message).sender == site)
+        + of.rows[site].nbytes
+    )
 
 
 def _take(of: Session, states: dict[bytes, SiteState], site: bytes, step: Step) -> None:

@@ -16,7 +16,7 @@ import torch
 from foedus.aggregators.aggregator import Aggregator
 from foedus.errors import InvalidUpdate
 from foedus.simulations.attacks import attack, label_flip
-from foedus.simulations.datasets.images import CLASSES, Images, Labelled
+from foedus.simulations.datasets.images import CLASSES, Images, LabelledImages
 from foedus.simulations.partitions.partitioners import Indices
 from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
@@ -83,7 +83,7 @@ def final_accuracy(
     last_D = np.zeros(model_D.size, np.float32)
     for step in range(how.steps):
         batch_NB = np.stack([site[rng.integers(len(site), size=how.batch)] for site in sites])
-        batch = Labelled(images.train.pixels_NP[batch_NB], labels_N[batch_NB])
+        batch = LabelledImages(images.train.pixels_NP[batch_NB], labels_N[batch_NB])
         if lie.name == "label-flip":
             batch.labels_N[lying] = label_flip(batch.labels_N[lying], CLASSES)
         momentum_ND *= momenta_N
@@ -132,7 +132,7 @@ class _Mimicry:
         return np.broadcast_to(honest_HD[self.copied], own_AD.shape)
 
 
-def _gradients(model: nn.Module, like: dict[str, Tensor]) -> Callable[[Rows, Labelled], Rows]:
+def _gradients(model: nn.Module, like: dict[str, Tensor]) -> Callable[[Rows, LabelledImages], Rows]:
     """Of a model and a batch of every site, the N x D gradients, all sites at once."""
 
     def loss(model_D: Tensor, pixels_BP: Tensor, labels_B: Tensor) -> Tensor:
@@ -148,7 +148,7 @@ def _unflattened(model_D: Tensor, like: dict[str, Tensor]) -> dict[str, Tensor]:
     return {name: part.view_as(value) for (name, value), part in zip(like.items(), parts, strict=True)}
 
 
-def _accuracy(model: nn.Module, like: dict[str, Tensor], model_D: Rows, test: Labelled) -> float:
+def _accuracy(model: nn.Module, like: dict[str, Tensor], model_D: Rows, test: LabelledImages) -> float:
     parameters = _unflattened(torch.from_numpy(model_D), like)
     with torch.no_grad():
         told = [functional_call(model, parameters, part) for part in torch.from_numpy(test.pixels_NP).split(1000)]

@@ -31,16 +31,16 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from foedus.client_sdk.cluster.jobs.auto_layout import expected, probed_site
+from foedus.client_sdk.cluster.jobs.auto_layout import estimate_layout, load_or_probe
 from foedus.client_sdk.cluster.jobs.site_task import SiteTask
 from foedus.client_sdk.cluster.mesh import make_mesh
-from foedus.client_sdk.cluster.parallel.build import build
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
-from foedus.client_sdk.cluster.state.checkpoint import Checkpoints
+from foedus.client_sdk.cluster.state.checkpoint import CheckpointManager
 from foedus.client_sdk.cluster.state.manifest import KEY_BYTES
-from foedus.client_sdk.cluster.state.model_io import install, write_trained
-from foedus.client_sdk.cluster.state.shard_map import survey
-from foedus.client_sdk.cluster.state.storage import storage_at
+from foedus.client_sdk.cluster.state.model_io import load_into_shards, write_trained
+from foedus.client_sdk.cluster.state.shard_map import build_shard_map
+from foedus.client_sdk.cluster.state.storage import open_storage
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
@@ -95,7 +95,7 @@ def laid(task: TorchTask, arm: Arm, steps: int) -> tuple[ShardedModel, Batches, 
     data = Batches(task.train_data(), BATCH, task.collate, CPU)
     sample = data.batch(range(arm.micro_batch_size))
     settings = ClusterSettings(micro_batch_size=arm.micro_batch_size)
-    model = build(task, make_mesh(arm.layout, "cpu"), settings, training, CPU, sample)
+    model = parallelize_model(task, make_mesh(arm.layout, "cpu"), settings, training, CPU, sample)
     return model, data, TrainingJob(run="run", round=1, site="site", training=training, seed=0)
 
 
@@ -156,8 +156,8 @@ def saving_seconds(width: int, folder: str, repeats: int) -> dict[str, list[floa
     model, data, job = laid(task_of(width), arm, 1)
     train(model, data, job, arm.micro_batch_size)
     state = TrainState(parts=model.parts, optimizers=model.optimizers, aliases=model.aliases)
-    saving = Checkpoints(
-        storage_at(folder, "bench"), job="0" * 64, arrangement="bench", key=bytes(KEY_BYTES), timeout_seconds=60
+    saving = CheckpointManager(
+        open_storage(folder, "bench"), job="0" * 64, arrangement="bench", key=bytes(KEY_BYTES), timeout_seconds=60
     )
     seen: dict[str, list[float]] = {"asynchronous": [], "synchronous": []}
     for repeat in range(2 * repeats + 2):
@@ -189,14 +189,14 @@ def handed_over(width: int, folder: str) -> dict[str, float]:
     """On this rank: by how many copies of the model its memory grows while one is installed and collected."""
     arm, task = ARMS["dp 2, sharded"], task_of(width)
     model, _, _ = laid(task, arm, 1)
-    holdings = survey(model.parts, task.layout(), model.aliases)
+    holdings = build_shard_map(model.parts, task.layout(), model.aliases)
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)  # memory that was freed and kept would hide what the hand-over takes
     path = Path(folder) / "received.safetensors"
     size = path.stat().st_size
     received = ModelFile.open(path) if dist.get_rank() == 0 else None
     with _PeakMemory() as peak:
-        install(holdings, received)
+        load_into_shards(holdings, received)
         write_trained(Path(folder) / "trained.safetensors", holdings, received)
     return {"copies": peak.grown / size, "mb": size / 1e6}
 
@@ -280,8 +280,8 @@ def planner_row(width: int, steps: int, repeats: int) -> dict[str, Any]:
             folder=home / "cluster",
             settings=settings,
         )
-        site = probed_site(task, training)
-    predicted = [expected(site, layout, settings, training).seconds for layout in PLANNED]
+        site = load_or_probe(task, training)
+    predicted = [estimate_layout(site, layout, settings, training).seconds for layout in PLANNED]
     measured = [max(on_ranks(planned_seconds, layout.num_ranks, layout, width, steps, repeats)) for layout in PLANNED]
     layouts = {
         json.dumps(layout.model_dump(exclude_defaults=True)): {"predicted": expects, "measured": takes}

@@ -30,12 +30,12 @@ from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.modelfile import Model, ModelFile
 from foedus.plan import Buffer, Cohort, Evaluation, Gossip, LocalTraining, Plan
 from foedus.server.storage.records import Run
-from foedus.simulations.datasets.images import images
+from foedus.simulations.datasets.images import load_images
 from foedus.simulations.datasets.synthetic import softmax_task
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import CABLE, DSL, MOBILE, Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually
-from foedus.simulations.virtual.timed_run import num_bytes
+from foedus.simulations.virtual.timed_run import count_bytes
 
 sys.path.insert(0, str(Path(__file__).parent))
 from _timing import machine
@@ -150,7 +150,7 @@ def reach(coordinator: dict[str, Any], sites: int, options: argparse.Namespace) 
                         models = current(federation, run)
                         own = mean(map(accuracy, models))
                         if (own if options.own else accuracy(united(models))) >= options.target:
-                            carried = round(num_bytes(federation.stints) / SCALE)
+                            carried = round(count_bytes(federation.stints) / SCALE)
                             return Reached(happening.unix_seconds - run.created, carried, happening.round, own)
                     elif happening.name in ("run_finished", "run_failed", "run_paused"):
                         return None
@@ -174,7 +174,7 @@ def united(models: list[Model]) -> Model:
 
 def digits(sites: int, seed: int) -> tuple[dict[str, ArrayTask], ArrayTask]:
     """Each site's task, with images of two or three digits alone, and one that measures on the test images."""
-    data = images("digits")
+    data = load_images("digits")
     x_NW, test_NW = (np.column_stack([part.pixels_NP, np.ones(len(part.labels_N))]) for part in (data.train, data.test))
     draw = np.random.default_rng(seed)
     tasks = {}

@@ -25,11 +25,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from foedus.client_sdk.dpsgd.clipper import Clipper, OnePass, SingleExample
-from foedus.client_sdk.dpsgd.mechanism import Noise
-from foedus.client_sdk.dpsgd.opacus_clippers import PerExample
+from foedus.client_sdk.dpsgd.clipper import Clipper, GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.dpsgd.opacus_clippers import OpacusClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.task import Terms
+from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
 from torch import Tensor, nn
@@ -108,9 +108,9 @@ SUBJECTS = {
     "transformer": Subject(Transformer, lambda: torch.randint(WORDS, (16, LENGTH))),
 }
 CLIPPERS: dict[str, Callable[[nn.Module], Clipper]] = {
-    "foedus": OnePass,
-    "hooks": lambda model: PerExample(model, "hooks"),
-    "default": SingleExample,
+    "foedus": GhostClipper,
+    "hooks": lambda model: OpacusClipper(model, "hooks"),
+    "default": SingleExampleClipper,
 }
 
 
@@ -130,12 +130,14 @@ def plain(model: nn.Module, data: Batches) -> Work:
 def private(model: nn.Module, data: Batches, clipper: Clipper) -> Work:
     """A step of the client's DP-SGD."""
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
-    terms = Terms(ExamplePrivacy(noise_multiplier=1.0), 100 * data.batch_size, data.batch_size, 1, 1.0)
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), 100 * data.batch_size, data.batch_size, 1, 1.0)
 
     def losses(module: nn.Module, batch: Sample) -> Tensor:
         return functional.cross_entropy(module(batch[0]), batch[1], reduction="none")
 
-    method = DpSgd(model, data, losses, losses, terms, clipper, 1 if isinstance(clipper, SingleExample) else None)
+    method = DpSgd(
+        model, data, losses, losses, terms, clipper, 1 if isinstance(clipper, SingleExampleClipper) else None
+    )
 
     def step() -> None:
         optimizer.zero_grad()
@@ -172,11 +174,11 @@ def opacus(model: nn.Module, data: Batches, mode: str) -> Work:
 
 def noises(model: nn.Module) -> dict[str, Work]:
     """A step's noise alone: the client's, and torch's."""
-    noise, sums = Noise(), {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
+    noise, sums = GaussianNoise(), {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
 
     def ours() -> None:
         for name, value in sums.items():
-            noise.added(value, 1.0, step=0, name=name)
+            noise.add(value, 1.0, step=0, name=name)
 
     def torchs() -> None:
         for value in sums.values():

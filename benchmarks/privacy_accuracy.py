@@ -27,9 +27,9 @@ import torch
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import Task
 from foedus.client_sdk.tasks.torch_task import TorchTask
-from foedus.examples.heart.baseline import averaged, heart_plan, quality, simulated
+from foedus.examples.heart.baseline import evaluate_model, heart_plan, run_fedavg, train_federated
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
-from foedus.simulations.datasets.images import CLASSES, Images, Labelled
+from foedus.simulations.datasets.images import CLASSES, Images, LabelledImages
 from foedus.simulations.partitions import iid
 from foedus.simulations.partitions.partitioners import Indices
 from torch import nn
@@ -71,7 +71,7 @@ def trained_accuracy(run: Run, data: Path | None) -> tuple[float, float]:
     began = time.process_time()
     if run.subject == "heart":
         plan = heart_plan() if run.epsilon is None else at(run.epsilon, heart_plan("private_plan"))
-        found = quality(simulated(run.seed, plan), run.seed).accuracy
+        found = evaluate_model(train_federated(run.seed, plan), run.seed).accuracy
     else:
         plan = IMAGES_PLAN if run.epsilon is None else at(run.epsilon, PRIVATE_IMAGES_PLAN)
         found = images_accuracy(images_from(data), plan, run.seed)
@@ -89,13 +89,13 @@ def images_accuracy(images: Images, plan: Plan, seed: int) -> float:
     shares = iid(len(images.train.labels_N), NUM_SITES, np.random.default_rng(seed))
     tasks: dict[str, Task] = {f"site-{number}": task_for(images, share_N) for number, share_N in enumerate(shares)}
     first = tasks["site-0"]
-    model = averaged(tasks, first.initial(seed), plan, seed)
+    model = run_fedavg(tasks, first.initial(seed), plan, seed)
     return first.evaluate(model).metrics["accuracy"]
 
 
 def task_for(images: Images, share_N: Indices) -> TorchTask:
     """What a site knows that has these of the images."""
-    own = Labelled(images.train.pixels_NP[share_N], images.train.labels_N[share_N])
+    own = LabelledImages(images.train.pixels_NP[share_N], images.train.labels_N[share_N])
 
     def accuracy(model: nn.Module, batches: Any) -> dict[str, float]:
         right = [(model(pixels).argmax(1) == labels).float() for pixels, labels in batches]
@@ -111,7 +111,7 @@ def task_for(images: Images, share_N: Indices) -> TorchTask:
     )
 
 
-def dataset(images: Labelled) -> TensorDataset:
+def dataset(images: LabelledImages) -> TensorDataset:
     """The images as (pixels, label) tensors."""
     return TensorDataset(torch.from_numpy(images.pixels_NP), torch.from_numpy(images.labels_N))
 

@@ -36,9 +36,9 @@ from _timing import Taken, Work, in_turn, machine, peak_mb
 from foedus.privacy.secagg.client.join import join
 from foedus.privacy.secagg.client.masking import mask
 from foedus.privacy.secagg.client.state_machine import receive
-from foedus.privacy.secagg.crypto.prg import PIECE_BYTES, Keystream, fold, piece_buffer
+from foedus.privacy.secagg.crypto.prg import KEYSTREAM_BYTES, Keystream, apply_masks, make_keystream_buffer
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.secagg.server.unmasking import Opening, add_up, open_sum
+from foedus.privacy.secagg.server.unmasking import RecoveredMasks, recover_masks, unmask_sum
 from foedus.privacy.secrets import Secret
 
 GONE = 3  # sites that leave once they have dealt shares
@@ -152,7 +152,7 @@ def _site_works(of: Session, update_D: npt.NDArray[np.float32]) -> dict[str, Wor
         return lambda: receive(before, message, member)
 
     return {
-        "masks": lambda: fold(words_D, add=add, subtract=subtract),
+        "masks": lambda: apply_masks(words_D, add=add, subtract=subtract),
         "masked upload": lambda: mask(state, update_D, member),
         "site: join": lambda: join(offer, member, of.group.known),
         "site: check keys, deal shares": answer(Phase.SHARES),
@@ -165,20 +165,20 @@ def _site_works(of: Session, update_D: npt.NDArray[np.float32]) -> dict[str, Wor
 def _server_works(full: Session, short: Session, num_chosen: int) -> dict[str, Work]:
     """Opening and adding up; also after drop-outs, and where only some of the updates are in the sum."""
     gone = f", {len(full.rows) - len(short.rows)} sites gone"
-    opened = {"": open_sum(full.collection), gone: open_sum(short.collection)}
+    opened = {"": recover_masks(full.collection), gone: recover_masks(short.collection)}
     sites = sorted(full.rows)
     chosen = sites[:num_chosen]
     # Between a selected site and one that is not, the masks do not cancel.
     left = len(chosen) * (1 + len(sites) - len(chosen))
-    selected = Opening(tuple(chosen), tuple(_seeds(left)), (), ())
+    selected = RecoveredMasks(tuple(chosen), tuple(_seeds(left)), (), ())
 
-    def adding(of: Session, opening: Opening) -> Work:
+    def adding(of: Session, opening: RecoveredMasks) -> Work:
         rows = [(site, of.rows[site]) for site in opening.survivors]
-        return lambda: add_up(of.group.descriptor, opening, rows)
+        return lambda: unmask_sum(of.group.descriptor, opening, rows)
 
     return {
-        "server: open": lambda: open_sum(full.collection),
-        f"server: open{gone}": lambda: open_sum(short.collection),
+        "server: open": lambda: recover_masks(full.collection),
+        f"server: open{gone}": lambda: recover_masks(short.collection),
         "server: add up": adding(full, opened[""]),
         f"server: add up{gone}": adding(short, opened[gone]),
         f"server: add up, {num_chosen} selected": adding(full, selected),
@@ -187,16 +187,16 @@ def _server_works(full: Session, short: Session, num_chosen: int) -> dict[str, W
 
 def _limits(num_words: int, n: int, chosen: int) -> dict[str, Work]:
     """The least that can be done, at this machine's rates."""
-    buffer = piece_buffer()
-    per_piece = PIECE_BYTES // 4
-    sum_B, piece_B = np.zeros(per_piece, "<u4"), buffer[:PIECE_BYTES].view("<u4")
+    buffer = make_keystream_buffer()
+    per_piece = KEYSTREAM_BYTES // 4
+    sum_B, piece_B = np.zeros(per_piece, "<u4"), buffer[:KEYSTREAM_BYTES].view("<u4")
     row_D, total_D = np.ones(num_words, "<u4"), np.zeros(num_words, "<u4")
     sizes = [min(per_piece, num_words - start) for start in range(0, num_words, per_piece)]
 
     def expand() -> None:
         stream = Keystream(_seeds(1)[0])
         for size in sizes:
-            stream.into(buffer, 4 * size)
+            stream.read_into(buffer, 4 * size)
 
     def masks(count: int = n) -> None:
         for _ in range(count):

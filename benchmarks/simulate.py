@@ -30,7 +30,7 @@ import numpy as np
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.plan import LocalTraining
-from foedus.simulations.datasets.images import images
+from foedus.simulations.datasets.images import load_images
 from foedus.simulations.datasets.synthetic import softmax_task
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -53,7 +53,7 @@ evaluation = {{ every = 0 }}
 
 def digits(*, sites: int) -> dict[str, ArrayTask]:
     """The task of every site."""
-    train = images("digits").train
+    train = load_images("digits").train
     x_NW = np.column_stack([train.pixels_NP, np.ones(len(train.labels_N))]).astype(np.float64)
     rows = np.random.default_rng(0).permutation(len(x_NW))
     parts = rows.take(np.arange(sites * EXAMPLES).reshape(sites, EXAMPLES), mode="wrap")

@@ -16,7 +16,7 @@ from ..plan import Positive
 PipelineSchedule = Literal[
     "gpipe", "1f1b", "interleaved-1f1b", "interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v"
 ]
-TWO_STAGES_A_RANK = frozenset({"interleaved-1f1b", "interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v"})
+MULTI_STAGE_SCHEDULES = frozenset({"interleaved-1f1b", "interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v"})
 
 
 class ParallelLayout(Settings):
@@ -130,7 +130,7 @@ class ClusterSettings(Settings):
         return self
 
 
-def require_private(layout: ParallelLayout, settings: ClusterSettings) -> None:
+def validate_dpsgd_layout(layout: ParallelLayout, settings: ClusterSettings) -> None:
     """Refuse what DP-SGD cannot train in.
 
     Raises:
@@ -148,7 +148,7 @@ def require_private(layout: ParallelLayout, settings: ClusterSettings) -> None:
         )
 
 
-def private_settings(settings: ClusterSettings) -> ClusterSettings:
+def adapt_for_dpsgd(settings: ClusterSettings) -> ClusterSettings:
     """The settings without what DP-SGD does not use: clipped sums travel as they are, and are dealt evenly."""
     observe = settings.observe.model_copy(update={"adapt": False})
     return settings.model_copy(update={"compression": "none", "observe": observe})

@@ -51,7 +51,7 @@ class RecordsEntry(Settings):
     person: str | None = None
 
 
-class LedgerPlace(Settings):
+class LedgerSettings(Settings):
     """Where the site's privacy ledger is, relative to its home.
 
     ``folder`` may be shared by the homes of one site in several federations: what their data were used for then adds
@@ -63,7 +63,7 @@ class LedgerPlace(Settings):
     counter: str = "ledger-counter.json"
 
 
-class PeerPlace(Settings):
+class PeerSettings(Settings):
     """Where other sites bring what they have learnt. Without it, it comes through the relay at the server.
 
     Attributes:
@@ -80,7 +80,7 @@ class PeerPlace(Settings):
         return listen if listen.endswith(":0") else _address(listen)
 
     @model_validator(mode="after")
-    def _can_be_dialled(self) -> PeerPlace:
+    def _can_be_dialled(self) -> PeerSettings:
         if self.address is None and self.listen.startswith(("0.0.0.0:", "[::]:")):
             raise ValueError(f"nobody can dial {self.listen}: say under which address other sites see this one")
         return self
@@ -100,45 +100,45 @@ class SiteConfig(Settings):
     tasks: dict[Name, TaskEntry] = Field(default_factory=dict)
     records: RecordsEntry | None = None
     cluster: ClusterSettings = ClusterSettings()
-    ledger: LedgerPlace = LedgerPlace()
-    peers: PeerPlace | None = None
+    ledger: LedgerSettings = LedgerSettings()
+    peers: PeerSettings | None = None
     keep_free_bytes: NonNegativeInt = 1 << 30
     drain_seconds: Annotated[float, Field(ge=0)] = 20.0
     log_level: Literal["debug", "info", "warning", "error"] = "info"
 
 
-def site_toml(name: str, federation: str, server: str, tasks: Mapping[str, TaskEntry]) -> str:
+def format_site_toml(name: str, federation: str, server: str, tasks: Mapping[str, TaskEntry]) -> str:
     """The text of a new ``site.toml``.
 
     Raises:
         ConfigError: a parameter is nothing that TOML can hold.
     """
-    lines = [f"name = {quoted(name)}", f"federation = {quoted(federation)}", f"server = {quoted(server)}"]
+    lines = [f"name = {quote_toml(name)}", f"federation = {quote_toml(federation)}", f"server = {quote_toml(server)}"]
     for task, entry in tasks.items():
-        lines += ["", f"[tasks.{quoted(task)}]", f"entry = {quoted(entry.entry)}"]
+        lines += ["", f"[tasks.{quote_toml(task)}]", f"entry = {quote_toml(entry.entry)}"]
         if entry.parameters:
-            lines.append(f"parameters = {toml_value(entry.parameters)}")
+            lines.append(f"parameters = {format_toml_value(entry.parameters)}")
         if entry.layout is not None:
             chosen = entry.layout if entry.layout == "auto" else entry.layout.model_dump(exclude_defaults=True)
-            lines.append(f"layout = {toml_value(chosen)}")
+            lines.append(f"layout = {format_toml_value(chosen)}")
     return "\n".join(lines) + "\n"
 
 
-def records_toml(entry: RecordsEntry) -> str:
+def format_records_toml(entry: RecordsEntry) -> str:
     """The text that names a site's records, to go behind what is in ``site.toml``.
 
     Raises:
         ConfigError: a parameter is nothing that TOML can hold.
     """
-    lines = ["", "[records]", f"entry = {quoted(entry.entry)}"]
+    lines = ["", "[records]", f"entry = {quote_toml(entry.entry)}"]
     if entry.person is not None:
-        lines.append(f"person = {quoted(entry.person)}")
+        lines.append(f"person = {quote_toml(entry.person)}")
     if entry.parameters:
-        lines.append(f"parameters = {toml_value(entry.parameters)}")
+        lines.append(f"parameters = {format_toml_value(entry.parameters)}")
     return "\n".join(lines) + "\n"
 
 
-def toml_value(value: object) -> str:
+def format_toml_value(value: object) -> str:
     """A value as TOML on one line.
 
     Raises:
@@ -146,20 +146,20 @@ def toml_value(value: object) -> str:
     """
     match value:
         case str():
-            return quoted(value)
+            return quote_toml(value)
         case bool():
             return str(value).lower()
         case int() | float():
             return repr(value)
         case list() | tuple():
-            return f"[{', '.join(map(toml_value, value))}]"
+            return f"[{', '.join(map(format_toml_value, value))}]"
         case dict():
-            pairs = ", ".join(f"{quoted(str(key))} = {toml_value(inner)}" for key, inner in value.items())
+            pairs = ", ".join(f"{quote_toml(str(key))} = {format_toml_value(inner)}" for key, inner in value.items())
             return f"{{ {pairs} }}" if pairs else "{}"
         case _:
             raise ConfigError(f"{value!r:.80} cannot be written as TOML", hint="use text, numbers, lists and tables")
 
 
-def quoted(text: str) -> str:
+def quote_toml(text: str) -> str:
     """A TOML basic string. TOML escapes as JSON does, save for DEL, which it wants escaped."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -19,7 +19,7 @@ import grpc
 
 from ..core.clock import Clock
 from ..core.configuration import load
-from ..core.files import private_folder, storing, write, write_private
+from ..core.files import private_folder, storage_errors, write, write_private
 from ..errors import ConfigError, Draining, EnrolmentError, PeerUntrusted, RateLimited, ServerUnreachable
 from ..privacy.pki.anonymous import anonymous_certificate
 from ..privacy.pki.certificates import certifies, key_sha256, new_key_pem, new_request, read_identity, verify_issued
@@ -28,17 +28,17 @@ from ..privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from ..protos.channel import secure_channel
 from ..protos.invitation import Invitation
 from ..protos.v1 import enrolment_pb2, enrolment_pb2_grpc
-from .config import SiteConfig, TaskEntry, site_toml
+from .config import SiteConfig, TaskEntry, format_site_toml
 from .home import SiteHome
 from .loading import load_tasks
-from .policy import policy_toml
-from .transport.rpc import calling
+from .policy import format_policy_toml
+from .transport.rpc import translate_rpc_errors
 
 POLL_SECONDS: Final = 5.0
 CALL_SECONDS: Final = 30.0
 
 
-class Connect(Protocol):
+class ChannelFactory(Protocol):
     """``protos.channel.secure_channel``, or what a test puts in its place."""
 
     def __call__(
@@ -54,7 +54,7 @@ async def join(
     tasks: Mapping[str, TaskEntry] | None = None,
     pending: Callable[[str], None] = lambda _key_sha256: None,
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
-    connect: Connect = secure_channel,
+    connect: ChannelFactory = secure_channel,
 ) -> Identity:
     """Enrol this home, waiting as long as it takes the operator to approve.
 
@@ -95,9 +95,9 @@ async def join(
         return identity
     home.create()
     if not home.policy.exists():
-        write(home.policy, policy_toml(codes))
+        write(home.policy, format_policy_toml(codes))
     if not home.config.exists():
-        write(home.config, site_toml(identity.name, identity.federation, invitation.address, tasks))
+        write(home.config, format_site_toml(identity.name, identity.federation, invitation.address, tasks))
     return identity
 
 
@@ -115,7 +115,7 @@ async def renew(channel: grpc.aio.Channel, home: SiteHome) -> bytes:
     identity = read_identity(present.certificate_pem)
     request = new_request(present.key_pem, identity.name).decode()
     stub = enrolment_pb2_grpc.EnrolmentStub(channel)
-    with calling():
+    with translate_rpc_errors():
         reply = await stub.Renew(enrolment_pb2.RenewRequest(request_pem=request), timeout=CALL_SECONDS)
     certificate: bytes = reply.certificate_pem.encode()
     renewed = _accepted(certificate, present.authority_pem, present.key_pem)
@@ -173,7 +173,7 @@ async def _certificate(
     clock: Clock,
     pending: Callable[[str], None],
     sleep: Callable[[float], Awaitable[None]],
-    connect: Connect,
+    connect: ChannelFactory,
 ) -> bytes:
     request = enrolment_pb2.JoinRequest(
         secret=invitation.secret,
@@ -196,7 +196,9 @@ async def _certificate(
         await sleep(POLL_SECONDS)
 
 
-async def _ask(invitation: Invitation, request: enrolment_pb2.JoinRequest, clock: Clock, connect: Connect) -> bytes:
+async def _ask(
+    invitation: Invitation, request: enrolment_pb2.JoinRequest, clock: Clock, connect: ChannelFactory
+) -> bytes:
     # A certificate for each question: an approval may take longer than an anonymous one lives.
     own_key, own_certificate = anonymous_certificate(clock.now())
     async with connect(
@@ -205,7 +207,7 @@ async def _ask(invitation: Invitation, request: enrolment_pb2.JoinRequest, clock
         key_pem=own_key,
         certificate_pem=own_certificate,
     ) as channel:
-        with calling():
+        with translate_rpc_errors():
             stub = enrolment_pb2_grpc.EnrolmentStub(channel)
             reply = await stub.Join(request, timeout=CALL_SECONDS)
     certificate: bytes = reply.certificate_pem.encode()
@@ -221,7 +223,7 @@ def _accepted(certificate: bytes, authority: bytes, key: bytes) -> Identity:
     return read_identity(certificate)
 
 
-def to_remove(folder: Path) -> list[Path]:
+def list_removable(folder: Path) -> list[Path]:
     """What leaving deletes: keys, certificate, and everything received or made in runs."""
     home = SiteHome(folder)
     keys = (home.key, home.signing_key, home.certificate, home.authority, home.roster_key)
@@ -235,8 +237,8 @@ def leave(folder: Path) -> None:
     Raises:
         StoreError: something could not be deleted.
     """
-    with storing(f"leaving {folder}"):
-        for path in to_remove(folder):
+    with storage_errors(f"leaving {folder}"):
+        for path in list_removable(folder):
             if path.is_dir():
                 shutil.rmtree(path)
             else:

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ..core.files import private_folder, write
 from ..core.inputs import read_pem, read_text
 from ..errors import ConfigError
-from ..privacy.pki.signing_keys import public_key, read_signing_key
+from ..privacy.pki.signing_keys import parse_public_key, read_signing_key
 from ..protos.channel import SERVER_NAME, secure_channel
 
 PIN_ROSTER_KEY = "get the output of 'foedus roster key' from the operator and run 'foedus site pin-roster-key KEY'"
@@ -176,7 +176,7 @@ class SiteHome:
         """
         if not self.roster_key.exists():
             return None
-        return public_key(self._read(self.roster_key).decode(errors="replace").strip(), str(self.roster_key))
+        return parse_public_key(self._read(self.roster_key).decode(errors="replace").strip(), str(self.roster_key))
 
     def pin_roster_key(self, key: str) -> None:
         """Pin the operator's public roster key, given in hex. Pinning the same key again does nothing.
@@ -185,7 +185,7 @@ class SiteHome:
             ConfigError: the home is not enrolled, the text is not a key, or another key is pinned.
         """
         self.credentials()
-        new, pinned = public_key(key.strip().lower(), "the roster key"), self.pinned_roster_key()
+        new, pinned = parse_public_key(key.strip().lower(), "the roster key"), self.pinned_roster_key()
         if pinned is not None and pinned != new:
             raise ConfigError(
                 f"{self.path} has pinned another roster key, {pinned.hex()}",

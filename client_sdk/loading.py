@@ -10,10 +10,7 @@ from ..errors import ConfigError
 from .cluster_settings import ClusterSettings
 from .config import TaskEntry
 from .task import Task
-from .task_source import (
-    code_sha256,
-    load_task,
-)
+from .task_source import code_sha256, load_task
 
 NO_CLUSTER = ClusterSettings()
 
@@ -45,8 +42,8 @@ def load_tasks(
             )
         code = code_sha256(entry.entry, base_folder)
         if entry.layout is not None:
-            from .cluster.task import on_cluster
+            from .cluster.task import make_cluster_task
 
-            task = on_cluster(task, entry, code, base_folder, cluster)
+            task = make_cluster_task(task, entry, code, base_folder, cluster)
         found[name] = InstalledTask(task, code)
     return found

@@ -24,7 +24,7 @@ from ..privacy.events import Event
 from ..privacy.secagg.client.policy import SumPolicy
 from ..privacy.secagg.parameters.descriptor import Mode
 from .bundled_digests import SUCCESSORS
-from .config import quoted
+from .config import quote_toml
 from .ledger.settings import DatasetSettings
 
 
@@ -97,7 +97,7 @@ class QuerySettings(Settings):
 
 ANY_CODE = "any"
 ANY_KEY = "any"
-EVERYBODY = "*"
+ANY_SITE = "*"
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-(?:([01]\d|2[0-3]):([0-5]\d)|24:00)")
 
 
@@ -120,7 +120,7 @@ class TaskPolicy(Settings):
         return self.code_sha256 in (ANY_CODE, code_sha256) or SUCCESSORS.get(self.code_sha256) == code_sha256
 
 
-class SumSettings(Settings):
+class SecAggSettings(Settings):
     """What a site demands of a secure sum, whatever the server asks for.
 
     The defaults are lowered for a site that allows plain updates and sets no limit here (``Policy.for_updates``).
@@ -185,7 +185,7 @@ class Policy(Settings):
     max_rounds: PositiveInt | None = None
     evaluate: bool = True
     protections: tuple[Protection, ...] = PROTECTIONS
-    secure: SumSettings = SumSettings()
+    secure: SecAggSettings = SecAggSettings()
     analytics: QuerySettings = QuerySettings()
     peers: dict[PeerName, PeerKey] = Field(default_factory=dict)
 
@@ -256,7 +256,7 @@ class Policy(Settings):
         used = {self.analytics.dataset, *map(self.dataset_of, self.tasks)}
         if unused := sorted(set(self.datasets) - used):
             raise ValueError(
-                f"datasets.{unused[0]} limits nothing, since no task uses it: say dataset = {quoted(unused[0])} under "
+                f"datasets.{unused[0]} limits nothing, as no task uses it: set dataset = {quote_toml(unused[0])} under "
                 "those that do"
             )
         return self
@@ -264,7 +264,7 @@ class Policy(Settings):
     @field_validator("peers")
     @classmethod
     def _one_key_is_one_sites(cls, peers: dict[str, str]) -> dict[str, str]:
-        if peers.get(EVERYBODY, ANY_KEY) != ANY_KEY:
+        if peers.get(ANY_SITE, ANY_KEY) != ANY_KEY:
             raise ValueError(f'"*" is every site, so its key can only be "{ANY_KEY}"')
         return peers
 
@@ -306,7 +306,7 @@ class WorkRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class PolicyRefusal:
     """No, and why: ``code`` names an error class, ``reason`` is one sentence for the operator."""
 
     code: str
@@ -318,7 +318,7 @@ class Refusal:
         return (BudgetExhausted if self.code == BudgetExhausted.__name__ else SiteVeto)(self.reason)
 
 
-def check(policy: Policy, request: WorkRequest) -> Refusal | None:
+def check(policy: Policy, request: WorkRequest) -> PolicyRefusal | None:
     """The site's answer to a request: None is yes."""
     allowed = policy.tasks.get(request.task)
     if allowed is None:
@@ -331,7 +331,7 @@ def check(policy: Policy, request: WorkRequest) -> Refusal | None:
         )
     if not request.trains and not policy.evaluate:
         return _no(SiteVeto, "the site's policy does not allow evaluation")
-    if policy.hours is not None and not within(policy.hours, request.local_time):
+    if policy.hours is not None and not is_within_hours(policy.hours, request.local_time):
         return _no(SiteVeto, f"it is {request.local_time:%H:%M} at the site, which works {policy.hours} only")
     protection = request.protection if request.trains else None
     if refusal := check_round(policy, request.cohort_size, protection, prepares=request.prepares):
@@ -347,7 +347,7 @@ def check(policy: Policy, request: WorkRequest) -> Refusal | None:
 
 def check_round(
     policy: Policy, cohort_size: int, protection: Protection | None, *, prepares: bool = False
-) -> Refusal | None:
+) -> PolicyRefusal | None:
     """The site's answer to what every round of a plan has in common, with a protection if it trains: None is yes."""
     if cohort_size < policy.smallest_cohort:
         return _no(
@@ -366,7 +366,7 @@ def check_round(
     return None
 
 
-def check_peer(policy: Policy, site: str, id: bytes | None = None) -> Refusal | None:
+def check_peer(policy: Policy, site: str, id: bytes | None = None) -> PolicyRefusal | None:
     """Whether this site exchanges models with another: None is yes.
 
     Args:
@@ -374,26 +374,26 @@ def check_peer(policy: Policy, site: str, id: bytes | None = None) -> Refusal | 
         site: the other's name, as the federation certifies it.
         id: of the key with which it signs; None before that is known.
     """
-    wanted = policy.peers.get(site, policy.peers.get(EVERYBODY))
+    wanted = policy.peers.get(site, policy.peers.get(ANY_SITE))
     if wanted is None:
         return _no(
             SiteVeto,
             f"the site's policy does not let it exchange models with {site!r}: "
-            f'{quoted(site)} = "{ANY_KEY}" under [peers] in its policy.toml would',
+            f'{quote_toml(site)} = "{ANY_KEY}" under [peers] in its policy.toml would',
         )
     if id is not None and wanted not in (ANY_KEY, id.hex()):
         return _no(SiteVeto, f"{site!r} signs with the key {id.hex()}, the site's policy expects {wanted}")
     return None
 
 
-def within(hours: str, moment: time) -> bool:
+def is_within_hours(hours: str, moment: time) -> bool:
     """Whether a local time lies in ``hours``, which may reach over midnight."""
     start, end = (_minutes(part) for part in hours.split("-"))
     now = moment.hour * 60 + moment.minute
     return start <= now < end if start < end else now >= start or now < end
 
 
-def policy_toml(allowed: Mapping[str, str]) -> str:
+def format_policy_toml(allowed: Mapping[str, str]) -> str:
     """The text of a new ``policy.toml`` that allows the given tasks with exactly this code."""
     lines = [
         "# What this site allows. A task that is not named here is refused.",
@@ -406,16 +406,16 @@ def policy_toml(allowed: Mapping[str, str]) -> str:
     for task, code in allowed.items():
         lines += [
             "",
-            f"[tasks.{quoted(task)}]",
-            f"code_sha256 = {quoted(code)}",
-            f"# [datasets.{quoted(task)}]",
+            f"[tasks.{quote_toml(task)}]",
+            f"code_sha256 = {quote_toml(code)}",
+            f"# [datasets.{quote_toml(task)}]",
             "# max_epsilon = 8.0         # what all runs together may tell of an example; nothing leaves without noise",
         ]
     return "\n".join(lines) + "\n"
 
 
-def _no(kind: type[PolicyRefused], reason: str) -> Refusal:
-    return Refusal(kind.__name__, reason)
+def _no(kind: type[PolicyRefused], reason: str) -> PolicyRefusal:
+    return PolicyRefusal(kind.__name__, reason)
 
 
 def _minutes(text: str) -> int:

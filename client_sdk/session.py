@@ -38,36 +38,36 @@ from ..protos.messages import (
 )
 from ..protos.v1 import session_pb2, session_pb2_grpc
 from ..protos.wire import server_message_from_pb, site_message_to_pb
-from .analytics.responder import Questions
-from .config import PeerPlace, RecordsEntry
+from .analytics.responder import QueryResponder
+from .config import PeerSettings, RecordsEntry
 from .enrolment import renew
-from .gossip.merge_ledger import MergeLedger, merge_ledger
-from .gossip.model_store import States
+from .gossip.merge_ledger import MergeLedger, open_merge_ledger
+from .gossip.model_store import GossipStore
 from .gossip.peer import Peer
 from .home import SiteHome
 from .loading import InstalledTask
-from .peers.grpc_transport import SitePost
-from .rounds.budget import Accounts
-from .rounds.download import fetch_box
-from .rounds.upload import upload_sums
-from .secagg.client import Sums, read_update
-from .secagg.store import SumStore
+from .peers.grpc_transport import GrpcPeerTransport
+from .rounds.budget import PrivacyBudgets
+from .rounds.download import fetch_share
+from .rounds.upload import upload_sum_shares
+from .secagg.client import SecAggClient, read_update
+from .secagg.store import SecAggStore
 from .storage.outbox import Outbox
 from .transport.backoff import Backoff
-from .transport.payload import Parcel
-from .transport.rpc import calling
-from .worker import Desk
+from .transport.payload import UploadPayload
+from .transport.rpc import translate_rpc_errors
+from .worker import SiteWorker
 
 log = logging.getLogger(__name__)
 
 # A session that was refused for one of these will not be accepted by asking again.
-FINAL = (VersionMismatch, CertificateExpired, AccessDenied)
+FATAL_ERRORS = (VersionMismatch, CertificateExpired, AccessDenied)
 RETIRED_CHANNEL_SECONDS = 600.0
 RENEWAL_PAUSE_SECONDS = 1.0
 
 
 @dataclass(slots=True)
-class Line:
+class ServerConnection:
     """A site's connection, over any number of sessions, and its desk."""
 
     site: str
@@ -75,15 +75,15 @@ class Line:
     home: SiteHome
     tasks: dict[str, InstalledTask]
     outbox: Outbox
-    sum_store: SumStore
-    accounts: Accounts
+    sum_store: SecAggStore
+    accounts: PrivacyBudgets
     records: RecordsEntry | None = None
-    peers: PeerPlace | None = None
+    peers: PeerSettings | None = None
     backoff: Backoff = field(default_factory=Backoff)
-    desk: Desk = field(init=False)
-    sums: Sums = field(init=False)
-    questions: Questions = field(init=False)
-    post: SitePost = field(init=False)
+    worker: SiteWorker = field(init=False)
+    secagg: SecAggClient = field(init=False)
+    queries: QueryResponder = field(init=False)
+    peer_transport: GrpcPeerTransport = field(init=False)
     peer: Peer = field(init=False)
     connected: asyncio.Event = field(default_factory=asyncio.Event)
     _channel: grpc.aio.Channel = field(init=False)
@@ -92,20 +92,22 @@ class Line:
     _closing: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.post = SitePost(
+        self.peer_transport = GrpcPeerTransport(
             self.home, self.peers, self.sum_store, SystemClock(), lambda: self._channel, self._say, self._moved
         )
-        self.sums = Sums(
+        self.secagg = SecAggClient(
             self.home, self.sum_store, self._say, self._call_off, self._kept, self._fetch_box, self._upload_sums
         )
-        self.questions = Questions(self.home, self.records, self.sums, self.accounts, self._say)
-        self.peer = Peer(self.site, self.post, States(self.home.gossip), self._say, cache(self._merge_ledger))
-        self.desk = Desk(
+        self.queries = QueryResponder(self.home, self.records, self.secagg, self.accounts, self._say)
+        self.peer = Peer(
+            self.site, self.peer_transport, GossipStore(self.home.gossip), self._say, cache(self._merge_ledger)
+        )
+        self.worker = SiteWorker(
             self.site,
             self.home,
             self.tasks,
             self.outbox,
-            self.sums,
+            self.secagg,
             self.accounts,
             lambda: self._channel,
             self._say,
@@ -116,7 +118,7 @@ class Line:
         key = self.home.signer()
         if key is None:
             raise ConfigError("this site has no key to sign with", hint="join again with a new invitation")
-        return merge_ledger(self.home.merges, self.accounts.federation, run, self.site, key, SystemClock())
+        return open_merge_ledger(self.home.merges, self.accounts.federation, run, self.site, key, SystemClock())
 
     async def serve(self) -> None:
         """Take part until cancelled.
@@ -127,24 +129,24 @@ class Line:
                 site would be connected and do nothing.
         """
         self._channel = self._open_channel()
-        async with self.post.open():
+        async with self.peer_transport.open():
             await self._serve()
 
     async def leave(self) -> None:
         """Stop working, and return as soon as nobody would miss what is here; at once without a connection."""
         if self.connected.is_set():
-            await self.desk.leave()
+            await self.worker.leave()
 
     async def _serve(self) -> None:
-        desk = asyncio.create_task(self.desk.run(), name="desk")
-        sums = asyncio.create_task(self.sums.run(), name="secure sums")
-        parcels = asyncio.create_task(self.post.run(), name="parcels")
+        desk = asyncio.create_task(self.worker.run(), name="desk")
+        sums = asyncio.create_task(self.secagg.run(), name="secure sums")
+        parcels = asyncio.create_task(self.peer_transport.run(), name="parcels")
         renewal = asyncio.create_task(self._keep_certificate(), name="certificate")
         try:
             while True:
                 failure = await self._one_session({desk, sums, parcels, renewal})
                 _require_running(desk, sums, parcels, renewal)
-                if isinstance(failure, FINAL):
+                if isinstance(failure, FATAL_ERRORS):
                     raise failure
                 if self._renewed.is_set():
                     continue
@@ -152,8 +154,8 @@ class Line:
                 log_event(log, "session_ended", reason=str(failure or "the server ended it"), again_in_seconds=wait)
                 await asyncio.sleep(wait)
         finally:
-            self.desk.interrupt()
-            self.questions.interrupt()
+            self.worker.interrupt()
+            self.queries.interrupt()
             tasks = (desk, sums, parcels, renewal, *self._closing)
             for task in tasks:
                 task.cancel()
@@ -165,7 +167,13 @@ class Line:
         outgoing: asyncio.Queue[SiteMessage | None] = asyncio.Queue()
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in self.tasks.items())
         outgoing.put_nowait(
-            Hello(__version__, offers, time.time(), self.post.begin_session(), secagg_version=FIXED_POINT_VERSION)
+            Hello(
+                __version__,
+                offers,
+                time.time(),
+                self.peer_transport.begin_session(),
+                secagg_version=FIXED_POINT_VERSION,
+            )
         )
         self._outgoing = outgoing
         self._renewed.clear()
@@ -190,24 +198,24 @@ class Line:
     async def _listen(self, call: AsyncIterator[session_pb2.ServerMessage]) -> None:
         heart: asyncio.Task[None] | None = None
         try:
-            with calling():
+            with translate_rpc_errors():
                 async for message in call:
                     match server_message_from_pb(message):
                         case Welcome() as welcome:
                             self._welcomed(welcome)
                             heart = heart or asyncio.create_task(self._beat(welcome.heartbeat_seconds))
                         case Assignment() as assignment:
-                            self.desk.assign(assignment)
+                            self.worker.assign(assignment)
                         case Question() as question:
-                            self.questions.ask(question)
+                            self.queries.ask(question)
                         case Release() as release if release.work.phase is Phase.QUERY:
-                            self.questions.release(release)
+                            self.queries.release(release)
                         case Release() as release:
-                            self.desk.release(release)
+                            self.worker.release(release)
                         case SecureMessage() as secure:
-                            await self.sums.hear(secure)
+                            await self.secagg.receive(secure)
                         case ParcelWaits() | PublishedRoster() as news:
-                            self.post.hear(news)
+                            self.peer_transport.handle(news)
                         case Delivery() as lost:
                             self.peer.send_again(lost)
         finally:
@@ -216,9 +224,9 @@ class Line:
 
     def _call_off(self, work: Work) -> None:
         if work.phase is Phase.QUERY:
-            self.questions.call_off(work)
+            self.queries.cancel(work)
         else:
-            self.desk.call_off(work)
+            self.worker.cancel(work)
 
     def _welcomed(self, welcome: Welcome) -> None:
         log_event(
@@ -228,13 +236,13 @@ class Line:
             server_version=welcome.version,
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
-        self.desk.resume_reports(enabled=welcome.accepts_privacy_reports)
+        self.worker.resume_reports(enabled=welcome.accepts_privacy_reports)
         self.backoff.reset()
         self.connected.set()
 
     async def _beat(self, seconds: float) -> None:
         while True:
-            self._say(Heartbeat(self.desk.current, self.desk.progress))
+            self._say(Heartbeat(self.worker.current, self.worker.progress))
             await asyncio.sleep(seconds)
 
     def _kept(self, session: SessionDescriptor) -> npt.NDArray[np.float32]:
@@ -247,13 +255,13 @@ class Line:
         return read_update(parcel.path, session.num_coordinates)
 
     async def _fetch_box(self, folder: Path, sha256: str, num_bytes: int) -> None:
-        await fetch_box(folder, lambda: self._channel, sha256, num_bytes)
+        await fetch_share(folder, lambda: self._channel, sha256, num_bytes)
 
-    async def _upload_sums(self, parcel: Parcel) -> None:
-        await upload_sums(lambda: self._channel, parcel)
+    async def _upload_sums(self, parcel: UploadPayload) -> None:
+        await upload_sum_shares(lambda: self._channel, parcel)
 
     def _moved(self, num_bytes: int) -> None:
-        self.desk.progress += num_bytes
+        self.worker.progress += num_bytes
 
     def _say(self, message: SiteMessage) -> None:
         # Without a session nothing is kept: the server repeats what is outstanding when it is back.

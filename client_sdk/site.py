@@ -22,9 +22,9 @@ from .config import SiteConfig
 from .home import SiteHome
 from .loading import InstalledTask, load_tasks
 from .policy import Policy
-from .rounds.budget import Accounts, ledger_of
-from .secagg.store import SumStore
-from .session import Line
+from .rounds.budget import PrivacyBudgets, open_ledger
+from .secagg.store import SecAggStore
+from .session import ServerConnection
 from .storage.outbox import Outbox
 
 log = logging.getLogger(__name__)
@@ -74,9 +74,9 @@ class Site:
         This may last ``drain_seconds`` longer, for what other sites take over, unless it is cancelled once more.
         """
         outbox = Outbox.open(self.home.outbox, SystemClock())
-        sums = SumStore.open(self.home.sums)
-        accounts = Accounts(self.home, self.config.federation, ledger_of(self.home, self.config.ledger))
-        line = Line(
+        sums = SecAggStore.open(self.home.sums)
+        accounts = PrivacyBudgets(self.home, self.config.federation, open_ledger(self.home, self.config.ledger))
+        line = ServerConnection(
             self.config.name,
             self.config.server,
             self.home,
@@ -89,7 +89,7 @@ class Site:
         )
         reporter, serving = asyncio.create_task(self._report(line)), asyncio.create_task(line.serve())
         try:
-            await until_left(serving, line.leave, self.config.drain_seconds)
+            await serve_and_drain(serving, line.leave, self.config.drain_seconds)
         finally:
             reporter.cancel()
             # What ended the site is the error to be seen, not that this could not be told as well.
@@ -107,7 +107,7 @@ class Site:
         if not (serving.cancelled() and serving.cancelling()):
             serving.result()
 
-    async def _report(self, line: Line) -> None:
+    async def _report(self, line: ServerConnection) -> None:
         told = False
         while True:
             try:
@@ -119,20 +119,20 @@ class Site:
                 told = True
             await asyncio.sleep(STATUS_SECONDS)
 
-    def _write_status(self, line: Line, *, running: bool) -> None:
+    def _write_status(self, line: ServerConnection, *, running: bool) -> None:
         status: dict[str, Any] = {
             "unix_seconds": time.time(),
             "running": running,
             "connected": line.connected.is_set(),
-            "working_on": str(line.desk.current) if line.desk.current else None,
-            "progress": line.desk.progress,
+            "working_on": str(line.worker.current) if line.worker.current else None,
+            "progress": line.worker.progress,
             "waiting_updates": len(line.outbox.pending()),
-            "last_rejected": line.desk.last_rejected or None,
+            "last_rejected": line.worker.last_rejected or None,
         }
         write(self.home.status, json.dumps(status), durable=False)
 
 
-async def until_left(serving: asyncio.Task[None], leave: Callable[[], Awaitable[None]], seconds: float) -> None:
+async def serve_and_drain(serving: asyncio.Task[None], leave: Callable[[], Awaitable[None]], seconds: float) -> None:
     """Wait for what serves; when cancelled, let it ``leave`` for so long at most, and cancel it then."""
     try:
         await asyncio.wait({serving})

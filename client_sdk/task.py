@@ -17,7 +17,7 @@ from ..privacy.events import Event, PoissonSampledGaussian
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class DpSgdParameters:
     """One round of DP-SGD at a site.
 
     Attributes:
@@ -53,7 +53,7 @@ def no_report(_steps: int) -> None:
     """Tells nobody of progress."""
 
 
-def never() -> bool:
+def never_stop() -> bool:
     """Nobody asks to stop."""
     return False
 
@@ -90,7 +90,7 @@ class TrainingJob:
     rounds: int = 1
     checkpoints: Path | None = None
     report: Callable[[int], None] = no_report
-    should_stop: Callable[[], bool] = never
+    should_stop: Callable[[], bool] = never_stop
     clock: Clock = field(default_factory=SystemClock)
 
 
@@ -157,7 +157,7 @@ class InterruptibleTask(Protocol):
 class PrivateTask(Protocol):
     """A task that can train by DP-SGD."""
 
-    def private_terms(self, job: TrainingJob) -> Terms:
+    def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """What ``job.privacy`` comes to at this site; what its ``events`` cost is charged before training begins.
 
         Raises:
@@ -174,7 +174,7 @@ class PrivateTask(Protocol):
         ...
 
 
-def trained(task: Task, received: Model, job: TrainingJob) -> LocalResult:
+def train_model(task: Task, received: Model, job: TrainingJob) -> LocalResult:
     """Train as the job says; a task that knows of no privacy never gets a job that asks for it.
 
     Metrics of private training are dropped, since nothing noises them.
@@ -187,7 +187,7 @@ def trained(task: Task, received: Model, job: TrainingJob) -> LocalResult:
     return replace(as_private(task).train_privately(received, job), metrics={})
 
 
-def terms(task: Task, job: TrainingJob) -> Terms | None:
+def dp_sgd_parameters(task: Task, job: TrainingJob) -> DpSgdParameters | None:
     """What the job's privacy comes to, to be charged for before it is trained; None if it asks for none.
 
     Raises:
@@ -210,7 +210,7 @@ def as_private(task: Task) -> PrivateTask:
     return task
 
 
-def evaluated(task: Task, model: Model, check: Callable[[], None]) -> Measurement:
+def evaluate_model(task: Task, model: Model, check: Callable[[], None]) -> Measurement:
     """``task.evaluate(model)``, ended by what ``check`` raises as soon as the task lets it."""
     if isinstance(task, InterruptibleTask):
         return task.evaluate_interruptibly(model, check)

@@ -19,34 +19,34 @@ from ..protos.bounds import printable
 from ..protos.config_digest import evaluation_sha256, training_sha256
 from ..protos.messages import Assignment, Evaluation, Outcome, Phase, Ready, Refusal, Release, SiteMessage, Work
 from .gossip.peer import Peer
-from .gossip.trainer import SiteHands
+from .gossip.trainer import SiteTrainer
 from .home import SiteHome
 from .loading import InstalledTask
 from .policy import Policy
-from .rounds.budget import Accounts, log_spent
+from .rounds.budget import PrivacyBudgets, log_spent
 from .rounds.download import fetch_model
 from .rounds.encoding import update_blocks
-from .rounds.executor import Doing
-from .rounds.job import Interrupted, Job, failure, training_job
-from .rounds.policy_check import refusal_of
+from .rounds.executor import JobExecutor
+from .rounds.job import Interrupted, Job, build_refusal, build_training_job
+from .rounds.policy_check import check_assignment
 from .rounds.privacy_report import PrivacyReporter
 from .rounds.task_thread import run_task_code
-from .rounds.upload import Delivery, prepared_for, update_for
-from .secagg.client import Sums, local_of
+from .rounds.upload import Uploader, find_update, require_prepared
+from .secagg.client import SecAggClient, build_local_context
 from .storage.evaluations import EvaluationStore, StoredEvaluation
-from .storage.local_buffers import keep_local_buffers
-from .storage.outbox import Outbox, Trained
+from .storage.local_buffers import save_local_buffers
+from .storage.outbox import Outbox, UpdateMetadata
 from .task import LocalResult, Measurement
 from .transport.transfer import Connect
 
 log = logging.getLogger(__name__)
 
-Say = Callable[[SiteMessage], None]
+Send = Callable[[SiteMessage], None]
 
-MAX_REMEMBERED = 64
+MAX_CACHED_EVALUATIONS = 64
 
 
-class Desk:
+class SiteWorker:
     """Does assignments in the order they come.
 
     Args:
@@ -68,10 +68,10 @@ class Desk:
         home: SiteHome,
         tasks: dict[str, InstalledTask],
         outbox: Outbox,
-        sums: Sums,
-        accounts: Accounts,
+        sums: SecAggClient,
+        accounts: PrivacyBudgets,
         connect: Connect,
-        say: Say,
+        say: Send,
         peer: Peer,
     ) -> None:
         self._site = site
@@ -83,7 +83,7 @@ class Desk:
         self._beside: set[asyncio.Task[None]] = set()
         self._connect = connect
         self._reporter = PrivacyReporter(accounts, say)
-        self._delivery = Delivery(outbox, sums, accounts, connect, self._moved, self._reporter)
+        self._delivery = Uploader(outbox, sums, accounts, connect, self._moved, self._reporter)
         self._say = say
         self._peer = peer
         self._queue: asyncio.Queue[Job] = asyncio.Queue()
@@ -109,17 +109,17 @@ class Desk:
         job = self._jobs.get(assignment.work)
         unites = assignment.work.phase is Phase.UNITE
         again = unites and job is not None and job.assignment.peers != assignment.peers
-        if job is not None and (again or job.order_sha256 != training_sha256(assignment)):
-            job.call_off()  # what it trains is not for this order, or another site leads now
+        if job is not None and (again or job.assignment_sha256 != training_sha256(assignment)):
+            job.cancel()  # what it trains is not for this order, or another site leads now
         new = job is None or job.stop.is_set()  # or called off, and now asked for once more
         if job is None or new:
             job = self._jobs[assignment.work] = Job(assignment)
         else:
-            job.times_asked += 1
+            job.times_assigned += 1
             if assignment.peers is not None:
                 job.assignment = assignment  # another attempt, perhaps, in which what was said before does not count
             if unites:
-                self._peer.tell_again(assignment)
+                self._peer.report_arrivals(assignment)
         if assignment.work.phase is Phase.TRAIN and assignment.protection != "none":
             self._sums.announce(assignment)
             self._do_beside(self._join_sum(job, assignment, new=new))
@@ -131,20 +131,20 @@ class Desk:
         self._reporter.enabled = enabled
         self._do_beside(self._reporter.report())
 
-    def call_off(self, work: Work) -> None:
+    def cancel(self, work: Work) -> None:
         """Stop a piece of work, which has been refused."""
         if work in self._jobs:
-            self._jobs[work].call_off()
+            self._jobs[work].cancel()
 
     def release(self, release: Release) -> None:
         """The server has no more use for a piece of work; nor for training in an earlier round of that run."""
         news = self._answers.pop(release.work, None) is not None
         for work, job in self._jobs.items():
             if release.covers(work):
-                job.call_off()
+                job.cancel()
                 news = True
         if release.work.phase.trains:
-            for round in self._outbox.kept(release.work.run, release.work.round):
+            for round in self._outbox.list_unreleased(release.work.run, release.work.round):
                 self._outbox.release(release.work.run, round)
                 news = True
             log_spent(self._sums.store.find(release.work.run, release.work.round))
@@ -168,7 +168,7 @@ class Desk:
                         await self._do(job, self._way_of(job))
             finally:
                 self.current = None
-                if not job.goes_on:
+                if not job.in_background:
                     self._over(job)
 
     def _way_of(self, job: Job) -> Callable[[Job], Coroutine[object, object, None]]:
@@ -180,7 +180,7 @@ class Desk:
         """Stop all work, and hand on what gossip runs would miss; this returns when other sites have it."""
         self._leaving = True
         for job in [job for job in self._jobs.values() if job.work.phase not in (Phase.MIX, Phase.UNITE)]:
-            job.call_off()
+            job.cancel()
             self.assign(job.assignment)
         await self._peer.leave()
 
@@ -188,7 +188,7 @@ class Desk:
         """Call off everything, for shutting down; checkpoints and the outbox stay."""
         self._peer.interrupt()
         for job in self._jobs.values():
-            job.call_off()
+            job.cancel()
         for task in self._beside:
             task.cancel()
 
@@ -217,38 +217,40 @@ class Desk:
         so that what the policy forbids is refused once. An update that was prepared need not wait for its turn."""
         work = order.work
         try:
-            trained = update_for(self._outbox, order)
-            prepared = prepared_for(order, trained, load(Policy, self._home.policy))
+            trained = find_update(self._outbox, order)
+            prepared = require_prepared(order, trained, load(Policy, self._home.policy))
             task = self._tasks.get(order.task) if trained else self._permitted(order)
             if task is not None:
                 if new and not trained:
-                    await self._doing(job, task).ask()
+                    await self._doing(job, task).plan_use()
                 layout = await run_task_code(task.task.layout)
-                await self._sums.expect(order, local_of(order, layout.num_trainable, prepared, layout.num_buffers))
+                await self._sums.expect(
+                    order, build_local_context(order, layout.num_trainable, prepared, layout.num_buffers)
+                )
         except Exception as error:  # noqa: BLE001  (as above)
             self._fail(work, error)
             task = None
         if task is None:
-            job.call_off()
+            job.cancel()
         if new and order.staleness:
             await self._go_on(job, self._delivery.deliver)
         elif new:
             self._queue.put_nowait(job)
 
     def _fail(self, work: Work, error: Exception) -> None:
-        self._refuse(work, failure(work, error))
+        self._refuse(work, build_refusal(work, error))
 
     async def _train(self, job: Job) -> None:
         work, order = job.work, job.assignment
-        if self._outbox.find(work.run, work.round, order.model_sha256, job.order_sha256) is None:
+        if self._outbox.find(work.run, work.round, order.model_sha256, job.assignment_sha256) is None:
             task = self._permitted(order)
             if task is None:
                 return
             doing = self._doing(job, task)
-            use = await doing.ask()
+            use = await doing.plan_use()
             received = await fetch_model(job, task, self._home, self._connect, self._moved)
             try:
-                self._outbox.begin(work.run, work.round, order.model_sha256, doing.training.seed, job.order_sha256)
+                self._outbox.begin(work.run, work.round, order.model_sha256, doing.training.seed, job.assignment_sha256)
             except StaleRound as error:
                 self._refuse(work, Refusal(work, error.code, str(error)))
                 return
@@ -261,14 +263,14 @@ class Desk:
             await self._delivery.deliver(job)
         else:
             # It can be masked only once others have answered, and the work of other runs need not wait for them.
-            job.goes_on = True
+            job.in_background = True
             self._do_beside(self._go_on(job, self._delivery.deliver))
 
     def _put(self, job: Job, received: Model, result: LocalResult) -> None:
         work, order = job.work, job.assignment
         if order.local_buffers:
-            keep_local_buffers(result.model, self._home.checkpoints, work)
-        trained = Trained(
+            save_local_buffers(result.model, self._home.checkpoints, work)
+        trained = UpdateMetadata(
             layout_sha256=received.layout.digest,
             num_examples=result.num_examples,
             num_steps=result.num_steps,
@@ -289,15 +291,15 @@ class Desk:
             return
         measured = await (self._measure if order.evaluation is None else self._measure_once)(job, task)
         answer = Evaluation(job.work, order.model_sha256, measured.num_examples, dict(measured.metrics))
-        while len(self._answers) >= MAX_REMEMBERED:
+        while len(self._answers) >= MAX_CACHED_EVALUATIONS:
             del self._answers[next(iter(self._answers))]
         self._answers[job.work] = answer
         self._say(answer)
 
     async def _measure(self, job: Job, task: InstalledTask) -> Measurement:
         doing = self._doing(job, task)
-        use = await doing.ask()
-        return await doing.measure(use, await fetch_model(job, task, self._home, self._connect, self._moved))
+        use = await doing.plan_use()
+        return await doing.evaluate(use, await fetch_model(job, task, self._home, self._connect, self._moved))
 
     async def _measure_once(self, job: Job, task: InstalledTask) -> Measurement:
         """Return the part of a protected evaluation that may leave unmasked; the same after a restart."""
@@ -318,7 +320,7 @@ class Desk:
         if task is None:
             return None
         rounds_done, trains = self._outbox.rounds_done(work.run), work.phase.trains
-        refusal = refusal_of(self._home, task, order, rounds_done, trains=trains)
+        refusal = check_assignment(self._home, task, order, rounds_done, trains=trains)
         if refusal is not None:
             self._refuse(work, Refusal(work, refusal.code, refusal.reason))
             return None
@@ -343,18 +345,18 @@ class Desk:
         doing, peer = self._doing(job, task), self._peer
         if job.work.phase is Phase.UNITE:
             # Sites wait for each other, and would for ever if each waited at its desk with another run.
-            hands = SiteHands(doing, self._home, self._connect, self._moved, lambda: self._turn)
-            job.goes_on = True
-            self._do_beside(self._go_on(job, lambda _: peer.unite(job.assignment, hands)))
+            hands = SiteTrainer(doing, self._home, self._connect, self._moved, lambda: self._turn)
+            job.in_background = True
+            self._do_beside(self._go_on(job, lambda _: peer.merge(job.assignment, hands)))
             return
-        hands, order = SiteHands(doing, self._home, self._connect, self._moved), None
+        hands, order = SiteTrainer(doing, self._home, self._connect, self._moved), None
         while order is not job.assignment:
             order = job.assignment
             await (peer.train if job.work.phase is Phase.TRAIN else peer.mix)(order, hands)
 
-    def _doing(self, job: Job, task: InstalledTask) -> Doing:
-        training = training_job(job, self._site, self._home.checkpoints, self._moved)
-        return Doing(job, task, training, self._accounts, self._reporter, self._moved)
+    def _doing(self, job: Job, task: InstalledTask) -> JobExecutor:
+        training = build_training_job(job, self._site, self._home.checkpoints, self._moved)
+        return JobExecutor(job, task, training, self._accounts, self._reporter, self._moved)
 
     def _moved(self, amount: int) -> None:
         self.progress += amount

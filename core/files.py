@@ -15,14 +15,14 @@ from typing import BinaryIO
 
 from ..errors import Corrupt, DiskFull, StoreError
 
-FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 _numbers = itertools.count()  # of files being written; a thread whose work was called off goes on writing
 _FORCING: ContextVar[bool] = ContextVar("forcing", default=True)
 
 
 @contextmanager
-def never_forcing() -> Iterator[None]:
+def disable_fsync() -> Iterator[None]:
     """Within the block, and in tasks begun there, nothing waits for the disk: for a simulation's folder, which is
     thrown away with its process."""
     before = _FORCING.get()
@@ -33,20 +33,20 @@ def never_forcing() -> Iterator[None]:
         _FORCING.set(before)
 
 
-def forcing() -> bool:
+def is_fsync_enabled() -> bool:
     """Whether what must be durable is forced to the disk; always, but in ``never_forcing``."""
     return _FORCING.get()
 
 
 def store_error(error: OSError, doing: str) -> StoreError:
     """The typed error for an operating-system error met while ``doing`` something."""
-    if error.errno in FULL:
+    if error.errno in DISK_FULL_ERRNOS:
         return DiskFull(f"{doing}: no space left on the disk", hint="free some space; the run can then be resumed")
     return StoreError(f"{doing}: {error.strerror or error}")
 
 
 @contextmanager
-def storing(doing: str) -> Iterator[None]:
+def storage_errors(doing: str) -> Iterator[None]:
     """Turn an OSError into the StoreError that says what could not be stored."""
     try:
         yield
@@ -55,7 +55,7 @@ def storing(doing: str) -> Iterator[None]:
 
 
 @contextmanager
-def replacing(path: Path, *, mode: int = 0o644, durable: bool = True) -> Iterator[BinaryIO]:
+def atomic_write(path: Path, *, mode: int = 0o644, durable: bool = True) -> Iterator[BinaryIO]:
     """Write a file that appears under ``path`` only when it is whole, whoever else writes it at the same time.
 
     With ``durable`` it is on the disk before it appears, and so is its name.
@@ -64,13 +64,13 @@ def replacing(path: Path, *, mode: int = 0o644, durable: bool = True) -> Iterato
         StoreError: nothing is left under ``path`` but what was there before.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}-{next(_numbers)}.tmp")
-    with storing(f"writing {path}"):
+    with storage_errors(f"writing {path}"):
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
             with os.fdopen(descriptor, "wb") as file:
                 yield file
                 file.flush()
-                if durable and forcing():
+                if durable and is_fsync_enabled():
                     os.fsync(file.fileno())
             os.replace(temporary, path)
         except BaseException:
@@ -83,7 +83,7 @@ def replacing(path: Path, *, mode: int = 0o644, durable: bool = True) -> Iterato
 
 def write(path: Path, content: bytes | str, *, mode: int = 0o644, durable: bool = True) -> None:
     """Replace ``path`` by ``content``, whole or not at all."""
-    with replacing(path, mode=mode, durable=durable) as file:
+    with atomic_write(path, mode=mode, durable=durable) as file:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
@@ -94,7 +94,7 @@ def write_private(path: Path, content: bytes | str) -> None:
 
 def private_folder(path: Path) -> Path:
     """Make a folder, if need be, that only its owner may enter."""
-    with storing(f"creating {path}"):
+    with storage_errors(f"creating {path}"):
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
     return path
 
@@ -105,7 +105,7 @@ def lock_folder(folder: Path, *, hint: str) -> int:
     Raises:
         StoreError: another process keeps it; ``hint`` is what to do then.
     """
-    with storing(f"opening {folder / 'lock'}"):
+    with storage_errors(f"opening {folder / 'lock'}"):
         descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -117,7 +117,7 @@ def lock_folder(folder: Path, *, hint: str) -> int:
 
 def sync_file(path: Path) -> None:
     """Force a file's content to the disk."""
-    if not forcing():
+    if not is_fsync_enabled():
         return
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -128,7 +128,7 @@ def sync_file(path: Path) -> None:
 
 def sync_folder(path: Path) -> None:
     """Make the names in a folder durable."""
-    if not forcing():
+    if not is_fsync_enabled():
         return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -139,10 +139,10 @@ def sync_folder(path: Path) -> None:
 
 def sha256_file(path: Path) -> str:
     """The hex SHA-256 of a file's content."""
-    return hashed(path)[1].hexdigest()
+    return hash_file(path)[1].hexdigest()
 
 
-def hashed(path: Path) -> tuple[int, hashlib._Hash]:
+def hash_file(path: Path) -> tuple[int, hashlib._Hash]:
     """The size of a file and the SHA-256 over it, to be continued with what is appended."""
     with path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256")
@@ -159,7 +159,7 @@ def read_exactly(path: Path, offset_bytes: int, into: memoryview) -> None:
         StoreError: the file is missing or cannot be read.
     """
     done = 0
-    with storing(f"reading {path}"), path.open("rb", buffering=0) as file:
+    with storage_errors(f"reading {path}"), path.open("rb", buffering=0) as file:
         while done < len(into):
             got = os.preadv(file.fileno(), [into[done:]], offset_bytes + done)
             if not got:

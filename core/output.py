@@ -45,13 +45,13 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join("  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in cells)
 
 
-def moment(unix_seconds: float) -> str:
+def format_time(unix_seconds: float) -> str:
     """A time as people read it, in UTC; "never" for 0."""
     if not unix_seconds:
         return "never"
     return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
-def numbers(metrics: dict[str, float]) -> str:
+def format_metrics(metrics: dict[str, float]) -> str:
     """Metrics on one line."""
     return " ".join(f"{escape(name)}={value:.4g}" for name, value in sorted(metrics.items()))

@@ -23,7 +23,7 @@ from ..server.operator import operations
 
 
 @dataclass(slots=True)
-class Progress:
+class RunDisplay:
     """What the display shows, fed with the run's events.
 
     Attributes:
@@ -37,14 +37,14 @@ class Progress:
     kind: str
     sites: dict[str, str] = field(init=False)
     round: int = 0
-    doing: str = "waiting for the sites"
+    phase: str = "waiting for the sites"
     losses: dict[str, float] = field(default_factory=dict)
     metrics: Mapping[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.sites = dict.fromkeys(self.names, "starting")
 
-    def take(self, event: operations_pb2.RunEvent) -> None:
+    def update(self, event: operations_pb2.RunEvent) -> None:
         """Note one event."""
         self.round = max(self.round, event.round)
         match event.name:
@@ -53,20 +53,20 @@ class Progress:
             case "site_disconnected":
                 self.sites[event.site] = "away"
             case "round_opened":
-                self.doing = "training"
+                self.phase = "training"
                 self.sites = dict.fromkeys(self.sites, "training")
             case "update_accepted" | "model_trained":
                 self.sites[event.site] = "delivered"
                 self.losses[event.site] = event.metrics.get("loss", math.nan)
             case "round_closed":
-                self.doing = "combining"
+                self.phase = "combining"
             case "round_committed":
-                self.doing = "evaluating"
+                self.phase = "evaluating"
                 self.sites = dict.fromkeys(self.sites, "evaluating")
             case "round_evaluated" if event.metrics:  # of some models of an asynchronous run nobody says anything
                 self.metrics = dict(event.metrics)
 
-    def picture(self) -> Group:
+    def render(self) -> Group:
         """The display."""
         sites = Table(box=None, padding=(0, 2))
         for heading in (self.kind, "state", "training loss"):
@@ -74,13 +74,13 @@ class Progress:
         for site, state in self.sites.items():
             loss = self.losses.get(site)
             sites.add_row(self.names[site], state, "" if loss is None else f"{loss:.3f}")
-        head = Text(f"round {self.round}/{self.rounds}  {self.doing}  {_shown(self.metrics)}")
+        head = Text(f"round {self.round}/{self.rounds}  {self.phase}  {_shown(self.metrics)}")
         bar = Table.grid()  # a bar alone would not end its line
         bar.add_row(ProgressBar(total=self.rounds, completed=self.round, width=60))
         return Group(head, bar, sites)
 
 
-async def watch(operator: Path, id: str, progress: Progress, console: Console) -> operations_pb2.Run:
+async def watch(operator: Path, id: str, progress: RunDisplay, console: Console) -> operations_pb2.Run:
     """Show a run until it is over; what became of it.
 
     Raises:
@@ -90,10 +90,10 @@ async def watch(operator: Path, id: str, progress: Progress, console: Console) -
     async with operations(OperatorHome(operator)) as stub:
         with Live(console=console, auto_refresh=False, transient=True) as live:
             async for event in stub.WatchRun(operations_pb2.RunRequest(run=id)):
-                progress.take(event)
+                progress.update(event)
                 last = event.run
                 if console.is_terminal:
-                    live.update(progress.picture(), refresh=True)
+                    live.update(progress.render(), refresh=True)
                 elif event.name == "round_evaluated" and event.metrics:
                     console.print(f"round {event.round}/{progress.rounds}  {_shown(event.metrics)}")
         shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=id))
@@ -104,7 +104,7 @@ async def watch(operator: Path, id: str, progress: Progress, console: Console) -
 
 
 @contextmanager
-def homes(keep: Path | None, prefix: str) -> Iterator[Path]:
+def open_demo_folder(keep: Path | None, prefix: str) -> Iterator[Path]:
     """The folder for all homes and logs: a new one that is kept, or one that is removed afterwards.
 
     Raises:

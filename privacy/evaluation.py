@@ -15,11 +15,11 @@ import numpy.typing as npt
 
 from ..errors import TaskFailed
 from ..plan import Evaluation, EvaluationPrivacy
-from .accounting.calibration import noise_multiplier_for
+from .accounting.calibration import find_noise_multiplier
 from .events import Gaussian
 from .mechanisms import gaussian as gaussian_noise
 from .secagg.crypto.prg import Ring
-from .secagg.parameters.descriptor import WHOLE_NUMBERS, Mode, Noise
+from .secagg.parameters.descriptor import INTEGER_SUM, Mode, Noise
 
 LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a session that aggregates metrics
 
@@ -36,7 +36,7 @@ def calibrate(evaluation: Evaluation, rounds: int) -> Gaussian:
     privacy = evaluation.privacy
     assert privacy is not None  # noqa: S101  (exact evaluation has nothing to calibrate)
     releases = max(1, math.ceil(rounds / max(1, evaluation.every)))
-    multiplier = privacy.noise_multiplier or noise_multiplier_for(
+    multiplier = privacy.noise_multiplier or find_noise_multiplier(
         privacy.target_epsilon or 0.0, privacy.delta, 1.0, releases
     )
     return Gaussian(noise_multiplier=multiplier)
@@ -140,7 +140,7 @@ def session_fields(names: Sequence[str], request_sha256: str) -> dict[str, Any]:
         "clip_norm": float(_WORD),
         "scale": 1.0,
         "weighted": False,
-        "rule": WHOLE_NUMBERS,
+        "rule": INTEGER_SUM,
         "noise": Noise.NONE,
     }
 

@@ -211,7 +211,7 @@ Event = (
 )
 
 
-def repeated(event: Event, times: int) -> Event:
+def self_compose(event: Event, times: int) -> Event:
     """One event that costs what so many like this one do together."""
     match event:
         case NoiselessRelease():
@@ -255,12 +255,12 @@ _KINDS: dict[str, type[Event]] = {
 }
 
 
-def fields(event: Event) -> dict[str, Any]:
+def event_to_dict(event: Event) -> dict[str, Any]:
     """An event as what JSON can hold."""
     return {"event": type(event).__name__, **asdict(event)}
 
 
-def from_fields(found: dict[str, Any]) -> Event:
+def event_from_dict(found: dict[str, Any]) -> Event:
     """What ``fields`` gave.
 
     Raises:
@@ -272,11 +272,11 @@ def from_fields(found: dict[str, Any]) -> Event:
     return kind(**{name: value for name, value in found.items() if name != "event"})
 
 
-def written(event: Event) -> str:
+def event_to_json(event: Event) -> str:
     """An event as JSON."""
-    return json.dumps(fields(event))
+    return json.dumps(event_to_dict(event))
 
 
-def read(text: str) -> Event:
+def event_from_json(text: str) -> Event:
     """What ``written`` wrote."""
-    return from_fields(json.loads(text))
+    return event_from_dict(json.loads(text))

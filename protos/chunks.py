@@ -19,7 +19,7 @@ _DATA_TAG = 0x12  # Chunk.data: field 2, length-delimited
 _CHUNK_TAG = 0x12  # UploadMessage.chunk and ParcelMessage.chunk: field 2, length-delimited
 
 
-class Piece(NamedTuple):
+class ChunkView(NamedTuple):
     """A chunk whose data is a view into the message it came in."""
 
     offset: int
@@ -37,12 +37,12 @@ def encode_upload_chunk(offset: int, data: bytes | memoryview) -> bytes:
     return b"".join((bytes([_CHUNK_TAG]), _varint(len(head) + len(data)), head, data))
 
 
-def upload_bytes(message: transfer_pb2.UploadMessage | peers_pb2.ParcelMessage | bytes) -> bytes:
+def serialise_upload(message: transfer_pb2.UploadMessage | peers_pb2.ParcelMessage | bytes) -> bytes:
     """The serializer of the upload stream, which carries messages and encoded chunks."""
     return message if isinstance(message, bytes) else message.SerializeToString()
 
 
-def decode_chunk(message: bytes) -> Piece:
+def decode_chunk(message: bytes) -> ChunkView:
     """A ``Chunk``; protobuf reads it where it is not written in the usual order.
 
     Raises:
@@ -52,10 +52,10 @@ def decode_chunk(message: bytes) -> Piece:
     if piece is not None:
         return piece
     chunk = common_pb2.Chunk.FromString(message)
-    return Piece(chunk.offset, memoryview(chunk.data))
+    return ChunkView(chunk.offset, memoryview(chunk.data))
 
 
-def decode_upload(message: bytes) -> Piece | transfer_pb2.UploadMessage:
+def decode_upload(message: bytes) -> ChunkView | transfer_pb2.UploadMessage:
     """An ``UploadMessage``: its chunk as a view, or the message if it holds something else.
 
     Raises:
@@ -64,12 +64,12 @@ def decode_upload(message: bytes) -> Piece | transfer_pb2.UploadMessage:
     return _decode(message, transfer_pb2.UploadMessage)
 
 
-def decode_parcel(message: bytes) -> Piece | peers_pb2.ParcelMessage:
+def decode_parcel(message: bytes) -> ChunkView | peers_pb2.ParcelMessage:
     """The same of a ``ParcelMessage``, whose chunks are written alike."""
     return _decode(message, peers_pb2.ParcelMessage)
 
 
-def _decode(message: bytes, kind: type[M]) -> Piece | M:
+def _decode(message: bytes, kind: type[M]) -> ChunkView | M:
     if message and message[0] == _CHUNK_TAG:
         length, start = _read_varint(message, 1)
         if start and start + length == len(message):
@@ -78,7 +78,7 @@ def _decode(message: bytes, kind: type[M]) -> Piece | M:
                 return piece
     parsed = kind.FromString(message)
     if parsed.WhichOneof("body") == "chunk":
-        return Piece(parsed.chunk.offset, memoryview(parsed.chunk.data))
+        return ChunkView(parsed.chunk.offset, memoryview(parsed.chunk.data))
     return parsed
 
 
@@ -88,7 +88,7 @@ def _chunk_head(offset: int, length: int) -> bytes:
     return head + bytes([_DATA_TAG]) + _varint(length) if length else head
 
 
-def _read_chunk(view: memoryview) -> Piece | None:
+def _read_chunk(view: memoryview) -> ChunkView | None:
     """A chunk written as ``encode_chunk`` writes one with data; None for anything else."""
     offset, at = 0, 0
     if len(view) > 0 and view[0] == _OFFSET_TAG:
@@ -98,7 +98,7 @@ def _read_chunk(view: memoryview) -> Piece | None:
     length, start = _read_varint(view, at + 1)
     if not start or start + length != len(view):
         return None
-    return Piece(offset, view[start:])
+    return ChunkView(offset, view[start:])
 
 
 def _varint(value: int) -> bytes:

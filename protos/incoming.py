@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
-from ..core.files import hashed, storing
+from ..core.files import hash_file, storage_errors
 from ..errors import CorruptTransfer, ProtocolError, StaleRound
 from .bounds import MAX_LABEL_BYTES, bounded
-from .chunks import Piece
+from .chunks import ChunkView
 from .v1 import peers_pb2, transfer_pb2
 
 STALL_SECONDS: Final = 300.0
@@ -35,17 +35,17 @@ class IncomingFile:
         return self.num_bytes - self.received
 
     @staticmethod
-    async def resumed(path: Path, num_bytes: int) -> IncomingFile:
+    async def resume(path: Path, num_bytes: int) -> IncomingFile:
         """Go on with what is in a file, if there is one; it is read once.
 
         Raises:
             StoreError: it cannot be read or written.
         """
-        with storing(f"receiving {path}"):
+        with storage_errors(f"receiving {path}"):
             path.parent.mkdir(parents=True, exist_ok=True)
             file = path.open("ab", buffering=0)
             try:
-                return IncomingFile(file, num_bytes, *await asyncio.to_thread(hashed, path))
+                return IncomingFile(file, num_bytes, *await asyncio.to_thread(hash_file, path))
             except BaseException:  # also when the stream is gone before that was read
                 file.close()
                 raise
@@ -63,7 +63,7 @@ class IncomingFile:
             raise ProtocolError(f"a chunk starts at byte {offset}, expected {self.received}")
         if offset + len(data) > self.num_bytes:
             raise ProtocolError(f"more bytes came than the {self.num_bytes} announced")
-        with storing("receiving a file"):
+        with storage_errors("receiving a file"):
             self.file.write(data)
         self.digest.update(data)
         self.received += len(data)
@@ -72,7 +72,7 @@ class IncomingFile:
         """The stream is over; what has come stays."""
         self.file.close()
 
-    def require_whole(self, sha256: str, path: Path) -> None:
+    def verify(self, sha256: str, path: Path) -> None:
         """Check what has come.
 
         Raises:
@@ -86,7 +86,7 @@ class IncomingFile:
 
 
 @dataclass(slots=True)
-class Unfinished:
+class PartialFiles:
     """Files that have begun to come, one for each sender and purpose: or who ends none of them could fill the disk."""
 
     _files: dict[Hashable, Path] = field(default_factory=dict)
@@ -99,7 +99,7 @@ class Unfinished:
         """
         self._files = {key: path for key, path in self._files.items() if path.exists()}
         before = self._files.get(what, partial)
-        with storing(f"receiving {partial}"):
+        with storage_errors(f"receiving {partial}"):
             if before != partial:
                 before.unlink()
             partial.parent.mkdir(parents=True, exist_ok=True)
@@ -115,7 +115,7 @@ class IncomingFiles:
     _newest: dict[Path, object] = field(default_factory=dict)
 
     async def receive(
-        self, messages: AsyncIterator[Piece | M], partial: Path, num_bytes: int, sha256: str
+        self, messages: AsyncIterator[ChunkView | M], partial: Path, num_bytes: int, sha256: str
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
         """Take the rest of a file; first comes the reply that says where it goes on.
 
@@ -132,41 +132,41 @@ class IncomingFiles:
             StoreError: the file cannot be kept.
         """
         mine = self._newest[partial] = object()
-        incoming = await IncomingFile.resumed(partial, num_bytes)
+        incoming = await IncomingFile.resume(partial, num_bytes)
         try:
             self._require_newest(partial, mine)
             yield transfer_pb2.UploadReply(resume_offset=incoming.received)
-            async for piece in pieces(messages, incoming.missing_bytes):
+            async for piece in receive_chunks(messages, incoming.missing_bytes):
                 self._require_newest(partial, mine)
                 incoming.write(piece.offset, piece.data)
         finally:
             incoming.close()
             if self._newest.get(partial) is mine:
                 del self._newest[partial]
-        incoming.require_whole(sha256, partial)
+        incoming.verify(sha256, partial)
 
     def _require_newest(self, partial: Path, mine: object) -> None:
         if self._newest.get(partial) is not mine:
             raise StaleRound("the file goes on in another stream of the same site")
 
 
-async def pieces(messages: AsyncIterator[Piece | M], num_bytes: int) -> AsyncIterator[Piece]:
+async def receive_chunks(messages: AsyncIterator[ChunkView | M], num_bytes: int) -> AsyncIterator[ChunkView]:
     """The chunks of a stream until so many bytes have come, or it ends.
 
     Raises:
         ProtocolError: something else came, or nothing for ``STALL_SECONDS``.
     """
     while num_bytes > 0:
-        message = await next_in_time(messages)
+        message = await receive_next(messages)
         if message is None:
             return
-        if not isinstance(message, Piece):
+        if not isinstance(message, ChunkView):
             raise ProtocolError("after the header come chunks")
         yield message
         num_bytes -= len(message.data)
 
 
-async def next_in_time(messages: AsyncIterator[M]) -> M | None:
+async def receive_next(messages: AsyncIterator[M]) -> M | None:
     """The next message of a stream, or None at its end.
 
     Raises:
@@ -179,13 +179,13 @@ async def next_in_time(messages: AsyncIterator[M]) -> M | None:
         raise ProtocolError(f"nothing came for {STALL_SECONDS:g} s", hint="begin the transfer again") from None
 
 
-async def label_of(messages: AsyncIterator[Piece | peers_pb2.ParcelMessage]) -> bytes:
+async def read_label(messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage]) -> bytes:
     """The label with which a parcel comes.
 
     Raises:
         ProtocolError: there is none, or it is too long.
     """
-    first = await next_in_time(messages)
-    if first is None or isinstance(first, Piece) or not first.label:
+    first = await receive_next(messages)
+    if first is None or isinstance(first, ChunkView) or not first.label:
         raise ProtocolError("a parcel begins with its label")
     return bounded(first.label, MAX_LABEL_BYTES, "a parcel's label")

@@ -15,7 +15,7 @@ SLOW_SECONDS: Final = 0.5
 
 
 @dataclass(slots=True)
-class Pace:
+class ChunkSizer:
     """Doubles after a chunk that was taken quickly, halves after one that was not; never above ``CHUNK_BYTES``.
 
     A deadline counts from the last chunk that arrived, so a chunk must not take anywhere near as

@@ -31,8 +31,8 @@ from ..protos.v1 import (
     session_pb2_grpc,
     transfer_pb2,
 )
-from .analytics.runner import Queries
-from .assembly import assembled
+from .analytics.runner import QueryRunner
+from .assembly import build_federation
 from .config import ServerConfig, ServerHome
 from .federation import Federation
 from .gossip.relay import Relay
@@ -40,17 +40,17 @@ from .memory import share_one_heap
 from .monitoring import systemd as notify
 from .monitoring.health import HealthPages
 from .rounds.suspension import suspend_distrusted
-from .rounds.uploads import Intake
-from .runs import Runs
-from .services.access import Access
+from .rounds.uploads import UploadReceiver
+from .runs import RunManager
+from .services.access import AccessControl
 from .services.authority import Authority, is_loopback
 from .services.enrolment import EnrolmentService
 from .services.gauges import metrics_page
-from .services.interceptor import Guard
+from .services.interceptor import AccessInterceptor
 from .services.operations import OperationsService
 from .services.relay import RelayService
 from .services.session import SessionService
-from .services.site_messages import Conversation
+from .services.site_messages import SessionHandler
 from .services.transfer import TransferService
 from .storage.database import Store
 
@@ -62,7 +62,7 @@ class Server:
     """A running server. ``port`` is the one that was bound, ``web_port`` that of the health pages."""
 
     federation: Federation
-    runs: Runs
+    runs: RunManager
     port: int
     web_port: int
     _drain: asyncio.Event
@@ -71,13 +71,13 @@ class Server:
         """Begin to drain; ``drained`` returns, and leaving ``running`` completes it."""
         self._drain.set()
 
-    async def drained(self) -> None:
+    async def wait_for_drain(self) -> None:
         """Wait until somebody asks for a drain."""
         await self._drain.wait()
 
 
 @asynccontextmanager
-async def running(home: ServerHome, config: ServerConfig, clock: Clock) -> AsyncIterator[Server]:
+async def open_server(home: ServerHome, config: ServerConfig, clock: Clock) -> AsyncIterator[Server]:
     """Serve until the block ends; then drain, leaving every run where a restart takes it up.
 
     Raises:
@@ -88,7 +88,7 @@ async def running(home: ServerHome, config: ServerConfig, clock: Clock) -> Async
     try:
         store = Store(home.database)
         try:
-            fed = assembled(home, config, clock, store)
+            fed = build_federation(home, config, clock, store)
             async with _serving(home, fed) as server:
                 yield server
         finally:
@@ -102,13 +102,13 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
     share_one_heap()
     loop = asyncio.get_running_loop()
     notifier = notify.from_environment(os.environ)
-    async with running(home, config, clock) as server:
+    async with open_server(home, config, clock) as server:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, _on_signal, server)
         notifier.ready(f"serving {config.federation} on port {server.port}")
         watchdog = asyncio.create_task(_watchdog(notifier))
         try:
-            await server.drained()
+            await server.wait_for_drain()
         finally:
             watchdog.cancel()
             notifier.stopping("draining")
@@ -118,12 +118,18 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
 async def _serving(home: ServerHome, fed: Federation) -> AsyncIterator[Server]:
     config, clock = fed.config, fed.clock
     authority = Authority(home, config, clock, fed.registry, fed.metrics)
-    access = Access(fed.registry, config.federation, authority.certificate_pem, config.limits)
-    runs, queries, intake, relay, draining = Runs(fed), Queries(fed), Intake(fed), Relay(fed), asyncio.Event()
+    access = AccessControl(fed.registry, config.federation, authority.certificate_pem, config.limits)
+    runs, queries, intake, relay, draining = (
+        RunManager(fed),
+        QueryRunner(fed),
+        UploadReceiver(fed),
+        Relay(fed),
+        asyncio.Event(),
+    )
     operations = OperationsService(fed, runs, queries, authority, draining.set)
-    grpc_server = grpc.aio.server(interceptors=[Guard(access, fed.metrics)], options=list(SERVER_OPTIONS))
+    grpc_server = grpc.aio.server(interceptors=[AccessInterceptor(access, fed.metrics)], options=list(SERVER_OPTIONS))
     enrolment_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(fed, authority), grpc_server)
-    conversation = Conversation(fed, queries, relay)
+    conversation = SessionHandler(fed, queries, relay)
     session_pb2_grpc.add_SessionServicer_to_server(SessionService(conversation, access), grpc_server)
     TransferService(fed, intake, relay).add_to(grpc_server)
     RelayService(relay).add_to(grpc_server)

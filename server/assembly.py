@@ -8,16 +8,16 @@ from .. import __version__
 from ..core.clock import Clock
 from ..core.files import private_folder
 from ..privacy.secagg.parameters.descriptor import SessionDescriptor
-from ..privacy.secagg.server.share_verification import Judged
+from ..privacy.secagg.server.share_verification import Candidates
 from .collection import Collector
 from .config import ServerConfig, ServerHome
 from .federation import Federation
-from .model_update.combine import workers_for
-from .monitoring.events import Feed
+from .model_update.combine import make_workers
+from .monitoring.events import EventFeed
 from .monitoring.metrics import new_metrics
 from .runs import verify_inbox
-from .secagg.selection import selected_by
-from .secagg.sessions import Sums
+from .secagg.selection import select_sites
+from .secagg.sessions import SecAggSessions
 from .sessions import Sessions
 from .storage.blobs import Blobs, Inbox
 from .storage.database import Store
@@ -28,10 +28,10 @@ from .storage.registry import Registry
 from .storage.rosters import Rosters
 from .storage.rounds import RoundRecords
 from .storage.runs import RunRecords
-from .storage.secagg import SumRecords
+from .storage.secagg import SecAggRecords
 
 
-def assembled(home: ServerHome, config: ServerConfig, clock: Clock, store: Store) -> Federation:
+def build_federation(home: ServerHome, config: ServerConfig, clock: Clock, store: Store) -> Federation:
     """What a server begins with: its records as the last one left them, checked against its files; nobody connected.
 
     Raises:
@@ -41,8 +41,8 @@ def assembled(home: ServerHome, config: ServerConfig, clock: Clock, store: Store
     rosters = Rosters(store, clock, registry, config.federation)
     runs = RunRecords(store, clock)
 
-    def choose(run: str, session: SessionDescriptor, judged: Judged) -> Collection[bytes]:
-        return selected_by(runs.find(run).plan, session, judged)
+    def choose(run: str, session: SessionDescriptor, judged: Candidates) -> Collection[bytes]:
+        return select_sites(runs.find(run).plan, session, judged)
 
     fed = Federation(
         config=config,
@@ -57,11 +57,11 @@ def assembled(home: ServerHome, config: ServerConfig, clock: Clock, store: Store
         blobs=Blobs(private_folder(home.blobs)),
         inbox=Inbox(private_folder(home.inbox)),
         sessions=Sessions(),
-        sums=Sums(SumRecords(store), rosters, registry, choose, Inbox(home.inbox)),
+        secagg=SecAggSessions(SecAggRecords(store), rosters, registry, choose, Inbox(home.inbox)),
         collector=Collector(clock),
-        feed=Feed(clock),
+        feed=EventFeed(clock),
         metrics=new_metrics(__version__),
-        workers=workers_for(config.aggregation),
+        workers=make_workers(config.aggregation),
     )
     fed.blobs.sweep()
     verify_inbox(fed)

@@ -18,7 +18,7 @@ from ..core.clock import Clock
 from ..protos.messages import Delivery, Evaluation, Work
 
 
-class State(Enum):
+class CollectionState(Enum):
     """What a collection has come to."""
 
     OPEN = auto()
@@ -27,10 +27,10 @@ class State(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class CollectionDecision:
     """``wait_until`` is when an open collection must be looked at again, in monotonic seconds."""
 
-    state: State
+    state: CollectionState
     silent: frozenset[str]
     wait_until: float = float("inf")
 
@@ -56,17 +56,17 @@ class Collection:
     def ask(self, sites: Iterable[str], now: float) -> None:
         """Sites have been asked."""
         for site in sites:
-            note_life(self._last_life, site, now)
+            record_activity(self._last_life, site, now)
 
     @property
     def open_sites(self) -> frozenset[str]:
         """Sites asked that have not settled."""
         return frozenset(self._last_life)
 
-    def alive(self, site: str, now: float) -> None:
+    def keep_alive(self, site: str, now: float) -> None:
         """Something of a site has moved."""
         if site in self._last_life:
-            note_life(self._last_life, site, now)
+            record_activity(self._last_life, site, now)
 
     def settle(self, site: str, *, accepted: bool) -> None:
         """A site's answer was accepted, or it is out of this collection."""
@@ -74,28 +74,28 @@ class Collection:
         if accepted:
             self.accepted.add(site)
 
-    def decide(self, now: float) -> Decision:
+    def decide(self, now: float) -> CollectionDecision:
         """Whether the collection is over at time ``now``."""
-        silent, wait_until = silence(self._last_life, self.deadline_seconds, self.ends, now)
+        silent, wait_until = find_silent(self._last_life, self.deadline_seconds, self.ends, now)
         waiting = len(self._last_life) - len(silent)
         count = len(self.accepted)
         lacking = self.indispensable is not None and self.indispensable not in self.accepted
         if lacking and self.indispensable not in self._last_life.keys() - silent:
-            return Decision(State.MISSED, silent)
+            return CollectionDecision(CollectionState.MISSED, silent)
         if (count >= self.target and not lacking) or waiting == 0:
-            return Decision(State.MET if count >= self.quorum else State.MISSED, silent)
+            return CollectionDecision(CollectionState.MET if count >= self.quorum else CollectionState.MISSED, silent)
         if count + waiting < self.quorum:
-            return Decision(State.MISSED, silent)
-        return Decision(State.OPEN, silent, wait_until)
+            return CollectionDecision(CollectionState.MISSED, silent)
+        return CollectionDecision(CollectionState.OPEN, silent, wait_until)
 
 
-def note_life(last_life: dict[str, float], site: str, now: float) -> None:
+def record_activity(last_life: dict[str, float], site: str, now: float) -> None:
     """Something of a site has moved; who moved last comes last."""
     last_life.pop(site, None)
     last_life[site] = now
 
 
-def silence(
+def find_silent(
     last_life: Mapping[str, float], deadline_seconds: float, ends: float, now: float
 ) -> tuple[frozenset[str], float]:
     """Who has been silent for too long, or until the end, and when the next one will have been.
@@ -115,16 +115,16 @@ class GossipCollection(ABC):
     """A gossip phase, in which sites send progress reports instead of updates."""
 
     @abstractmethod
-    def decide(self, now: float) -> Decision: ...
+    def decide(self, now: float) -> CollectionDecision: ...
 
     @abstractmethod
-    def alive(self, site: str, now: float) -> None: ...
+    def keep_alive(self, site: str, now: float) -> None: ...
 
     @abstractmethod
     def settle(self, site: str, *, accepted: bool) -> None: ...
 
     @abstractmethod
-    def hear(self, site: str, said: Evaluation | Delivery, now: float) -> bool: ...
+    def record_report(self, site: str, said: Evaluation | Delivery, now: float) -> bool: ...
 
 
 def _nothing() -> None: ...
@@ -145,7 +145,7 @@ class Collector:
         collection: Collection | GossipCollection,
         earlier: Iterable[Work] = (),
         turn: Callable[[], None] = _nothing,
-    ) -> Decision:
+    ) -> CollectionDecision:
         """Wait until the collection is over; answers to the ``earlier`` work count in it too.
 
         Whenever something is new, ``turn`` may ask others before that is decided.
@@ -157,7 +157,7 @@ class Collector:
             while True:
                 turn()
                 decision = collection.decide(self._clock.monotonic())
-                if decision.state is not State.OPEN:
+                if decision.state is not CollectionState.OPEN:
                     return decision
                 news.clear()
                 with suppress(TimeoutError):
@@ -167,22 +167,22 @@ class Collector:
             for each in works:
                 del self._open[each], self._news[each]
 
-    def look_again(self, work: Work) -> None:
+    def wake(self, work: Work) -> None:
         """Something that is no answer may matter to the collection for a piece of work."""
         if work in self._open:
             self._news[work].set()
 
-    def moved(self, site: str, progress: int) -> None:
+    def record_progress(self, site: str, progress: int) -> None:
         """A site reported progress; only growth counts as life. A site that was restarted counts from 0 again."""
         grown = progress > self._progress.get(site, -1)
         self._progress[site] = progress
         if grown:
-            self.alive(site)
+            self.keep_alive(site)
 
-    def alive(self, site: str) -> None:
+    def keep_alive(self, site: str) -> None:
         """Something of a site has moved: a sign of life in all it was asked for, since it does one thing at a time."""
         for collection in self._open.values():
-            collection.alive(site, self._clock.monotonic())
+            collection.keep_alive(site, self._clock.monotonic())
 
     def settle(self, site: str, work: Work, *, accepted: bool) -> None:
         """A site's answer is recorded; it counts or it does not."""
@@ -190,7 +190,7 @@ class Collector:
             self._open[work].settle(site, accepted=accepted)
             self._news[work].set()
 
-    def hear(self, site: str, said: Evaluation | Delivery) -> bool:
+    def record_report(self, site: str, said: Evaluation | Delivery) -> bool:
         """What a site says while models are exchanged or made one; nothing of it is recorded before that is over.
 
         Returns:
@@ -200,4 +200,4 @@ class Collector:
         if not isinstance(exchange, GossipCollection):
             return False
         self._news[said.work].set()
-        return exchange.hear(site, said, self._clock.monotonic())
+        return exchange.record_report(site, said, self._clock.monotonic())

@@ -13,9 +13,9 @@ from ..layout import Layout
 from ..modelfile import ModelFile
 from .collection import Collector
 from .config import ServerConfig
-from .monitoring.events import Feed
+from .monitoring.events import EventFeed
 from .monitoring.metrics import Metrics
-from .secagg.sessions import Sums
+from .secagg.sessions import SecAggSessions
 from .sessions import Sessions
 from .storage.blobs import Blobs, Inbox
 from .storage.gossip import GossipRecords
@@ -56,9 +56,9 @@ class Federation:
     inbox: Inbox
     sessions: Sessions
     collector: Collector
-    feed: Feed
+    feed: EventFeed
     metrics: Metrics
-    sums: Sums
+    secagg: SecAggSessions
     workers: Workers = field(default_factory=Threads)
     hold: Callable[[str, str], None] = field(default=_nothing_to_hold)
     held: dict[str, str] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Federation:
 
     def available(self, task: str, *, peers: bool = False) -> list[str]:
         """Sites that are connected and offer a task; of ``peers`` those that exchange models with other sites."""
-        return self.sessions.offering(task, peers=peers)
+        return self.sessions.list_offering(task, peers=peers)
 
 
 @lru_cache(maxsize=64)

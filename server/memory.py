@@ -19,7 +19,7 @@ def share_one_heap() -> None:
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
-def give_back_memory() -> None:
+def trim_heap() -> None:
     """Return what lies free in every heap."""
     with suppress(AttributeError, OSError):
         ctypes.CDLL(None).malloc_trim(0)

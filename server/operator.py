@@ -14,7 +14,7 @@ from typing import TypeVar
 import grpc
 
 from ..core.configuration import read_toml, validate
-from ..core.files import replacing, sha256_file, write
+from ..core.files import atomic_write, sha256_file, write
 from ..errors import (
     ConfigError,
     ConnectionFailed,
@@ -38,7 +38,7 @@ from .credentials import OperatorHome
 T = TypeVar("T")
 
 WAIT_SECONDS = 30.0  # for which one call waits for a query
-MAX_TOLD = 3  # refusals in one sentence
+MAX_LISTED_REFUSALS = 3  # refusals in one sentence
 
 
 @asynccontextmanager
@@ -161,7 +161,7 @@ async def run_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> o
     return shown
 
 
-def answers_of(shown: operations_pb2.Query) -> Answers:
+def read_answers(shown: operations_pb2.Query) -> Answers:
     """The answers of a query that has ended.
 
     Raises:
@@ -171,9 +171,9 @@ def answers_of(shown: operations_pb2.Query) -> Answers:
     if shown.state == "answered":
         return Answers.from_json(shown.answer_json)
     refused = [site for site in shown.sites if site.verdict == "refused"]
-    told = "".join(f"; {site.site}: {site.reason} ({site.code})" for site in refused[:MAX_TOLD])
-    if len(refused) > MAX_TOLD:
-        told += f"; and {len(refused) - MAX_TOLD} more: 'foedus analytics show {shown.id}'"
+    told = "".join(f"; {site.site}: {site.reason} ({site.code})" for site in refused[:MAX_LISTED_REFUSALS])
+    if len(refused) > MAX_LISTED_REFUSALS:
+        told += f"; and {len(refused) - MAX_LISTED_REFUSALS} more: 'foedus analytics show {shown.id}'"
     message = f"query {shown.id} {shown.state}: {shown.reason}{told}"
     if any(issubclass(error_classes().get(site.code, FoedusError), PolicyRefused) for site in refused):
         raise PolicyRefused(message)
@@ -186,7 +186,7 @@ async def ask_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> A
     Raises:
         PolicyRefused, RoundFailed, ConnectionFailed: as ``answers_of`` and ``run_query``.
     """
-    return answers_of(await run_query(stub, query))
+    return read_answers(await run_query(stub, query))
 
 
 async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path) -> str:
@@ -198,7 +198,7 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
     shown = await stub.ShowRun(operations_pb2.RunRequest(run=run))
     expected = {"last": shown.last_sha256, "best": shown.best_sha256, "initial": shown.initial_sha256}.get(which, "")
     digest = hashlib.sha256()
-    with replacing(path) as file:
+    with atomic_write(path) as file:
         async for chunk in stub.FetchModel(operations_pb2.FetchModelRequest(run=run, which=which)):
             file.write(chunk.data)
             digest.update(chunk.data)

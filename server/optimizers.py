@@ -155,7 +155,7 @@ _OPTIMIZERS: dict[str, type[FedAvg | FedAvgM | FedAdam | FedYogi | FedAdagrad]] 
 }
 
 
-def optimizer_for(plan: ServerOptimizerPlan) -> ServerOptimizer:
+def build_optimizer(plan: ServerOptimizerPlan) -> ServerOptimizer:
     """The optimizer a plan asks for."""
     return _OPTIMIZERS[plan.name](**plan.model_dump(exclude={"name"}))
 

@@ -21,18 +21,18 @@ from ..privacy.secagg.abort import AbortCode
 from ..protos.messages import Outcome, Phase, Release, Work
 from .coordinators.round_loop import run_round
 from .federation import Federation
-from .rounds.assignments import open_work
+from .rounds.assignments import list_open_work
 from .rounds.best_model_upgrade import upgrade_best_models
-from .rounds.buffer import at_work, order_in, waiting
-from .rounds.peers import apart
+from .rounds.buffer import list_buffered, list_training, make_training_work
+from .rounds.peers import describe_unmerged
 from .rounds.secure_evaluation import close_session
-from .rounds.stopping import is_over, spent_budget
+from .rounds.stopping import check_privacy_budget, is_last_round
 from .storage.records import ALIVE, RoundState, Run, RunState, Verdict
 
 log = logging.getLogger(__name__)
 
 
-class Runs:
+class RunManager:
     """Starts, pauses, resumes and stops runs. What a run has reached is in the records alone."""
 
     def __init__(self, fed: Federation) -> None:
@@ -111,7 +111,7 @@ class Runs:
         for id in list(self._tasks):
             await self._interrupt(id)
 
-    async def over(self, id: str) -> None:
+    async def wait(self, id: str) -> None:
         """Wait until a run is not driven any more: it has ended, or is paused."""
         if (task := self._tasks.get(id)) is not None:
             await asyncio.wait([task])
@@ -165,19 +165,21 @@ class Runs:
     async def _advance(self, run: Run) -> None:
         while run.state is RunState.RUNNING:
             last = self._fed.rounds.last(run.id)
-            if last is not None and last.state is RoundState.EVALUATED and is_over(run, last):
-                early = spent_budget(last) if last.number < run.plan.rounds else ""
-                self._end(run.id, RunState.FINISHED, "; ".join(filter(None, (early, apart(self._fed, run, last)))))
+            if last is not None and last.state is RoundState.EVALUATED and is_last_round(run, last):
+                early = check_privacy_budget(last) if last.number < run.plan.rounds else ""
+                self._end(
+                    run.id, RunState.FINISHED, "; ".join(filter(None, (early, describe_unmerged(self._fed, run, last))))
+                )
                 return
             begun = self._fed.clock.monotonic()
             try:
                 round = await run_round(self._fed, run)
             except RoundFailed as error:
-                self._fed.metrics.round_ended("failed", self._fed.clock.monotonic() - begun)
+                self._fed.metrics.record_round("failed", self._fed.clock.monotonic() - begun)
                 self._after_failure(run, error)
             else:
                 outcome = "failed" if round.state is RoundState.SPENT else "committed"
-                self._fed.metrics.round_ended(outcome, self._fed.clock.monotonic() - begun)
+                self._fed.metrics.record_round(outcome, self._fed.clock.monotonic() - begun)
             run = self._fed.runs.find(run.id)
 
     def _after_failure(self, run: Run, error: RoundFailed) -> None:
@@ -214,13 +216,13 @@ class Runs:
         self._fed.inbox.forget_run(run.id)
         self._fed.blobs.keep_only(self._fed.runs.blobs_in_use())  # sites at work had models of earlier rounds
         if round is not None:
-            self._fed.sums.forget(run.id, round.number)
-        for number, part in (*at_work(self._fed, run), *waiting(self._fed, run)):
-            self._fed.sessions.send(part.site, Release(order_in(run, number), outcome, reason))
+            self._fed.secagg.forget(run.id, round.number)
+        for number, part in (*list_training(self._fed, run), *list_buffered(self._fed, run)):
+            self._fed.sessions.send(part.site, Release(make_training_work(run, number), outcome, reason))
         if run.plan.evaluation.protection != "none":  # also sessions that a crash left behind
             for number in range(1, round.number + 1 if round else 1):
                 close_session(self._fed, Work(run.id, number, Phase.EVALUATE))
-        works = open_work(self._fed, run)
+        works = list_open_work(self._fed, run)
         if run.plan.gossip is not None and round is not None:  # who has mixed keeps its part for the next round
             works.add(Work(run.id, round.number, Phase.MIX))
         for work in works:
@@ -270,8 +272,8 @@ def verify_inbox(fed: Federation) -> None:
 
 def _verify_buffer(fed: Federation, run: Run) -> set[tuple[str, int]]:
     """As ``verify_inbox`` of an asynchronous run; the rounds of which anything is needed."""
-    for number, part in waiting(fed, run):
+    for number, part in list_buffered(fed, run):
         path = fed.inbox.update(run.id, number, part.site)
         if not path.is_file() or sha256_file(path) != part.sha256:
-            fed.rounds.ask_again(order_in(run, number), part.site)
-    return {(run.id, number) for number, _ in (*at_work(fed, run), *waiting(fed, run))}
+            fed.rounds.ask_again(make_training_work(run, number), part.site)
+    return {(run.id, number) for number, _ in (*list_training(fed, run), *list_buffered(fed, run))}

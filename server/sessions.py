@@ -62,7 +62,7 @@ class Sessions:
         """A site's live session."""
         return self._live.get(site)
 
-    def offering(self, task: str, *, peers: bool = False) -> list[str]:
+    def list_offering(self, task: str, *, peers: bool = False) -> list[str]:
         """Connected sites that can do a task, by name; one whose stream is about to end would not hear of it.
 
         With ``peers`` those alone that have sent a card for other sites.
@@ -100,7 +100,7 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._live)
 
-    async def change(self) -> None:
+    async def wait_for_change(self) -> None:
         """Wait until a session opens or closes."""
         await self._changed.wait()
 

@@ -13,24 +13,24 @@ from ..aggregators.registry import aggregator_for
 from ..errors import ConfigError, FoedusError, TooFewUpdates
 from ..modelfile import ModelFile
 from ..plan import AggregatorPlan, Cohort, FedAvg, Plan
-from ..privacy.mechanisms.central_dp import require_model_for_site_privacy, require_site_privacy, with_noise
-from ..privacy.secagg.planning.fallback import fallback_of
+from ..privacy.mechanisms.central_dp import calibrate_plan, validate_central_dp, validate_central_dp_model
+from ..privacy.secagg.planning.fallback import make_fallback_plan
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks
-from ..privacy.secagg.planning.validation import inputs_of_the_rule, require_protectable, require_protectable_model
-from .model_update.staleness import weights_by_age
+from ..privacy.secagg.planning.validation import min_rule_inputs, validate_secagg_model, validate_secagg_plan
+from .model_update.staleness import tabulate_staleness_weights
 from .notice_sources.evaluation import validate_evaluation
 
 
-def require_coherent(plan: Plan) -> None:
+def validate_plan(plan: Plan) -> None:
     """Refuse a plan whose rule does not exist, or does not fit the number of updates, the reference or the privacy.
 
     Raises:
         ConfigError: with what to change.
     """
-    require_bufferable(plan)
-    require_gossipable(plan)
+    validate_asynchronous_plan(plan)
+    validate_gossip_plan(plan)
     validate_evaluation(plan)
-    require_site_privacy(plan)
+    validate_central_dp(plan)
     wanted, aggregator = plan.aggregator, aggregator_for(plan.aggregator)
     if (aggregator.rule.reference == "required") != (wanted.reference is not None):
         verb = "needs" if wanted.reference is None else "has no use for"
@@ -39,8 +39,8 @@ def require_coherent(plan: Plan) -> None:
             hint="aggregator.reference names the site whose update the others are measured by",
         )
     if plan.protection != "none":
-        require_protectable(plan)
-    fewest = inputs_of_the_rule(plan) - (wanted.reference is not None)
+        validate_secagg_plan(plan)
+    fewest = min_rule_inputs(plan) - (wanted.reference is not None)
     try:
         aggregator.require(fewest)
     except TooFewUpdates as error:
@@ -48,14 +48,14 @@ def require_coherent(plan: Plan) -> None:
             f"a round may close with {fewest} {'groups' if plan.protection == 'groups' else 'updates'}: {error}",
             hint="raise cohort.quorum (or minimum), or lower f",
         ) from None
-    if (fallback := fallback_of(plan)) is not None:
-        require_coherent(fallback)
+    if (fallback := make_fallback_plan(plan)) is not None:
+        validate_plan(fallback)
 
 
 MAX_COUNT = (1 << 32) - 1
 
 
-def accepted_plan(plan: Plan) -> Plan:
+def prepare_plan(plan: Plan) -> Plan:
     """The plan as it is run: with a cohort that can be masked, and the noise that its privacy asks for.
 
     Raises:
@@ -63,8 +63,8 @@ def accepted_plan(plan: Plan) -> Plan:
     """
     _check_counts(plan)
     plan = fit_cohort_to_masks(plan)
-    require_coherent(plan)
-    return with_noise(plan)
+    validate_plan(plan)
+    return calibrate_plan(plan)
 
 
 def _check_counts(plan: Plan) -> None:
@@ -75,7 +75,7 @@ def _check_counts(plan: Plan) -> None:
             raise ConfigError(f"{key} is {count}, expected at most {MAX_COUNT}")
 
 
-def require_model_for(plan: Plan, path: Path) -> None:
+def validate_initial_model(plan: Plan, path: Path) -> None:
     """Refuse a run with this initial model.
 
     Raises:
@@ -83,14 +83,14 @@ def require_model_for(plan: Plan, path: Path) -> None:
     """
     try:
         model = ModelFile.open(path)
-        require_protectable_model(plan, model.layout)
-        require_model_for_site_privacy(plan, model.layout)
+        validate_secagg_model(plan, model.layout)
+        validate_central_dp_model(plan, model.layout)
         model.require_finite()
     except FoedusError as error:
         raise ConfigError(str(error).replace(str(path), "the initial model"), hint=error.hint) from None
 
 
-def require_bufferable(plan: Plan) -> None:
+def validate_asynchronous_plan(plan: Plan) -> None:
     """Refuse an asynchronous plan with what hangs on a cohort that is named before it trains.
 
     Raises:
@@ -110,7 +110,7 @@ def require_bufferable(plan: Plan) -> None:
             "FedAsync mixes the models of single sites, which the server does not see: take buffer.algorithm fedbuff",
         ),
         (
-            plan.protection != "none" and min(weights_by_age(plan.buffer)) == 0,
+            plan.protection != "none" and min(tabulate_staleness_weights(plan.buffer)) == 0,
             f"an update {plan.buffer.max_staleness} models old weighs less than 1/1024 of a fresh one, and in a secure "
             "sum nothing: lower buffer.max_staleness",
         ),
@@ -142,7 +142,7 @@ def require_bufferable(plan: Plan) -> None:
             raise ConfigError(f"coordinator asynchronous: {reason}")
 
 
-def require_gossipable(plan: Plan) -> None:
+def validate_gossip_plan(plan: Plan) -> None:
     """Refuse a gossip plan with what hangs on the server having models.
 
     Raises:

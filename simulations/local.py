@@ -21,9 +21,9 @@ from types import TracebackType
 from typing import Any
 
 from ..client_sdk.cluster_settings import ParallelLayout
-from ..client_sdk.config import RecordsEntry, TaskEntry, records_toml, toml_value
+from ..client_sdk.config import RecordsEntry, TaskEntry, format_records_toml, format_toml_value
 from ..client_sdk.enrolment import join
-from ..client_sdk.gossip.model_store import States
+from ..client_sdk.gossip.model_store import GossipStore
 from ..client_sdk.home import SiteHome
 from ..core.clock import SystemClock
 from ..errors import ConnectionFailed, FoedusError, RoundFailed
@@ -228,7 +228,7 @@ class LocalFederation:
         home = SiteHome(self.folder / site)
         records = RecordsEntry(entry=entry, parameters=dict(parameters or {}), person=person)
         with home.config.open("a") as file:
-            file.write(records_toml(records))
+            file.write(format_records_toml(records))
         with home.policy.open("a") as file:
             file.write(f"\n[analytics]\n{_lines(policy)}")
 
@@ -250,7 +250,7 @@ class LocalFederation:
         Raises:
             NotFound: it has none.
         """
-        return States(SiteHome(self.folder / site).gossip).model(run)
+        return GossipStore(SiteHome(self.folder / site).gossip).load_model(run)
 
     def _spawn(self, name: str, command: list[str]) -> None:
         environment = {**os.environ, "OMP_NUM_THREADS": "1", **self.environment}
@@ -283,4 +283,4 @@ def free_port() -> int:
 
 
 def _lines(values: Mapping[str, Any]) -> str:
-    return "".join(f"{key} = {toml_value(value)}\n" for key, value in values.items())
+    return "".join(f"{key} = {format_toml_value(value)}\n" for key, value in values.items())

@@ -16,7 +16,7 @@ with explain_imports():
     from torch.utils.data import Subset, TensorDataset
 
 from ..client_sdk.task import Measurement
-from ..client_sdk.tasks.torch_task import TorchTask, sized
+from ..client_sdk.tasks.torch_task import TorchTask, require_sized
 from ..client_sdk.training.trainer import Examples
 from ..errors import ConfigError
 from ..modelfile import Model
@@ -25,7 +25,7 @@ from .partitions.partitioners import Indices
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class SiteTransform:
     """How a site sees its examples, which are pairs of features and a label.
 
     Attributes:
@@ -40,7 +40,7 @@ class View:
 
     def of(self, examples: Examples) -> Examples:
         """The examples as they are seen, the same every time."""
-        if self == View(seed=self.seed):
+        if self == SiteTransform(seed=self.seed):
             return examples
         draw = torch.Generator().manual_seed(self.seed)
         seen = []
@@ -51,11 +51,11 @@ class View:
         return seen
 
 
-PLAIN = View()
+IDENTITY = SiteTransform()
 
 
-def parts_of(
-    task: TorchTask, sites: Mapping[str, Indices], views: Mapping[str, View] | None = None
+def split_task(
+    task: TorchTask, sites: Mapping[str, Indices], views: Mapping[str, SiteTransform] | None = None
 ) -> dict[str, TorchTask]:
     """The task of every site, which has the training examples with these indices.
 
@@ -65,11 +65,14 @@ def parts_of(
     Raises:
         ConfigError: there is no example with such an index.
     """
-    examples, measure = sized(task.train_data(), task.name), _Once(task)
+    examples, measure = require_sized(task.train_data(), task.name), _Once(task)
     views = views or {}
     return {
         name: _part(
-            task, views.get(name, PLAIN).of(_chosen(examples, name, indices)), measure, slice(number, None, len(sites))
+            task,
+            views.get(name, IDENTITY).of(_chosen(examples, name, indices)),
+            measure,
+            slice(number, None, len(sites)),
         )
         for number, (name, indices) in enumerate(sites.items())
     }
@@ -84,9 +87,9 @@ def _chosen(examples: Examples, site: str, indices: npt.ArrayLike) -> Examples:
     return Subset(examples, wanted_N.tolist())  # type: ignore[arg-type]
 
 
-def num_examples_of(task: TorchTask) -> int:
+def count_examples(task: TorchTask) -> int:
     """How many examples there are to share."""
-    return len(sized(task.train_data(), task.name))
+    return len(require_sized(task.train_data(), task.name))
 
 
 def labels_of(task: TorchTask) -> npt.NDArray[Any]:
@@ -95,7 +98,7 @@ def labels_of(task: TorchTask) -> npt.NDArray[Any]:
     Raises:
         ConfigError: that is no number.
     """
-    examples = sized(task.train_data(), task.name)
+    examples = require_sized(task.train_data(), task.name)
     if isinstance(examples, TensorDataset):
         return examples.tensors[-1].numpy()
     try:
@@ -107,7 +110,7 @@ def labels_of(task: TorchTask) -> npt.NDArray[Any]:
         ) from None
 
 
-def holdings_of(tasks: Mapping[str, TorchTask]) -> Holdings | None:
+def count_labels(tasks: Mapping[str, TorchTask]) -> Holdings | None:
     """Who holds which labels where each site has a task of its own; None if their examples have no label."""
     try:
         labels = [labels_of(task) for task in tasks.values()]

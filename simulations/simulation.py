@@ -12,14 +12,14 @@ from ..core import configuration
 from ..errors import ConfigError, RoundFailed
 from ..plan import AggregatorPlan, Cohort, LocalTraining, Plan
 from ..server.storage.records import RunState
-from ..server.validation import require_coherent
+from ..server.validation import validate_plan
 from .history import History, Round
-from .inprocess.loop import can_be_untimed, run_untimed
+from .inprocess.loop import can_run_untimed, run_untimed
 from .notices import attach_notices
 from .partitions import iid
-from .partitions.partitioners import Indices, numbered
-from .virtual.fleet import AT_ONCE, Fleet
-from .virtual.timed_run import TimedRun, num_bytes
+from .partitions.partitioners import Indices, name_sites
+from .virtual.fleet import INSTANT_FLEET, Fleet
+from .virtual.timed_run import TimedRun, count_bytes
 
 ONE_EPOCH = LocalTraining(epochs=1)
 
@@ -90,12 +90,12 @@ def run(plan: Plan, tasks: Mapping[str, Task], fleet: Fleet | None = None, *, ve
         ConfigError: the plan cannot be run, or not here.
         RoundFailed: the run failed.
     """
-    plan = planned_for(plan, tasks)
-    if fleet is None and can_be_untimed(plan):
+    plan = adapt_plan(plan, tasks)
+    if fleet is None and can_run_untimed(plan):
         return attach_notices(plan, run_untimed(plan, tasks, vectorised=vectorised))
     from .virtual.federation import run_in_time  # the whole server, which takes longer to import than small runs do
 
-    return attach_notices(plan, _told(run_in_time(plan, tasks, fleet or AT_ONCE, seed=plan.seed)))
+    return attach_notices(plan, _told(run_in_time(plan, tasks, fleet or INSTANT_FLEET, seed=plan.seed)))
 
 
 def _told(done: TimedRun) -> History:
@@ -105,7 +105,7 @@ def _told(done: TimedRun) -> History:
         Round(
             number=round.number,
             seconds=(round.finished or round.started) - done.run.created,
-            num_bytes=num_bytes(done.stints, until=round.finished or round.started),
+            num_bytes=count_bytes(done.stints, until=round.finished or round.started),
             metrics=round.evaluation_metrics,
         )
         for round in done.rounds
@@ -113,7 +113,7 @@ def _told(done: TimedRun) -> History:
     return History(rounds=tuple(rounds), model=done.model)
 
 
-def planned_for(plan: Plan, tasks: Mapping[str, Task]) -> Plan:
+def adapt_plan(plan: Plan, tasks: Mapping[str, Task]) -> Plan:
     """The plan for these sites: if it says nothing of its cohort, all of them take part in each round.
 
     Raises:
@@ -123,7 +123,7 @@ def planned_for(plan: Plan, tasks: Mapping[str, Task]) -> Plan:
     if "cohort" not in plan.model_fields_set:
         changes["cohort"] = Cohort(minimum=len(tasks))
     plan = plan.model_copy(update=changes)
-    require_coherent(plan)
+    validate_plan(plan)
     return plan
 
 
@@ -133,8 +133,8 @@ def _shared(task: Any, sites: int | Sequence[Indices] | Mapping[str, Indices] | 
             f"task {task.name!r} is one site's",
             hint="give the task of every site by its name, or a TorchTask and how many sites share its examples",
         )
-    from .parts import num_examples_of, parts_of
+    from .parts import count_examples, split_task
 
     if isinstance(sites, int):
-        sites = iid(num_examples_of(task), sites, np.random.default_rng(seed))
-    return parts_of(task, sites if isinstance(sites, Mapping) else numbered(sites))
+        sites = iid(count_examples(task), sites, np.random.default_rng(seed))
+    return split_task(task, sites if isinstance(sites, Mapping) else name_sites(sites))

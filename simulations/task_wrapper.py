@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from ..client_sdk.rounds.evaluation import require_per_example
-from ..client_sdk.task import LocalResult, Measurement, Task, Terms, TrainingJob, as_private
+from ..client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private
 from ..layout import Layout
 from ..modelfile import Model
 
 
 @dataclass(frozen=True, slots=True)
-class Altered:
+class TaskWrapper:
     """``task``, but for ``train``, which is asked for private training too."""
 
     task: Task
@@ -31,7 +31,7 @@ class Altered:
         """Its fresh model."""
         return self.task.initial(seed)
 
-    def private_terms(self, job: TrainingJob) -> Terms:
+    def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """What its privacy comes to."""
         return as_private(self.task).private_terms(job)
 

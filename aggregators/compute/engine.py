@@ -22,7 +22,7 @@ from ...layout import first_not_finite
 from ..decision import Closest, Combination, Coordinatewise, Middle, WeightedSum
 from .kernel import CHUNK_COLUMNS, Kernel
 from .kernel_compiled import best_kernel
-from .rows import FLOAT_BYTES, ArrayRows, Rows, chosen
+from .rows import FLOAT_BYTES, ArrayRows, Rows, select_rows
 from .sorting_network import Network, middle_network, sorting_network
 from .workers import Span, Threads, Workers
 
@@ -158,7 +158,7 @@ def squared_norms(
     return total_N
 
 
-def sampled_columns(rows: Rows, columns_S: npt.NDArray[np.int64]) -> ArrayRows:
+def gather_columns(rows: Rows, columns_S: npt.NDArray[np.int64]) -> ArrayRows:
     """Some columns of every row, in memory: N x S float32. ``columns_S`` is ascending."""
     sample_NS = np.empty((rows.num_rows, columns_S.size), np.float32)
     rooms = _rooms(rows, block_columns(rows.num_rows))
@@ -172,7 +172,9 @@ def sampled_columns(rows: Rows, columns_S: npt.NDArray[np.int64]) -> ArrayRows:
     return ArrayRows(sample_NS)
 
 
-def rows_not_finite(rows: Rows, *, workers: Workers | None = None, kernel: Kernel | None = None) -> tuple[int, ...]:
+def find_non_finite_rows(
+    rows: Rows, *, workers: Workers | None = None, kernel: Kernel | None = None
+) -> tuple[int, ...]:
     """The indices of the rows that hold NaN or an infinity, ascending."""
     columns = block_columns(rows.num_rows)
     look = _Finite(rows, kernel or best_kernel(), _rooms(rows, columns))
@@ -287,15 +289,15 @@ def _work(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | _Ranks]:
             if weights_N.shape != (rows.num_rows,) or not np.isfinite(weights_N).all():
                 raise InvalidUpdate(f"{rows.num_rows} updates need as many finite weights, got shape {weights_N.shape}")
             used = combination.used
-            return chosen(rows, used), _Sum(np.ascontiguousarray(weights_N[list(used)]))
+            return select_rows(rows, used), _Sum(np.ascontiguousarray(weights_N[list(used)]))
         case Coordinatewise(statistic, taken, mix_MN):
             if not taken:
                 raise InvalidUpdate("a coordinate rule needs at least one update")
             network = _network(statistic, len(taken))
             if mix_MN is None:
-                return chosen(rows, taken), _Ranks(statistic, network, None)
+                return select_rows(rows, taken), _Ranks(statistic, network, None)
             used = combination.used
-            return chosen(rows, used), _Ranks(statistic, network, mix_MN[np.ix_(taken, used)])
+            return select_rows(rows, used), _Ranks(statistic, network, mix_MN[np.ix_(taken, used)])
 
 
 def _network(statistic: Middle | Closest, num_lines: int) -> Network:

@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from ...core.files import read_exactly, storing
+from ...core.files import read_exactly, storage_errors
 from ...errors import Corrupt, InvalidUpdate
 
 FLOAT_BYTES = 4
@@ -183,7 +183,7 @@ class StackedRows:
 
 
 @dataclass(frozen=True, slots=True)
-class ChosenRows:
+class SelectedRows:
     """Some rows of a store, in the order given."""
 
     rows: Rows
@@ -236,7 +236,7 @@ class ScaledRows:
         ]
 
 
-def stacked(first: Rows, second: Rows) -> Rows:
+def stack_rows(first: Rows, second: Rows) -> Rows:
     """The rows of two stores as one.
 
     Raises:
@@ -247,14 +247,14 @@ def stacked(first: Rows, second: Rows) -> Rows:
     return StackedRows(first, second)
 
 
-def chosen(rows: Rows, indices: Sequence[int]) -> Rows:
+def select_rows(rows: Rows, indices: Sequence[int]) -> Rows:
     """Some rows of a store as a store of their own; files that hold none of them are not read."""
     wanted = tuple(indices)
     if wanted == tuple(range(rows.num_rows)):
         return rows
     if isinstance(rows, FileRows | MappedRows):
         return replace(rows, windows=tuple(rows.windows[index] for index in wanted))
-    return ChosenRows(rows, wanted)
+    return SelectedRows(rows, wanted)
 
 
 # What is mapped counts as the process's memory, so that it is kept small.
@@ -268,7 +268,7 @@ def _mapped(window: Window, start: int, stop: int, page_bytes: int) -> npt.NDArr
         return np.empty(0, np.float32)
     first, last = (window.offset_bytes + FLOAT_BYTES * column for column in (start, stop))
     begin, end = first // page_bytes * page_bytes, -(-last // page_bytes) * page_bytes
-    with storing(f"reading {window.path.name}"):
+    with storage_errors(f"reading {window.path.name}"):
         descriptor = os.open(window.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             size = os.fstat(descriptor).st_size

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from .means import started
-from .state import Link, Parcel, State, Values
+from .means import initialise_from_peers
+from .state import GossipMessage, GossipState, Link, Values
 from .topology import Graph
-from .weights import metropolis
+from .weights import metropolis_weights
 
 _MOST_IDLE = 16  # rounds after which a link is forgotten; most topologies come back to a neighbour sooner
 
@@ -32,18 +32,18 @@ class Choco:
     compression: float
     step_size: float
 
-    def outgoing(self, state: State, receiver: str) -> Parcel:
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:
         """What has changed most since the receiver last heard, or the whole model."""
         link = state.links.get(receiver)
         if link is None:
             return state.whole
         return _largest(state.values_D - link.mine_D, self.compression, link.exchanges)
 
-    def mix(self, state: State, received: Mapping[str, Parcel], delivered: Graph, me: str) -> State:
+    def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
         """As ``Mixing.mix``; ``state`` is the very one that was sent from."""
         if not state.ready:
-            return started(received)
-        weights = metropolis(delivered, me)
+            return initialise_from_peers(received)
+        weights = metropolis_weights(delivered, me)
         links = {name: replace(link, idle=link.idle + 1) for name, link in state.links.items()}
         heard: dict[str, Link] = {}
         for name in weights.keys() - {me}:
@@ -57,17 +57,17 @@ class Choco:
                 self.step_size * float(weights[name]) * np.subtract(link.theirs_D, link.mine_D, dtype=np.float64)
             )
         kept = {name: link for name, link in links.items() if link.idle <= _MOST_IDLE}
-        return State(pulled_D.astype(state.values_D.dtype), links=kept | heard)
+        return GossipState(pulled_D.astype(state.values_D.dtype), links=kept | heard)
 
 
-def _largest(change_D: Values, share: float, exchanges: int) -> Parcel:
+def _largest(change_D: Values, share: float, exchanges: int) -> GossipMessage:
     count = max(1, round(share * len(change_D)))
     chosen_D = np.zeros(len(change_D), np.bool_)
     chosen_D[np.argpartition(np.abs(change_D), -count)[-count:]] = True
-    return Parcel(change_D[chosen_D], chosen_D=chosen_D, exchanges=exchanges)
+    return GossipMessage(change_D[chosen_D], chosen_D=chosen_D, exchanges=exchanges)
 
 
-def _exchanged(link: Link | None, sent: Parcel, came: Parcel) -> Link | None:
+def _exchanged(link: Link | None, sent: GossipMessage, came: GossipMessage) -> Link | None:
     """What both know after two parcels have crossed; None where one of them did not know what the other built on."""
     alike = sent.exchanges == came.exchanges and (sent.chosen_D is None) == (came.chosen_D is None)
     if not alike or not came.ready or came.words_W is not None:
@@ -77,7 +77,7 @@ def _exchanged(link: Link | None, sent: Parcel, came: Parcel) -> Link | None:
     return Link(_moved(link.mine_D, sent), _moved(link.theirs_D, came), link.exchanges + 1)
 
 
-def _moved(known_D: Values, change: Parcel) -> Values:
+def _moved(known_D: Values, change: GossipMessage) -> Values:
     moved_D = known_D.copy()
     moved_D[change.chosen_D] += change.values_K
     return moved_D

@@ -8,16 +8,16 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from .means import drawn_to, started, whole_models
-from .state import Parcel, State, Values
+from .means import extract_models, initialise_from_peers, mix_with_neighbours
+from .state import GossipMessage, GossipState, Values
 from .topology import Graph
-from .weights import metropolis
+from .weights import metropolis_weights
 
 _BLOCK = 1 << 14  # values at a time, so that differences stay in the cache
 
 
 @dataclass(frozen=True, slots=True)
-class Clipped:
+class ClippedGossip:
     """x_i ← x_i + Σ_j W_ij (x_j - x_i) min(1, τ_i / ‖x_j - x_i‖) (ClippedGossip: He, Karimireddy & Jaggi 2022).
 
     ``clip`` is τ. Without it, τ_i is the distance of the farthest neighbour but ``liars`` of them, so that a liar pulls
@@ -28,23 +28,23 @@ class Clipped:
     clip: float | None = None
     liars: int = 1
 
-    def outgoing(self, state: State, receiver: str) -> Parcel:  # noqa: ARG002 (the same for everybody)
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
         """The whole model."""
         return state.whole
 
-    def mix(self, state: State, received: Mapping[str, Parcel], delivered: Graph, me: str) -> State:
+    def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
         """As ``Mixing.mix``."""
         if not state.ready:
-            return started(received)
-        weights = metropolis(delivered, me)
-        models = {name: model_D for name, model_D in whole_models(received).items() if name in weights}
+            return initialise_from_peers(received)
+        weights = metropolis_weights(delivered, me)
+        models = {name: model_D for name, model_D in extract_models(received).items() if name in weights}
         distances = {name: _distance(model_D, state.values_D) for name, model_D in models.items()}
         clip = self._radius(list(distances.values()))
         pulls = {
             name: float(weights[name]) * min(1.0, clip / distance if distance else 1.0)
             for name, distance in distances.items()
         }
-        return replace(state, values_D=drawn_to(state.values_D, me, models, pulls))
+        return replace(state, values_D=mix_with_neighbours(state.values_D, me, models, pulls))
 
     def _radius(self, distances: list[float]) -> float:
         if self.clip is not None:

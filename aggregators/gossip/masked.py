@@ -9,7 +9,7 @@ from typing import Protocol
 
 import numpy as np
 
-from .state import JOINING, Parcel, State, Values, Words
+from .state import JOINING, GossipMessage, GossipState, Values, Words
 from .topology import Graph
 
 
@@ -21,17 +21,17 @@ class Masks(Protocol):
         """Whose models are summed: all of a clique who have one."""
         ...
 
-    def masked(self, values_D: Values) -> Words:
+    def mask(self, values_D: Values) -> Words:
         """A member's model, hidden."""
         ...
 
-    def opened(self, rows: Iterable[Words]) -> Values | None:
+    def unmask_mean(self, rows: Iterable[Words]) -> Values | None:
         """The mean, from the words of every member; None where these do not belong together."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class Masked:
+class MaskedGossip:
     """x_i ← the mean of a clique, each of whose members sends all others its model under masks.
 
     A clique averages as a whole or not at all: if one delivery between two of its members is missing, all keep the
@@ -41,13 +41,13 @@ class Masked:
 
     masks: Masks | None
 
-    def outgoing(self, state: State, receiver: str) -> Parcel:  # noqa: ARG002 (the same for everybody)
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
         """The model under masks."""
         if not state.ready or self.masks is None:
             return JOINING.whole
-        return Parcel(np.empty(0, np.float32), words_W=self.masks.masked(state.values_D))
+        return GossipMessage(np.empty(0, np.float32), words_W=self.masks.mask(state.values_D))
 
-    def mix(self, state: State, received: Mapping[str, Parcel], delivered: Graph, me: str) -> State:
+    def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
         """As ``Mixing.mix``."""
         if self.masks is None:
             return state
@@ -57,5 +57,5 @@ class Masked:
             return state
         sent = {**received, me: self.outgoing(state, me)} if me in members else received
         rows = [words_W for member in sorted(members) if (words_W := sent[member].words_W) is not None]
-        mean_D = self.masks.opened(rows) if len(rows) == len(members) else None
+        mean_D = self.masks.unmask_mean(rows) if len(rows) == len(members) else None
         return state if mean_D is None else replace(state, values_D=mean_D, weight=1.0)

@@ -12,7 +12,7 @@ import numpy as np
 
 from ..compute.kernel_compiled import best_kernel
 from ..compute.kernel_numpy import NumpyKernel
-from .state import JOINING, Parcel, State, Values
+from .state import JOINING, GossipMessage, GossipState, Values
 
 
 def mean(models: Mapping[str, Values], weights: Mapping[str, float | Fraction]) -> Values:
@@ -24,29 +24,31 @@ def mean(models: Mapping[str, Values], weights: Mapping[str, float | Fraction]) 
     return mean_D
 
 
-def drawn_to(own_D: Values, me: str, models: Mapping[str, Values], weights: Mapping[str, float | Fraction]) -> Values:
+def mix_with_neighbours(
+    own_D: Values, me: str, models: Mapping[str, Values], weights: Mapping[str, float | Fraction]
+) -> Values:
     """(1 - Σ w_j) x_i + Σ w_j x_j: whatever the others do not weigh, ``me`` does."""
     others = {name: weights[name] for name in models}
     return mean({**models, me: own_D}, {**others, me: 1 - sum(others.values(), Fraction())})
 
 
-def whole_models(received: Mapping[str, Parcel]) -> dict[str, Values]:
+def extract_models(received: Mapping[str, GossipMessage]) -> dict[str, Values]:
     """The models that came whole, by sender: nothing of who has none, nor of who sends something else."""
     return {name: parcel.values_K for name, parcel in received.items() if parcel.whole}
 
 
-def united(parcels: Mapping[str, Parcel]) -> Values:
+def merge_models(parcels: Mapping[str, GossipMessage]) -> Values:
     """The exact mean of all models, Σ w_i x_i / Σ w_i, with which a run ends.
 
     Args:
         parcels: each site's whole model (``State.whole``), by name; at least one that is ready.
     """
-    models = whole_models(parcels)
+    models = extract_models(parcels)
     total = sum(Fraction(parcels[name].weight) for name in models)
     return mean(models, {name: Fraction(parcels[name].weight) / total for name in models})
 
 
-def started(received: Mapping[str, Parcel]) -> State:
+def initialise_from_peers(received: Mapping[str, GossipMessage]) -> GossipState:
     """Where somebody begins who had no model: the mean of the whole ones that came, or still nowhere."""
-    models = whole_models(received)
-    return State(mean(models, dict.fromkeys(models, Fraction(1, len(models))))) if models else JOINING
+    models = extract_models(received)
+    return GossipState(mean(models, dict.fromkeys(models, Fraction(1, len(models))))) if models else JOINING

@@ -20,12 +20,12 @@ Words: TypeAlias = npt.NDArray[np.unsignedinteger[Any]]
 Arrays: TypeAlias = Mapping[str, npt.NDArray[Any]]
 
 # A site that is heard and hears nobody halves its weight each time. Once nobody takes it any more, it keeps the rest.
-LEAST_WEIGHT: Final = 2.0**-32
-LARGEST_WEIGHT: Final = 2.0**32  # all sites together have theirs; sums of larger ones might overflow
+MIN_WEIGHT: Final = 2.0**-32
+MAX_WEIGHT: Final = 2.0**32  # all sites together have theirs; sums of larger ones might overflow
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Parcel:
+class GossipMessage:
     """What one site sends to another in a round.
 
     Attributes:
@@ -62,7 +62,7 @@ class Parcel:
         return found
 
     @staticmethod
-    def of(arrays: Arrays, num_values: int) -> Parcel:
+    def from_arrays(arrays: Arrays, num_values: int) -> GossipMessage:
         """Read what ``arrays`` gave, from a sender that may send anything.
 
         Args:
@@ -87,9 +87,9 @@ class Parcel:
             raise InvalidUpdate(f"the parcel has {len(values_K)} values, expected {num_sent}")
         if first_not_finite(values_K) is not None or exchanges < 0:
             raise InvalidUpdate("the parcel holds a value that is not finite, or a count below 0")
-        if weight and not LEAST_WEIGHT <= weight <= LARGEST_WEIGHT:
+        if weight and not MIN_WEIGHT <= weight <= MAX_WEIGHT:
             raise InvalidUpdate(f"the parcel has weight {weight:.3g}, expected 0 or 2^-32 to 2^32")
-        return Parcel(values_K, weight, chosen_D, exchanges, words_W)
+        return GossipMessage(values_K, weight, chosen_D, exchanges, words_W)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -110,7 +110,7 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class State:
+class GossipState:
     """A site's part in a gossip run between two rounds.
 
     Attributes:
@@ -129,11 +129,11 @@ class State:
         return self.weight > 0
 
     @property
-    def whole(self) -> Parcel:
+    def whole(self) -> GossipMessage:
         """All of the model."""
-        return Parcel(self.values_D, self.weight)
+        return GossipMessage(self.values_D, self.weight)
 
-    def trained(self, values_D: Values) -> State:
+    def apply_training(self, values_D: Values) -> GossipState:
         """After local training made ``values_D`` of the model.
 
         What training adds counts the same from every site, so that a model of weight w moves by 1/w of it
@@ -152,17 +152,17 @@ class State:
         return found
 
     @staticmethod
-    def of(arrays: Arrays) -> State:
+    def from_arrays(arrays: Arrays) -> GossipState:
         """Read what ``arrays`` gave."""
         names = [key.removeprefix("counts/") for key in arrays if key.startswith("counts/")]
         links = {
             name: Link(arrays[f"mine/{name}"], arrays[f"theirs/{name}"], *arrays[f"counts/{name}"].tolist())
             for name in names
         }
-        return State(arrays["values"], float(arrays["weight"][0]), links)
+        return GossipState(arrays["values"], float(arrays["weight"][0]), links)
 
 
-JOINING = State(np.empty(0, np.float32), weight=0.0)  # who has no model yet
+JOINING = GossipState(np.empty(0, np.float32), weight=0.0)  # who has no model yet
 
 
 def _part(arrays: Arrays, name: str, dtype: type[np.generic], length: int | None = None) -> npt.NDArray[Any]:

@@ -19,7 +19,7 @@ from ...plan import Gossip
 Graph: TypeAlias = frozenset[tuple[str, str]]  # (sender, receiver)
 
 
-def planned(settings: Gossip, members: Collection[str], seed: int, round: int) -> Graph:
+def build_graph(settings: Gossip, members: Collection[str], seed: int, round: int) -> Graph:
     """The deliveries of a round, counted from 1; nobody sends to itself, and a lone member to nobody.
 
     All topologies but "random-peer" and "cyclic" send both ways: what mixes by mutual deliveries loses
@@ -44,14 +44,14 @@ def planned(settings: Gossip, members: Collection[str], seed: int, round: int) -
             return frozenset(permutations(names, 2))
         case "groups":
             return frozenset(
-                pair for group in groups(names, settings.group_size, round) for pair in permutations(group, 2)
+                pair for group in form_groups(names, settings.group_size, round) for pair in permutations(group, 2)
             )
         case "edges":
             return _both_ways((one, other) for one, other in settings.edges if {one, other} <= set(names))
         case "leader":
             return frozenset()  # who leads is settled when all have trained, and again if that one is lost
         case "cyclic":
-            return frozenset((name, visited(names, seed, round + 1)) for name in names) - {
+            return frozenset((name, choose_cyclic_site(names, seed, round + 1)) for name in names) - {
                 (name, name) for name in names
             }
 
@@ -67,7 +67,7 @@ def senders(graph: Graph, receiver: str) -> frozenset[str]:
 
 
 @lru_cache(maxsize=8)  # in a simulation a thousand members ask it of the same graph
-def mutual(graph: Graph) -> Mapping[str, frozenset[str]]:
+def mutual_neighbours(graph: Graph) -> Mapping[str, frozenset[str]]:
     """Whom each member hears that it sends to, if there is anybody."""
     return _by_sender(graph & _reversed(graph))
 
@@ -85,18 +85,18 @@ def _reversed(graph: Graph) -> Graph:
     return frozenset((receiver, sender) for sender, receiver in graph)
 
 
-def leader(members: Collection[str], seed: int, round: int, attempt: int = 1) -> str:
+def elect_leader(members: Collection[str], seed: int, round: int, attempt: int = 1) -> str:
     """The member whose name has the largest hash: another one each round, and for each attempt at it."""
     return max(members, key=_hashed(f"leader/{seed}/{round}/{attempt}"))
 
 
-def visited(members: Collection[str], seed: int, round: int) -> str:
+def choose_cyclic_site(members: Collection[str], seed: int, round: int) -> str:
     """Whose turn a round is in cyclic weight transfer: everybody's in a cycle, each time in another order."""
     visits = round - 1
     return _shuffled(members, f"cycle/{seed}/{visits // len(members)}")[visits % len(members)]
 
 
-def groups(members: Collection[str], group_size: int, round: int) -> tuple[tuple[str, ...], ...]:
+def form_groups(members: Collection[str], group_size: int, round: int) -> tuple[tuple[str, ...], ...]:
     """Groups of M members or a few more, which average among themselves (Moshpit SGD: Ryabinin et al. 2021).
 
     Members fill a grid of d axes with M places each, and each round averages along the next axis: M^d members have

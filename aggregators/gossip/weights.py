@@ -12,10 +12,10 @@ from fractions import Fraction
 import numpy as np
 import numpy.typing as npt
 
-from .topology import Graph, mutual, receivers, senders
+from .topology import Graph, mutual_neighbours, receivers, senders
 
 
-def metropolis(delivered: Graph, me: str) -> dict[str, Fraction]:
+def metropolis_weights(delivered: Graph, me: str) -> dict[str, Fraction]:
     """W_ij = 1 / (1 + max(d_i, d_j)) over deliveries that went both ways, and W_ii = 1 - Σ (Xiao, Boyd & Lall 2005).
 
     W is symmetric and doubly stochastic, exactly, whatever was lost: the mean of all stays what it was.
@@ -23,13 +23,13 @@ def metropolis(delivered: Graph, me: str) -> dict[str, Fraction]:
     Returns:
         the row of ``me``, itself among them.
     """
-    linked = mutual(delivered)
+    linked = mutual_neighbours(delivered)
     mine = linked.get(me, frozenset())
     row = {other: Fraction(1, 1 + max(len(mine), len(linked[other]))) for other in mine}
     return row | {me: 1 - sum(row.values(), Fraction())}
 
 
-def pushed(delivered: Graph, me: str, left: Collection[str] = ()) -> dict[str, Fraction]:
+def push_sum_weights(delivered: Graph, me: str, left: Collection[str] = ()) -> dict[str, Fraction]:
     """What ``me`` gets of each one's mass, its own among it: a sender keeps as much as each of its receivers gets.
 
     Those who have ``left`` keep nothing. Column-stochastic, exactly: Σ over the receivers of a sender is 1 whatever was
@@ -62,6 +62,6 @@ def _matrix(graph: Graph, names: Sequence[str]) -> npt.NDArray[np.float64]:
     places = {name: place for place, name in enumerate(names)}
     weights_NN = np.zeros((len(names), len(names)))
     for name, place in places.items():
-        for other, weight in metropolis(graph, name).items():
+        for other, weight in metropolis_weights(graph, name).items():
             weights_NN[place, places[other]] = weight
     return weights_NN

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import ConfigError
-from ..decision import Closest, Coordinatewise, Decision, mean_of
+from ..decision import Closest, Coordinatewise, Decision, decide_mean
 from ..geometry import Geometry
 from ..protocols import Reference, require_count, require_updates
 from .krum import krum_scores
@@ -132,7 +132,7 @@ class BulyanSelection:
         for _ in range(self.num_selected(n)):
             scores = krum_scores(geometry.squared_NN[np.ix_(left, left)], max(1, len(left) - self.f - 2))
             chosen.append(left.pop(int(np.argmin(scores))))
-        return mean_of(chosen, krum_scores(geometry.squared_NN, n - self.f - 2))
+        return decide_mean(chosen, krum_scores(geometry.squared_NN, n - self.f - 2))
 
 
 def _require_parameters(f: int, selections: str) -> None:

@@ -11,8 +11,8 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from ..decision import Decision, weighed
-from ..geometry import REACH, Geometry, within_reach
+from ..decision import Decision, decide_weighted_sum
+from ..geometry import MAX_DISTANCE_RATIO, Geometry, clip_to_radius
 from ..protocols import Reference, require_count, require_positive, require_updates
 
 
@@ -64,7 +64,7 @@ class CenteredClipping:
         n = geometry.num_updates
         self.require(n)
         used = [*range(n), n if geometry.num_references else -1]
-        points = within_reach(geometry.squared_PP[np.ix_(used, used)], n, REACH * self.clip)
+        points = clip_to_radius(geometry.squared_PP[np.ix_(used, used)], n, MAX_DISTANCE_RATIO * self.clip)
         weights_P = np.append(np.zeros(n), 1.0)
         for _ in range(self.iterations):
             distances_N = np.sqrt(points.squared_distances(weights_P)[:n])
@@ -74,5 +74,5 @@ class CenteredClipping:
         distances_N = np.sqrt(points.squared_distances(weights_P)[:n])
         from_start_N = np.sqrt(geometry.squared_PP[used[-1], :n])
         scores_N = np.where(points.factors_P[:n] < 1, from_start_N, distances_N)
-        weights_P = points.given_back(weights_P)
-        return weighed(weights_P if geometry.num_references else weights_P[:n], scores_N)
+        weights_P = points.to_original_weights(weights_P)
+        return decide_weighted_sum(weights_P if geometry.num_references else weights_P[:n], scores_N)

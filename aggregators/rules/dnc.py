@@ -13,7 +13,7 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from ..decision import Decision, mean_of
+from ..decision import Decision, decide_mean
 from ..geometry import Geometry
 from ..protocols import Reference, require_count, require_positive, require_updates
 
@@ -83,7 +83,7 @@ class DivideAndConquer:
         left_SN = np.argsort(scores_SN, axis=1, kind="stable")[:, : n - self.num_dropped]
         times_left_N = np.bincount(left_SN.ravel(), minlength=n)
         chosen = np.flatnonzero(times_left_N == times_left_N.max())
-        return mean_of(chosen.tolist(), scores_SN.mean(axis=0))
+        return decide_mean(chosen.tolist(), scores_SN.mean(axis=0))
 
 
 def outlier_scores(squared_NN: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import InvalidUpdate
-from ..decision import Decision, weighed
+from ..decision import Decision, decide_weighted_sum
 from ..geometry import Geometry, cosines
 from ..protocols import Reference, require_count, require_updates
 
@@ -68,4 +68,4 @@ class FLTrust:
         weights_N = np.zeros(n)
         lengths = geometry.norms_N[trusted_N]
         weights_N[trusted_N] = trust_N[trusted_N] / trust_N.sum() * np.sqrt(geometry.squared_PP[n, -1]) / lengths
-        return weighed(weights_N, 1 - trust_N)
+        return decide_weighted_sum(weights_N, 1 - trust_N)

@@ -11,12 +11,12 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from ..decision import Decision, weighed
+from ..decision import Decision, decide_weighted_sum
 from ..geometry import Geometry, cosines
 from ..protocols import Reference, require_count, require_updates
 
 EPSILON = 1e-5  # the authors' code adds it to what is divided by and to what the logarithm is of
-ALIKE = 1e-6  # 1 - cosine is no better than this where distances are sums of float32 squares
+COSINE_TOLERANCE = 1e-6  # 1 - cosine is no better than this where distances are sums of float32 squares
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,10 +70,10 @@ class FoolsGold:
         pardoned_NN = alike_NN * np.minimum(1, most_N[:, None] / most_N[None, :])
         apart_N = np.clip(1 - pardoned_NN.max(axis=1), 0, 1)
         apart_N[np.isinf(geometry.norms_N)] = 0  # too long to have a direction: nothing says that it is not alike
-        if apart_N.max() < ALIKE:
+        if apart_N.max() < COSINE_TOLERANCE:
             weights_N = np.ones(n)
         else:
             apart_N /= apart_N.max()
             with np.errstate(divide="ignore"):  # 1 becomes infinity, and that 1
                 weights_N = np.clip(np.log(apart_N / (1 - apart_N) + EPSILON) + 0.5, 0, 1)
-        return weighed(weights_N / weights_N.sum(), 1 - weights_N)
+        return decide_weighted_sum(weights_N / weights_N.sum(), 1 - weights_N)

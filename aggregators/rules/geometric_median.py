@@ -13,8 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import ConfigError
-from ..decision import Decision, weighed
-from ..geometry import REACH, Geometry, within_reach
+from ..decision import Decision, decide_weighted_sum
+from ..geometry import MAX_DISTANCE_RATIO, Geometry, clip_to_radius
 from ..protocols import Reference, require_count, require_positive, require_updates
 
 
@@ -76,8 +76,8 @@ class GeometricMedian:
         weights_N = np.zeros_like(shares_N)
         weights_N[centre] = 1
         if scale == 0 or math.isinf(scale):  # infinite: no majority lies together, there is no median to look for
-            return weighed(weights_N, from_centre_N)
-        points = within_reach(squared_NN, centre, REACH * scale)
+            return decide_weighted_sum(weights_N, from_centre_N)
+        points = clip_to_radius(squared_NN, centre, MAX_DISTANCE_RATIO * scale)
         pulls_N = shares_N * np.minimum(1, scale / np.maximum(from_centre_N, scale))
         weights_N = pulls_N + (1 - pulls_N.sum()) * weights_N
         for _ in range(self.iterations):
@@ -85,7 +85,7 @@ class GeometricMedian:
             weights_N = weiszfeld_step(distances_N, shares_N, self.smoothing * scale)
         distances_N = np.sqrt(points.squared_distances(weights_N))
         scores_N = np.where(points.factors_P < 1, from_centre_N, distances_N)
-        return weighed(points.given_back(weights_N), scores_N)
+        return decide_weighted_sum(points.to_original_weights(weights_N), scores_N)
 
 
 def weiszfeld_step(

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import TooFewExamples
-from ..decision import Decision, mean_of, weighed
+from ..decision import Decision, decide_mean, decide_weighted_sum
 from ..geometry import Geometry
 from ..protocols import Reference, require_count, require_updates
 
@@ -55,7 +55,7 @@ class Krum:
         """
         self.require(geometry.num_updates)
         scores_N = krum_scores(geometry.squared_NN, geometry.num_updates - self.f - 2)
-        return mean_of([int(np.argmin(scores_N))], scores_N)
+        return decide_mean([int(np.argmin(scores_N))], scores_N)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class MultiKrum:
             )
         weights_N = np.zeros(n)
         weights_N[chosen] = shares_N[chosen] / shares_N[chosen].sum()
-        return weighed(weights_N, scores_N)
+        return decide_weighted_sum(weights_N, scores_N)
 
 
 def krum_scores(squared_NN: npt.NDArray[np.float64], neighbours: int) -> npt.NDArray[np.float64]:

@@ -11,7 +11,7 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from ..decision import Decision, mean_of
+from ..decision import Decision, decide_mean
 from ..geometry import Geometry
 from ..protocols import Reference, require_count, require_updates
 
@@ -58,11 +58,11 @@ class MinimumDiameter:
         """
         self.require(geometry.num_updates)
         squared_NN = geometry.squared_NN
-        chosen = least_diameter(squared_NN, geometry.num_updates - self.f)
-        return mean_of(chosen, np.sqrt(squared_NN[:, chosen].max(axis=1)))
+        chosen = find_min_diameter_subset(squared_NN, geometry.num_updates - self.f)
+        return decide_mean(chosen, np.sqrt(squared_NN[:, chosen].max(axis=1)))
 
 
-def least_diameter(squared_NN: npt.NDArray[np.float64], count: int) -> list[int]:
+def find_min_diameter_subset(squared_NN: npt.NDArray[np.float64], count: int) -> list[int]:
     """The ``count`` points of least diameter, ascending; of several such sets, the first by index."""
     every = (1 << len(squared_NN)) - 1
     thresholds = np.unique(squared_NN)

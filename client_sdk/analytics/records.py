@@ -35,7 +35,7 @@ class Records:
     columns: Mapping[str, Values] = field(repr=False)
     people_R: Values | None = field(default=None, repr=False)
 
-    def counted(self, query: Query) -> Integers:
+    def compute_counters(self, query: Query) -> Integers:
         """What this site adds to the sum of a query: K counters, int64.
 
         Raises:

@@ -17,17 +17,17 @@ from ...errors import FoedusError, SiteVeto, TaskFailed
 from ...privacy.analytics.answer import Integers
 from ...privacy.analytics.counters import num_records
 from ...privacy.analytics.query import Query
-from ...privacy.analytics.sessions import cost, local
+from ...privacy.analytics.sessions import build_query_event, describe_local_query
 from ...privacy.secagg.client.state import Step
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.bounds import printable
 from ...protos.messages import Question, Refusal, Release, SecureMessage, SiteMessage, Work
 from ..config import RecordsEntry
 from ..home import SiteHome
-from ..policy import Policy, within
-from ..rounds.budget import Accounts
+from ..policy import Policy, is_within_hours
+from ..rounds.budget import PrivacyBudgets
 from ..rounds.task_thread import run_task_code
-from ..secagg.client import Sums
+from ..secagg.client import SecAggClient
 from ..secagg.evaluation import mask_metrics
 from .records import read_records
 
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Questions:
+class QueryResponder:
     """Answers each question beside whatever the site is doing.
 
     Args:
@@ -48,26 +48,26 @@ class Questions:
 
     home: SiteHome
     records: RecordsEntry | None
-    sums: Sums
-    accounts: Accounts
-    say: Callable[[SiteMessage], None]
+    sums: SecAggClient
+    accounts: PrivacyBudgets
+    send: Callable[[SiteMessage], None]
     _answering: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
     _counted: dict[Work, tuple[Query, Integers]] = field(default_factory=dict)
 
     def ask(self, question: Question) -> None:
         """Take a question; when it comes again, for another attempt perhaps, what was counted is used again."""
-        self.call_off(question.work)
+        self.cancel(question.work)
         self.sums.announce(question)
         self._answering[question.work] = asyncio.create_task(self._answer(question))
 
-    def call_off(self, work: Work) -> None:
+    def cancel(self, work: Work) -> None:
         """Stop answering."""
         if (task := self._answering.pop(work, None)) is not None:
             task.cancel()
 
     def release(self, release: Release) -> None:
         """The server has no more use for an answer."""
-        self.call_off(release.work)
+        self.cancel(release.work)
         self._counted.pop(release.work, None)
         # A released evaluation has no further attempt, so its state is erased like that of an earlier round.
         self.sums.forget(release.work.run, release.work.round + bool(release.work.pooled_evaluation))
@@ -75,14 +75,14 @@ class Questions:
     def interrupt(self) -> None:
         """Stop everything, for shutting down."""
         for work in list(self._answering):
-            self.call_off(work)
+            self.cancel(work)
 
     async def _answer(self, question: Question) -> None:
         work = question.work
         try:
             step = await (mask_metrics(self.sums, question) if work.pooled_evaluation else self._mask(question))
             if step.reply is not None and step.words is not None:
-                self.say(SecureMessage(work, step.reply, step.words.tobytes()))
+                self.send(SecureMessage(work, step.reply, step.words.tobytes()))
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
             self._refuse(work, error.code, str(error), error.__cause__)
         except Exception as error:  # noqa: BLE001  (the site's own code may raise anything)
@@ -90,8 +90,8 @@ class Questions:
 
     async def _mask(self, question: Question) -> Step:
         query, counters_K = await self._count(question)
-        await self.sums.expect(question, local(query), query)
-        return await self.sums.masked(question, lambda session: self._charged(session, query, counters_K))
+        await self.sums.expect(question, describe_local_query(query), query)
+        return await self.sums.mask(question, lambda session: self._charged(session, query, counters_K))
 
     async def _count(self, question: Question) -> tuple[Query, Integers]:
         query = validate_json(Query, question.query_json, "the query")
@@ -102,7 +102,7 @@ class Questions:
         if self.records is None:
             raise SiteVeto("this site has no records to be asked about", hint="name them in site.toml under [records]")
         records = await run_task_code(read_records, self.records, self.home.path)
-        counters_K = await run_task_code(records.counted, query)
+        counters_K = await run_task_code(records.compute_counters, query)
         policy.analytics.require_records(query, num_records(query, counters_K))
         self._counted[question.work] = query, counters_K
         log_event(log, "query_counted", work=str(question.work), name=query.name, counters=len(counters_K))
@@ -114,7 +114,7 @@ class Questions:
         Raises:
             BudgetExhausted: it costs too much.
         """
-        store, event = self.sums.store, cost(query, session)
+        store, event = self.sums.store, build_query_event(query, session)
         load(Policy, self.home.policy).analytics.require_budget(query, [*store.spent(beside=session.sid), event])
         self.accounts.charge_answer(session, event)
         store.spend(session.sid, event)
@@ -123,7 +123,7 @@ class Questions:
     def _refuse(self, work: Work, code: str, reason: str, cause: BaseException | None) -> None:
         reason = printable(reason)
         log_event(log, "query_refused", logging.WARNING, cause, work=str(work), code=code, reason=reason)
-        self.say(Refusal(work, code, reason))
+        self.send(Refusal(work, code, reason))
 
 
 def require_allowed(policy: Policy, query: Query, cohort_size: int, local_time: time) -> None:
@@ -133,7 +133,7 @@ def require_allowed(policy: Policy, query: Query, cohort_size: int, local_time: 
         SiteVeto: with the first condition of the policy that does not hold.
     """
     policy.analytics.require(query)
-    if policy.hours is not None and not within(policy.hours, local_time):
+    if policy.hours is not None and not is_within_hours(policy.hours, local_time):
         raise SiteVeto(f"it is {local_time:%H:%M} at the site, which works {policy.hours} only")
     if cohort_size < policy.smallest_cohort:
         raise SiteVeto(f"{cohort_size} sites are asked, the site's policy demands at least {policy.smallest_cohort}")

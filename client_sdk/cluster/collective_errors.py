@@ -8,17 +8,17 @@ from typing import TypeVar, cast
 import torch
 import torch.distributed as dist
 
-from ...core.files import storing
+from ...core.files import storage_errors
 from ...errors import FoedusError, StoreError
 
 T = TypeVar("T")
 
 
-class CalledOff(Exception):
+class JobCancelled(Exception):
     """Raised on all ranks where work ends without a result, as some rank was asked to stop."""
 
 
-def go_on(asked_to_stop: bool) -> None:
+def check_cancelled(asked_to_stop: bool) -> None:
     """Return on every rank if none was asked to stop. A collective, on the host.
 
     Raises:
@@ -27,10 +27,10 @@ def go_on(asked_to_stop: bool) -> None:
     asked = torch.tensor(float(asked_to_stop))
     dist.all_reduce(asked)
     if asked:
-        raise CalledOff
+        raise JobCancelled
 
 
-def agree(error: FoedusError | None, group: dist.ProcessGroup | None = None) -> None:
+def raise_on_all_ranks(error: FoedusError | None, group: dist.ProcessGroup | None = None) -> None:
     """Return on every rank if none brings an error, else raise the lowest rank's error on all of them.
 
     A collective over ``group`` (all ranks by default).
@@ -45,7 +45,7 @@ def agree(error: FoedusError | None, group: dist.ProcessGroup | None = None) -> 
             raise found
 
 
-def together(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
+def run_on_all_ranks(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
     """Do something on every rank. A collective.
 
     Raises:
@@ -55,23 +55,23 @@ def together(action: Callable[[], T], doing: str, group: dist.ProcessGroup | Non
     result: T | None = None
     error: FoedusError | None = None
     try:
-        with storing(doing):
+        with storage_errors(doing):
             result = action()
     except FoedusError as wrong:
         error = wrong
     except Exception as wrong:  # noqa: BLE001  (whatever a library raises; the other ranks are waiting)
         error = StoreError(f"{doing}: {type(wrong).__name__}: {wrong}")
-    agree(error, group)
+    raise_on_all_ranks(error, group)
     return cast("T", result)
 
 
-def from_rank_0(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
+def run_on_rank_0(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
     """Do something on rank 0, and give what comes of it to every rank. A collective.
 
     Raises:
         FoedusError: as ``together``.
     """
     first = dist.get_rank(group) == 0
-    result = [together(action if first else lambda: cast("T", None), doing, group)]
+    result = [run_on_all_ranks(action if first else lambda: cast("T", None), doing, group)]
     dist.broadcast_object_list(result, src=0, group=group)
     return result[0]

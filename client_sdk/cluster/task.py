@@ -9,22 +9,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from ...core.files import private_folder, storing, write_private
+from ...core.files import private_folder, storage_errors, write_private
 from ...errors import ConfigError
 from ...layout import Layout
 from ...modelfile import Model, write_model
 from ...plan import LocalTraining
-from ..cluster_settings import ClusterSettings, ParallelLayout, private_settings, require_private
+from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
-from ..dpsgd.calibration import settled
+from ..dpsgd.calibration import resolve_privacy
 from ..home import SiteHome
-from ..task import LocalResult, Measurement, Task, Terms, TrainingJob, never, no_check
+from ..task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, never_stop, no_check
 from ..tasks.torch_task import TorchTask
 from ..training.trainer import Examples
-from .collective_errors import CalledOff
-from .elastic.job_folder import ClusterJob, JobFolder, LocalJob, Result, job_folder
+from .collective_errors import JobCancelled
+from .elastic.job_folder import ClusterJob, JobFolder, JobResult, LocalJob, job_folder
 from .elastic.launch import launch
-from .elastic.scheduler import allocation, settings_here
+from .elastic.scheduler import apply_allocation, detect_allocation
 from .jobs.auto_layout import choose_layout
 from .jobs.site_task import SiteTask
 from .model.micro_batches import micro_batch_size
@@ -91,13 +91,13 @@ class ClusterTask:
             return self.task.train(received, job)
         return self._trained(received, job, None)
 
-    def private_terms(self, job: TrainingJob) -> Terms:
+    def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """As ``TorchTask.private_terms``.
 
         Raises:
             ConfigError: likewise; or DP-SGD cannot train in the layout.
         """
-        require_private(ParallelLayout() if self.parallel == "auto" else self.parallel, self.settings)
+        validate_dpsgd_layout(ParallelLayout() if self.parallel == "auto" else self.parallel, self.settings)
         return self.task.private_terms(job)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
@@ -116,7 +116,7 @@ class ClusterTask:
         """As ``TorchTask.fingerprint_split``; in this process."""
         return self.task.fingerprint_split(check)
 
-    def _trained(self, received: Model, job: TrainingJob, terms: Terms | None) -> LocalResult:
+    def _trained(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
         """By DP-SGD, if there are ``terms``."""
         received.layout.require(self.layout(), f"task {self.name!r}")
         measured = 0  # blocks, which are progress too
@@ -126,11 +126,11 @@ class ClusterTask:
             measured = max(measured, blocks)
             job.report(measured)
             if job.should_stop():
-                raise CalledOff
+                raise JobCancelled
 
         try:
             parallel, settings = self._settled(job.training, report_measuring, private=terms is not None)
-        except CalledOff:
+        except JobCancelled:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         # The same micro-batches, and so the same numbers, also when fewer ranks are left.
         size = micro_batch_size(settings, parallel, job.training.batch_size)
@@ -146,7 +146,7 @@ class ClusterTask:
                 settings=settings,
                 checkpoints=checkpoints,
                 training=job.training,
-                privacy=settled(terms) if terms else None,
+                privacy=resolve_privacy(terms) if terms else None,
                 seed=job.seed,
                 run=job.run,
                 round=job.round,
@@ -195,14 +195,14 @@ class ClusterTask:
                 layout=parallel,
                 settings=settings,
             )
-            result = self._launched(asked, folder, report, never)
+            result = self._launched(asked, folder, report, never_stop)
         if result is None:
             raise AssertionError("an evaluation that nobody stops ends with a result")
         return Measurement(num_examples=result.num_examples, metrics=result.metrics)
 
     def _launched(
         self, job: ClusterJob, folder: JobFolder, report: Callable[[int], None], should_stop: Callable[[], bool]
-    ) -> Result | None:
+    ) -> JobResult | None:
         local = LocalJob(job=job, entry=self.entry, base_folder=self.base_folder, checkpoint_key=self._key())
         return launch(local, folder, self.folder / "dumps", report=report, should_stop=should_stop)
 
@@ -210,7 +210,7 @@ class ClusterTask:
         self, training: LocalTraining, report: Callable[[int], None], *, private: bool = False
     ) -> tuple[ParallelLayout, ClusterSettings]:
         """The layout and its settings; the planner's, where it has the choice."""
-        settings = private_settings(self.settings) if private else self.settings
+        settings = adapt_for_dpsgd(self.settings) if private else self.settings
         if self.parallel != "auto":
             return self.parallel, settings
         chosen = choose_layout(
@@ -231,13 +231,13 @@ class ClusterTask:
     def _key(self) -> str:
         """What signs checkpoints, in hex; made once. It does not lie beside them."""
         path = private_folder(self.folder) / "checkpoints.key"
-        with storing(f"reading {path}"):
+        with storage_errors(f"reading {path}"):
             if not path.exists():
                 write_private(path, secrets.token_hex(KEY_BYTES))
             return path.read_text()
 
 
-def on_cluster(
+def make_cluster_task(
     task: Task, entry: TaskEntry, code_sha256: str, base_folder: Path, settings: ClusterSettings
 ) -> ClusterTask:
     """A task of ``site.toml`` that has a layout; what a scheduler says fills what ``settings`` leave open.
@@ -256,6 +256,6 @@ def on_cluster(
         code_sha256=code_sha256,
         base_folder=base_folder,
         parallel=entry.layout or ParallelLayout(),
-        settings=settings_here(settings, allocation(os.environ)),
+        settings=apply_allocation(settings, detect_allocation(os.environ)),
         folder=SiteHome(base_folder).cluster,
     )

@@ -49,7 +49,7 @@ def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as
         evidence, found = audit(of_run.values(), key_ids, told)
         findings += found
         for path, ledger in of_run.items():
-            site, count, vouched = ledger.site, len(ledger.entries), evidence.vouched(ledger.site)
+            site, count, vouched = ledger.site, len(ledger.entries), evidence.count_witnessed(ledger.site)
             row = {"federation": federation, "run": run, "site": site, "entries": count, "vouched": vouched}
             rows.append({"file": str(path), **row, "sha256": ledger.hashes[-1]})
             lines.append(f"{path}: {count} entries of {site} in run {run}; others vouch for the first {vouched}")

@@ -36,17 +36,24 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
     """
     from ...plan import LocalTraining
     from ..cluster.jobs.auto_layout import choose_layout
-    from ..cluster.planner.explain import accumulated, describe, guide, plan_data, plan_table, precision_advice
+    from ..cluster.planner.explain import (
+        accumulation_steps,
+        describe,
+        explain_choice,
+        plan_data,
+        plan_table,
+        precision_advice,
+    )
 
     found = _task(home, task, processes)
     training = LocalTraining.model_validate({"steps": 1, "batch_size": batch_size, "optimizer": optimizer})
     chosen = choose_layout(found, training, fresh=True)
     best = chosen.plan.chosen.candidate
-    before_a_step = accumulated(best, batch_size)
+    before_a_step = accumulation_steps(best, batch_size)
     lines = [
         plan_table(chosen.plan, chosen.hardware),
         "",
-        guide(chosen.plan, chosen.hardware),
+        explain_choice(chosen.plan, chosen.hardware),
         f"Best: {describe(best)}, at most {before_a_step} of them before each step. "
         f"In site.toml, under [tasks.{task}]:",
         f"    layout = {_toml(chosen.layout.model_dump())}",
@@ -73,11 +80,11 @@ def profile(task: str, folder: Path, steps: int, batch_size: int, optimizer: str
     A file for each rank of this machine and one of all: open them in chrome://tracing or ui.perfetto.dev.
     """
     from ...plan import LocalTraining
-    from ..cluster.jobs.profiling import record
+    from ..cluster.jobs.profiling import record_traces
 
     found = _task(home, task, None)
     training = LocalTraining.model_validate({"steps": steps, "batch_size": batch_size, "optimizer": optimizer})
-    written = record(found, training, folder)
+    written = record_traces(found, training, folder)
     emit({"files": [str(path) for path in written]}, "\n".join(map(str, written)), as_json=as_json)
 
 
@@ -132,13 +139,13 @@ def cluster_agent(address: str | None, processes: int | None, home: Path, log_fo
     from ...core.configuration import load
     from ...errors import ConfigError
     from ..cluster.elastic.machine import SiteMachine, default_processes
-    from ..cluster.elastic.scheduler import allocation
+    from ..cluster.elastic.scheduler import detect_allocation
     from ..config import SiteConfig
     from ..home import SiteHome
 
     place = SiteHome(home)
     logs.configure(load(SiteConfig, place.config).log_level, format=log_format)
-    found = allocation(os.environ)
+    found = detect_allocation(os.environ)
     address = address or (found.address if found else None)
     if address is None:
         raise ConfigError("no scheduler says where the client is", hint="give its cluster.address as HOST:PORT")

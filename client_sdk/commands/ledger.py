@@ -34,13 +34,13 @@ def show(home: Path, as_json: bool) -> None:
     """Say of each dataset what all work on it has cost, and how many rounds its budget lasts."""
     from ...core.configuration import load
     from ..home import SiteHome
-    from ..ledger.balance import statement
+    from ..ledger.balance import summarise_dataset
     from ..ledger.entries import Charge
     from ..policy import Policy
 
     entries, policy = _chain(home).entries(), load(Policy, SiteHome(home).policy)
     used = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
-    found = [statement(entries, name, policy.limits_of(name)) for name in sorted(used | set(policy.datasets))]
+    found = [summarise_dataset(entries, name, policy.limits_of(name)) for name in sorted(used | set(policy.datasets))]
     data = [asdict(one) for one in found]
     for one, source in zip(data, found, strict=True):
         one["guarantee"] = source.guarantee.to_json()
@@ -67,11 +67,11 @@ def verify(home: Path, as_json: bool) -> None:
 @json_option
 def export(home: Path, as_json: bool) -> None:
     """Print all entries for whoever audits this site, each with the hash that chains it to the one before."""
-    from ..ledger.entries import entry_fields, line
+    from ..ledger.entries import entry_fields, format_entry
 
     chain = _chain(home)
     entries = chain.entries()
-    lines = (f"{digest} {line(entry)}" for digest, entry in zip(chain.hashes, entries, strict=True))
+    lines = (f"{digest} {format_entry(entry)}" for digest, entry in zip(chain.hashes, entries, strict=True))
     emit([entry_fields(entry) for entry in entries], "\n".join(lines), as_json=as_json)
 
 
@@ -79,7 +79,7 @@ def _chain(home: Path) -> Chain:
     from ...core.configuration import load
     from ..config import SiteConfig
     from ..home import SiteHome
-    from ..rounds.budget import ledger_of
+    from ..rounds.budget import open_ledger
 
     place = SiteHome(home)
-    return ledger_of(place, load(SiteConfig, place.config).ledger).chain
+    return open_ledger(place, load(SiteConfig, place.config).ledger).chain

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...core.clock import SystemClock
-from ...core.output import echo, emit, escape, json_option, moment
+from ...core.output import echo, emit, escape, format_time, json_option
 from ...errors import EXIT_FAILED, ConfigError
 from .cluster import cluster_agent, plan, profile
 from .options import home_option
@@ -52,7 +52,7 @@ def join(invitation: str, entries: tuple[str, ...], parameters: tuple[str, ...],
     from ..task_source import load_task
 
     invited = read_invitation(invitation)
-    values = dict(map(pair, parameters))
+    values = dict(map(parse_parameter, parameters))
     tasks: dict[str, TaskEntry] = {}
     for entry in entries:
         absolute = _absolute(entry)
@@ -94,10 +94,10 @@ def doctor(home: Path, as_json: bool) -> None:
     findings = asyncio.run(examine(SiteHome(home), SystemClock()))
     lines = [
         f"{'ok  ' if f.ok else 'FAIL'} {f.name}: {escape(f.detail)}"
-        + (f"\n     {escape(f.mend)}" if not f.ok and f.mend else "")
+        + (f"\n     {escape(f.hint)}" if not f.ok and f.hint else "")
         for f in findings
     ]
-    data = [{"name": f.name, "ok": f.ok, "detail": f.detail, "mend": f.mend} for f in findings]
+    data = [{"name": f.name, "ok": f.ok, "detail": f.detail, "mend": f.hint} for f in findings]
     emit(data, "\n".join(lines), as_json=as_json)
     if not all(f.ok for f in findings):
         raise SystemExit(EXIT_FAILED)
@@ -148,11 +148,11 @@ def preview(
 def model(run: str, out: Path, home: Path, as_json: bool) -> None:
     """Write this site's own model of a gossip RUN to a file: the server has none."""
     from ...modelfile import write_model
-    from ..gossip.model_store import States
+    from ..gossip.model_store import GossipStore
     from ..home import SiteHome
 
-    states = States(SiteHome(home).gossip)
-    sha256 = write_model(out, states.model(states.find(run))).digest()
+    states = GossipStore(SiteHome(home).gossip)
+    sha256 = write_model(out, states.load_model(states.find(run))).digest()
     emit({"path": str(out), "sha256": sha256}, f"{out}: model {sha256}", as_json=as_json)
 
 
@@ -177,12 +177,12 @@ def status(home: Path, as_json: bool) -> None:
     data["signing_key_id"], data["roster_key"] = signing = _signing(place)
     data["answers"], data["epsilon"] = _answered(place)
     lines = [
-        f"running: {'yes' if data['running'] else 'no'}, last heard {moment(data['unix_seconds'])}",
+        f"running: {'yes' if data['running'] else 'no'}, last heard {format_time(data['unix_seconds'])}",
         f"connected: {'yes' if data['running'] and data['connected'] else 'no'}",
         f"working on: {data.get('working_on') or 'nothing'}",
         f"updates not delivered: {data.get('waiting_updates', 0)}",
         f"last left out by the server: {data.get('last_rejected') or 'never, since it was started'}",
-        f"certificate until: {moment(ends)}",
+        f"certificate until: {format_time(ends)}",
         f"questions answered: {data['answers']}, {_cost(data)}",
         f"signing key: {signing[0] or 'none'}",
         f"roster key: {signing[1] or 'none pinned, so rosters are not verified (foedus site pin-roster-key)'}",
@@ -213,9 +213,9 @@ def pin_roster_key(key: str, home: Path, as_json: bool) -> None:
 def leave(home: Path, yes: bool) -> None:
     """Leave: delete keys, certificate, models and updates from this home; settings and policy stay."""
     from ..enrolment import leave as remove
-    from ..enrolment import to_remove
+    from ..enrolment import list_removable
 
-    found = to_remove(home)
+    found = list_removable(home)
     if not found:
         raise ConfigError(f"{home} is not a site's home")
     echo("\n".join(f"will be deleted: {path}" for path in found), err=True)
@@ -225,7 +225,7 @@ def leave(home: Path, yes: bool) -> None:
     echo("this site has left; the operator can now revoke its name")
 
 
-def pair(text: str) -> tuple[str, Any]:
+def parse_parameter(text: str) -> tuple[str, Any]:
     """``KEY=VALUE`` as a key and a JSON value, or text where the value is no JSON."""
     key, sign, value = text.partition("=")
     if not sign:
@@ -258,11 +258,11 @@ def _answered(home: SiteHome) -> tuple[int, float | None]:
 
     from ...privacy.accounting.renyi import epsilon
     from ...privacy.analytics.sessions import DELTA
-    from ..secagg.store import SumStore
+    from ..secagg.store import SecAggStore
 
     if not home.sums.exists():
         return 0, 0.0
-    store = SumStore.open(home.sums)
+    store = SecAggStore.open(home.sums)
     spent = store.spent()
     store.close()
     total = epsilon(spent, DELTA)

@@ -30,9 +30,9 @@ def init(entry: str, path: Path, parameters: tuple[str, ...], seed: int, as_json
     """Write the initial model of ENTRY, FILE.py:NAME or MODULE:NAME, for 'foedus run submit'."""
     from ...modelfile import write_model
     from ..task_source import load_task
-    from .site import pair
+    from .site import parse_parameter
 
-    found = load_task(entry, dict(map(pair, parameters)), Path.cwd())
+    found = load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
     model = write_model(path, found.initial(seed))
     data: dict[str, Any] = {
         "path": str(path),

@@ -23,14 +23,14 @@ from ...privacy.secagg.crypto.signing import site_id
 from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, is_proxy_set, split_address
 from ...protos.status import TIME_KEY
 from ..analytics.records import read_records
-from ..config import LedgerPlace, RecordsEntry, SiteConfig, TaskEntry
+from ..config import LedgerSettings, RecordsEntry, SiteConfig, TaskEntry
 from ..home import PIN_ROSTER_KEY, Credentials, SiteHome
 from ..loading import load_tasks
 from ..policy import Policy
-from ..rounds.budget import ledger_of
-from ..transport.rpc import calling
+from ..rounds.budget import open_ledger
+from ..transport.rpc import translate_rpc_errors
 from .doctor_peers import examine_peers
-from .findings import Finding, bad
+from .findings import Finding, fail_check
 
 WAIT_SECONDS: Final = 10.0
 DAY_SECONDS: Final = 86_400.0
@@ -48,7 +48,7 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
     try:
         config = load(SiteConfig, home.config)
     except FoedusError as error:
-        return [bad("configuration", error)]
+        return [fail_check("configuration", error)]
     findings = [Finding("configuration", True, f"site {config.name} of {config.federation}")]
     tasks, codes, needed_bytes = check_tasks(config.tasks, home.path)
     findings += [*tasks, check_policy_file(home.policy, codes), check_ledger(home, config.ledger)]
@@ -59,7 +59,7 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
     try:
         credentials = home.credentials()
     except FoedusError as error:
-        return [*findings, bad("certificate", error)]
+        return [*findings, fail_check("certificate", error)]
     findings += [check_key(home.key), check_certificate(credentials, clock.now())]
     findings.append(check_signing(home, required=_needs_a_roster(home.policy)))
     findings += await examine_peers(home, config.peers, credentials)
@@ -84,7 +84,7 @@ def check_tasks(entries: Mapping[str, TaskEntry], base_folder: Path) -> tuple[li
             data = getattr(installed.task, "train_data", None)
             examples = data() if callable(data) else None
         except FoedusError as error:
-            findings.append(bad(label, error))
+            findings.append(fail_check(label, error))
             continue
         except Exception as error:  # noqa: BLE001  # the site's own code may raise anything
             mend = "run the task's code by itself; are its data where it looks for them?"
@@ -102,12 +102,12 @@ def check_tasks(entries: Mapping[str, TaskEntry], base_folder: Path) -> tuple[li
     return findings, codes, needed_bytes
 
 
-def check_ledger(home: SiteHome, place: LedgerPlace) -> Finding:
+def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
     """Whether the ledger is as it was written; this site refuses all work otherwise."""
     try:
-        return Finding("ledger", True, f"whole, {len(ledger_of(home, place).chain.entries())} entries")
+        return Finding("ledger", True, f"whole, {len(open_ledger(home, place).chain.entries())} entries")
     except FoedusError as error:
-        return bad("ledger", error)
+        return fail_check("ledger", error)
 
 
 def check_records(entry: RecordsEntry, base_folder: Path) -> Finding:
@@ -115,7 +115,7 @@ def check_records(entry: RecordsEntry, base_folder: Path) -> Finding:
     try:
         columns = read_records(entry, base_folder).columns
     except FoedusError as error:
-        return bad("records", error, "run the function by itself; are its data where it looks for them?")
+        return fail_check("records", error, "run the function by itself; are its data where it looks for them?")
     return Finding("records", True, f"{len(columns)} columns: {', '.join(columns)}")
 
 
@@ -124,7 +124,7 @@ def check_policy_file(path: Path, codes: Mapping[str, str]) -> Finding:
     try:
         return check_policy(load(Policy, path), codes)
     except FoedusError as error:
-        return bad("policy", error)
+        return fail_check("policy", error)
 
 
 def check_policy(policy: Policy, codes: Mapping[str, str]) -> Finding:
@@ -173,13 +173,13 @@ def check_signing(home: SiteHome, *, required: bool) -> Finding:
     try:
         signer, roster_key = home.signer(), home.pinned_roster_key()
     except FoedusError as error:
-        return bad(name, error, "put the file back from a backup, or leave and join again with a new invitation")
+        return fail_check(name, error, "put the file back from a backup, or leave and join again with a new invitation")
     if signer is None:
         wanting = required or roster_key is not None
         return Finding(name, not wanting, f"none for this site: it has no {home.signing_key.name}", joins * wanting)
     private = check_key(home.signing_key)
     if not private.ok:
-        return Finding(name, False, f"signing key: {private.detail}", private.mend)
+        return Finding(name, False, f"signing key: {private.detail}", private.hint)
     signs = f"this site signs as {site_id(signer.public_key().public_bytes_raw()).hex()}"
     if roster_key is None:
         detail = f"no roster key is pinned, so rosters are not verified; {signs}"
@@ -205,7 +205,7 @@ def check_certificate(credentials: Credentials, now: float) -> Finding:
         if not certifies(credentials.certificate_pem, credentials.key_pem):
             return Finding("certificate", False, "belongs to another key than key.pem", again)
     except FoedusError as error:
-        return bad("certificate", error)
+        return fail_check("certificate", error)
     days = (expires(credentials.certificate_pem) - now) / DAY_SECONDS
     if days <= 0:
         return Finding("certificate", False, f"{identity.uri} expired {-days:.1f} days ago", again)
@@ -220,7 +220,7 @@ class Skew:
     within_seconds: float
 
     @property
-    def surely_seconds(self) -> float:
+    def min_seconds(self) -> float:
         """The least it can be, without its sign."""
         return max(0.0, abs(self.seconds) - self.within_seconds)
 
@@ -235,12 +235,12 @@ def check_clock(certificate_pem: bytes, now: float, skew: Skew | None) -> Findin
     if skew is not None:
         side = "ahead of" if skew.seconds > 0 else "behind"
         detail = f"{abs(skew.seconds):.1f} s {side} the server's, give or take {skew.within_seconds:.1f} s"
-        ok = skew.surely_seconds <= MAX_SKEW_SECONDS
+        ok = skew.min_seconds <= MAX_SKEW_SECONDS
         return Finding("clock", ok, detail, "" if ok else mend)
     try:
         behind = starts(certificate_pem) - now
     except FoedusError as error:
-        return bad("clock", error)
+        return fail_check("clock", error)
     if behind > 0:
         return Finding("clock", False, f"at least {behind:.0f} s behind the server's", mend)
     return Finding("clock", True, "not before the certificate's beginning; the server's time is not known")
@@ -269,21 +269,21 @@ async def check_server(address: str, credentials: Credentials, clock: Clock) -> 
     try:
         async with credentials.channel(address) as channel:
             health = channel.unary_unary(_HEALTH, request_serializer=bytes, response_deserializer=bytes)
-            with calling():
+            with translate_rpc_errors():
                 asked = clock.now()
                 call = health(b"", timeout=WAIT_SECONDS)
                 reply = await call
                 answered = clock.now()
-                skew = measured_skew(dict(await call.trailing_metadata()).get(TIME_KEY), asked, answered)
+                skew = estimate_skew(dict(await call.trailing_metadata()).get(TIME_KEY), asked, answered)
     except FoedusError as error:
-        return bad("server", error, "" if isinstance(error, ConnectionFailed) else "ask the operator"), None
+        return fail_check("server", error, "" if isinstance(error, ConnectionFailed) else "ask the operator"), None
     if reply != _SERVING:
         mend = "it starts or drains; try again later"
         return Finding("server", False, "it answers, but takes no work now", mend), skew
     return Finding("server", True, "authenticated on both sides, and serving"), skew
 
 
-def measured_skew(told: str | bytes | None, asked: float, answered: float) -> Skew | None:
+def estimate_skew(told: str | bytes | None, asked: float, answered: float) -> Skew | None:
     """The skew, when the server told its time (Unix seconds, as text) between ``asked`` and ``answered`` of ours."""
     try:
         server = float(told or "nan")

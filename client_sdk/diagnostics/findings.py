@@ -14,9 +14,9 @@ class Finding:
     name: str
     ok: bool
     detail: str
-    mend: str = ""
+    hint: str = ""
 
 
-def bad(name: str, error: FoedusError, mend: str = "") -> Finding:
+def fail_check(name: str, error: FoedusError, mend: str = "") -> Finding:
     """The question could not be answered well; the error's own hint goes before ``mend``."""
     return Finding(name, False, str(error), error.hint or mend)

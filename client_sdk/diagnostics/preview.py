@@ -16,17 +16,17 @@ import numpy as np
 from ... import __version__
 from ...core.clock import SystemClock
 from ...core.configuration import load
-from ...core.files import private_folder, replacing, write
+from ...core.files import atomic_write, private_folder, write
 from ...errors import ConfigError, PolicyRefused, SiteVeto, TaskFailed
 from ...layout import Layout, Role
 from ...modelfile import Model, ModelFile, write_model
 from ...plan import Gossip, LocalTraining, Plan, Protection
-from ...privacy.accounting.accountant import price
+from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, Mode
-from ...privacy.secagg.parameters.staleness import as_one_round
-from ...privacy.secagg.planning.session import count_averaged_buffers, weighs_examples
+from ...privacy.secagg.parameters.staleness import to_round_plan
+from ...privacy.secagg.planning.session import count_averaged_buffers, is_example_weighted
 from ...privacy.secagg.planning.small_cohorts import fit_cohort_to_masks
-from ...privacy.secagg.planning.validation import require_protectable, require_protectable_model
+from ...privacy.secagg.planning.validation import validate_secagg_model, validate_secagg_plan
 from ...protos.bounds import MAX_REASON_LENGTH
 from ...protos.messages import Evaluation, Heartbeat, Hello, Phase, Ready, Refusal, TaskOffer, UploadHeader, Work
 from ..config import SiteConfig
@@ -35,14 +35,14 @@ from ..ledger.balance import compute_guarantee, group_private_runs
 from ..ledger.entries import Use
 from ..loading import InstalledTask, load_tasks
 from ..policy import Policy, check_round
-from ..rounds.budget import Accounts, epsilon_of, ledger_of
+from ..rounds.budget import PrivacyBudgets, compute_session_epsilon, open_ledger
 from ..rounds.encoding import update_blocks
 from ..rounds.evaluation import evaluate_task
-from ..rounds.validation import checked_result
-from ..secagg.client import weight_of
-from ..task import LocalResult, TrainingJob, job_seed, trained
-from .preview_gossip import parcel_holds, preview_exchange
-from .secagg_dry_run import Rehearsal, rehearse, words_hold
+from ..rounds.validation import validate_result
+from ..secagg.client import compute_weight
+from ..task import LocalResult, TrainingJob, job_seed, train_model
+from .preview_gossip import describe_peer_message, preview_exchange
+from .secagg_dry_run import DryRun, describe_payload, dry_run_plan
 
 RUN = "preview"  # stands for the run's id, which only a server can give
 REASON = f"what forbids or broke the work; of the task's own error its type alone; {MAX_REASON_LENGTH} characters"
@@ -87,16 +87,16 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
         seed=job_seed(0, 1, "preview"),
     )
     policy = load(Policy, place.policy)
-    accounts = Accounts(place, config.federation, ledger_of(place, config.ledger))
+    accounts = PrivacyBudgets(place, config.federation, open_ledger(place, config.ledger))
     protection: Protection = wanted.protection if wanted else "none"
     use = None
     if wanted:
         _require_possible(wanted, policy, received.layout)
-        use = accounts.ask(tasks[task], job, Phase.TRAIN, protection)
-    result = checked_result(trained(installed, received, job))
+        use = accounts.plan_use(tasks[task], job, Phase.TRAIN, protection)
+    result = validate_result(train_model(installed, received, job))
     rehearsal = _rehearsed(wanted, policy, received, result, home) if wanted else None
     if rehearsal and use and not use.events:
-        use = accounts.in_sum(task, rehearsal.session)
+        use = accounts.plan_secagg_use(task, rehearsal.session)
     private_folder(folder)
     gossip = wanted.gossip if wanted else None
     card, peers = b"", None
@@ -117,7 +117,7 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
         "upload": asdict(upload) | {"masked": upload.masked.hex()} if upload else None,
         "peers": peers,
         "holds": _holds(gossip, rehearsal),
-        "epsilon": epsilon_of(rehearsal.session) if rehearsal else None,
+        "epsilon": compute_session_epsilon(rehearsal.session) if rehearsal else None,
         "charge": _charge(accounts, use) if use else None,
         "privacy_report": _build_privacy_report(use, policy, wanted) if use and wanted else None,
         "ready": asdict(Ready(Work(RUN, 1, Phase.PREPARE), model_sha256)) if wanted and _prepares(wanted) else None,
@@ -148,39 +148,39 @@ def _prepares(plan: Plan) -> bool:
 
 def _require_possible(plan: Plan, policy: Policy, layout: Layout) -> None:
     """What the server or this site would say before anything is trained."""
-    sites_needed = as_one_round(plan).cohort.sites_needed
+    sites_needed = to_round_plan(plan).cohort.sites_needed
     if refusal := check_round(policy, sites_needed, plan.protection, prepares=_prepares(plan)):
         raise SiteVeto(refusal.reason)
     if plan.gossip is not None and not policy.peers:
         raise SiteVeto("the site's policy lets it exchange models with nobody: name other sites under [peers]")
     if plan.protection != "none":
-        require_protectable(plan)
-        require_protectable_model(plan, layout)
+        validate_secagg_plan(plan)
+        validate_secagg_model(plan, layout)
 
 
-def _rehearsed(plan: Plan, policy: Policy, received: Model, result: LocalResult, scratch: Path) -> Rehearsal | None:
+def _rehearsed(plan: Plan, policy: Policy, received: Model, result: LocalResult, scratch: Path) -> DryRun | None:
     if plan.protection == "none":
         return None
     num_buffers = count_averaged_buffers(plan, received.layout)
     num_values = received.layout.num_trainable + num_buffers
     floats = np.frombuffer(b"".join(update_blocks(received, result.model)), "<f4", num_values)
-    weight = weight_of(result.num_examples, plan.secure.examples_per_weight) if weighs_examples(plan) else None
+    weight = compute_weight(result.num_examples, plan.secure.examples_per_weight) if is_example_weighted(plan) else None
     limits = policy.for_updates(Mode[plan.protection.upper()], noised=plan.secure.noise != "none")
-    return rehearse(floats, weight, as_one_round(plan), limits, scratch, num_buffers)
+    return dry_run_plan(floats, weight, to_round_plan(plan), limits, scratch, num_buffers)
 
 
-def _holds(gossip: Gossip | None, rehearsal: Rehearsal | None) -> str:
+def _holds(gossip: Gossip | None, rehearsal: DryRun | None) -> str:
     if gossip is not None:
-        return parcel_holds(gossip)
-    return words_hold(rehearsal.session) if rehearsal else IN_THE_CLEAR
+        return describe_peer_message(gossip)
+    return describe_payload(rehearsal.session) if rehearsal else IN_THE_CLEAR
 
 
 def _upload(
-    path: Path, received: Model, result: LocalResult, model_sha256: str, rehearsal: Rehearsal | None
+    path: Path, received: Model, result: LocalResult, model_sha256: str, rehearsal: DryRun | None
 ) -> UploadHeader:
     blocks = update_blocks(received, result.model) if rehearsal is None else [rehearsal.words.data.cast("B")]
     digest, num_bytes = hashlib.sha256(), 0
-    with replacing(path, mode=0o600) as file:
+    with atomic_write(path, mode=0o600) as file:
         for block in blocks:
             digest.update(block)
             num_bytes += len(block)
@@ -208,10 +208,10 @@ def _build_privacy_report(use: Use, policy: Policy, plan: Plan) -> dict[str, Any
     return {"run": RUN, "round": 1} | compute_guarantee([use], policy.limits_of(use.dataset)).to_json()
 
 
-def _charge(accounts: Accounts, use: Use) -> dict[str, Any]:
+def _charge(accounts: PrivacyBudgets, use: Use) -> dict[str, Any]:
     """What one round costs by itself, and together with all that was charged before."""
     after = accounts.require(use)
-    alone = price(use.events, after.delta)
+    alone = compute_privacy_loss(use.events, after.delta)
     return {
         "dataset": use.dataset,
         "epsilon": alone.epsilon if math.isfinite(alone.epsilon) else None,
@@ -222,7 +222,7 @@ def _charge(accounts: Accounts, use: Use) -> dict[str, Any]:
 
 
 def _evaluation(
-    accounts: Accounts,
+    accounts: PrivacyBudgets,
     task: InstalledTask,
     job: TrainingJob,
     model: Model,
@@ -232,7 +232,7 @@ def _evaluation(
 ) -> dict[str, Any] | None:
     settings = plan.evaluation if plan else None
     try:
-        use = accounts.ask(task, job, Phase.EVALUATE, "none", settings)
+        use = accounts.plan_use(task, job, Phase.EVALUATE, "none", settings)
         measured = evaluate_task(task.task, model, settings, job.rounds)
         accounts.require_examples(use, measured.num_examples)
     except PolicyRefused:

@@ -8,22 +8,22 @@ from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ...aggregators.gossip.mixing import mixing
-from ...aggregators.gossip.state import State
+from ...aggregators.gossip.mixing import create_gossip_method
+from ...aggregators.gossip.state import GossipState
 from ...core.clock import SystemClock
 from ...modelfile import model_sha256
 from ...plan import Gossip
-from ...privacy.peers.clique_masks import clique_masks
-from ...privacy.peers.envelopes import Exchange, sealed, signed_label
-from ...privacy.peers.records import PeerCard, signed_card
-from ...privacy.secagg.crypto.keys import fresh_secret, public_key
+from ...privacy.peers.clique_masks import derive_clique_masks
+from ...privacy.peers.envelopes import ExchangeId, encrypt_file, sign_header
+from ...privacy.peers.records import PeerRecord, sign_peer_record
+from ...privacy.secagg.crypto.keys import generate_secret, public_key
 from ...protos.messages import Delivery, Evaluation, ParcelTaken, Phase, Work
 from ..config import SiteConfig
 from ..gossip.arrays import write_arrays
-from ..gossip.merge_rules import Whole
-from ..gossip.model_store import values_of
+from ..gossip.merge_rules import FullModel
+from ..gossip.model_store import flatten_model
 from ..home import SiteHome
-from ..peers.identity import OwnCard
+from ..peers.identity import PeerIdentity
 from ..task import LocalResult
 
 NEIGHBOURS: Final = "neighbour-1", "neighbour-2"  # stand for the sites that a server would name
@@ -46,26 +46,26 @@ def preview_exchange(
     Raises:
         ConfigError: this site has no key to sign with.
     """
-    signer, private = OwnCard(home, SystemClock()).signer(), fresh_secret()
+    signer, private = PeerIdentity(home, SystemClock()).signer(), generate_secret()
     address = (config.peers.address or config.peers.listen) if config.peers else ""
-    me = _card(signer, config, PeerCard(config.name, 1, address, b"", public_key(private)))
+    me = _card(signer, config, PeerRecord(config.name, 1, address, b"", public_key(private)))
     others = [
-        _card(Ed25519PrivateKey.generate(), config, PeerCard(name, 1, "", b"", public_key(fresh_secret())))
+        _card(Ed25519PrivateKey.generate(), config, PeerRecord(name, 1, "", b"", public_key(generate_secret())))
         for name in NEIGHBOURS
     ]
-    exchange, state = Exchange(run, 1), State(values_of(trained.model))
+    exchange, state = ExchangeId(run, 1), GossipState(flatten_model(trained.model))
     if settings.topology == "leader":
-        arrays = Whole(state.whole, trained.model.counters_C, trained.num_examples).arrays()
+        arrays = FullModel(state.whole, trained.model.counters_C, trained.num_examples).to_arrays()
     else:
-        masks = clique_masks(exchange, me, private, [me, *others]) if settings.mixing == "masked" else None
-        arrays = mixing(settings, masks).outgoing(state, others[0].site).arrays()
+        masks = derive_clique_masks(exchange, me, private, [me, *others]) if settings.mixing == "masked" else None
+        arrays = create_gossip_method(settings, masks).outgoing(state, others[0].site).arrays()
     write_arrays(path, arrays, {"head": ""})
     with path.open("rb") as file:
         size = path.stat().st_size
-        label = sealed(file, size, lambda _: None, exchange=exchange, sender=me, receiver=others[0])
+        label = encrypt_file(file, size, lambda _: None, exchange=exchange, sender=me, receiver=others[0])
     work, sha256 = Work(run, 1, Phase.TRAIN), label.sha256.hex()
     return me.to_bytes(), {
-        "label": _readable(asdict(signed_label(signer, label))),
+        "label": _readable(asdict(sign_header(signer, label))),
         "trained": asdict(
             Evaluation(work, model_sha256(trained.model), trained.num_examples, dict(trained.metrics), attempt=1)
         ),
@@ -74,7 +74,7 @@ def preview_exchange(
     }
 
 
-def parcel_holds(settings: Gossip) -> str:
+def describe_peer_message(settings: Gossip) -> str:
     """What is in a parcel and who sees it, in one sentence."""
     if settings.mixing == "masked":
         return "this site's model under masks: the sites of its group learn their mean, and nobody the model"
@@ -89,8 +89,10 @@ def parcel_holds(settings: Gossip) -> str:
     return f"this site's model as it has trained it{part}: {seen}"
 
 
-def _card(signer: Ed25519PrivateKey, config: SiteConfig, card: PeerCard) -> PeerCard:
-    return signed_card(signer, config.federation, replace(card, signing_key=signer.public_key().public_bytes_raw()))
+def _card(signer: Ed25519PrivateKey, config: SiteConfig, card: PeerRecord) -> PeerRecord:
+    return sign_peer_record(
+        signer, config.federation, replace(card, signing_key=signer.public_key().public_bytes_raw())
+    )
 
 
 def _readable(value: Any) -> Any:

@@ -28,7 +28,7 @@ from ..analytics.responder import require_allowed
 from ..config import SiteConfig
 from ..home import SiteHome
 from ..policy import Policy
-from .secagg_dry_run import Rehearsal, play, words_hold
+from .secagg_dry_run import DryRun, describe_payload, dry_run_session
 
 RUN = "preview"  # stands for the query's id, which only a server can give
 REASON = "which condition of the policy does not hold, or that the records could not be read; never a value of one"
@@ -54,7 +54,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     if config.records is None:
         raise SiteVeto("this site has no records to be asked about", hint="name them in site.toml under [records]")
     records = read_records(config.records, place.path)
-    counters_K = records.counted(query)
+    counters_K = records.compute_counters(query)
     qualities = [inspect_column(question, records.columns) for question in query.questions]
     for quality in qualities:
         if warn and quality.warning:
@@ -81,7 +81,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
             }
             for part, number, answer, quality in zip(query.parts, numbers, answers, qualities, strict=True)
         ],
-        "words": {"file": "query.bin", "num_bytes": len(words), "holds": words_hold(rehearsal.session)},
+        "words": {"file": "query.bin", "num_bytes": len(words), "holds": describe_payload(rehearsal.session)},
         "secure": list(rehearsal.messages),
         "refusal": asdict(Refusal(Work(RUN, 1, Phase.QUERY), TaskFailed.__name__, REASON)),
     }
@@ -89,7 +89,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     return seen
 
 
-def _rehearsed(counters_K: Integers, query: Query, policy: SumPolicy, num_sites: int) -> Rehearsal:
+def _rehearsed(counters_K: Integers, query: Query, policy: SumPolicy, num_sites: int) -> DryRun:
     colluders = max(policy.colluders(num_sites), query.colluders or 0)
     fields: Mapping[str, Any] = session_fields(query)
 
@@ -112,4 +112,4 @@ def _rehearsed(counters_K: Integers, query: Query, policy: SumPolicy, num_sites:
             **fields,
         )
 
-    return play(counters_K, None, policy, num_sites, describe)
+    return dry_run_session(counters_K, None, policy, num_sites, describe)

@@ -23,32 +23,32 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ...core.files import read_exactly
 from ...errors import PolicyRefused
 from ...plan import Plan
-from ...privacy.secagg.abort import Refusal, abort
+from ...privacy.secagg.abort import Rejection, abort
 from ...privacy.secagg.client.join import join
 from ...privacy.secagg.client.masking import mask
-from ...privacy.secagg.client.member import Local, Member
+from ...privacy.secagg.client.member import LocalContext, Member
 from ...privacy.secagg.client.policy import SumPolicy
-from ...privacy.secagg.client.share_files import DEAL, file_beside
+from ...privacy.secagg.client.share_files import DEAL, get_attachment_name
 from ...privacy.secagg.client.share_update import share_update
 from ...privacy.secagg.client.sketching import share_sketch
 from ...privacy.secagg.client.state import SiteState, Stage, Step
 from ...privacy.secagg.client.state_machine import receive
-from ...privacy.secagg.crypto.keys import fresh_secret
+from ...privacy.secagg.crypto.keys import generate_secret
 from ...privacy.secagg.crypto.prg import Words
-from ...privacy.secagg.crypto.roster import Roster, signed_roster
-from ...privacy.secagg.crypto.signing import Kind, Signed
+from ...privacy.secagg.crypto.roster import Roster, create_roster
+from ...privacy.secagg.crypto.signing import Kind, SignedMessage
 from ...privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
-from ...privacy.secagg.parameters.groups import group_session
-from ...privacy.secagg.planning.session import session_of
-from ...privacy.secagg.protocol.share_messages import SumNamed, box_offset, split_boxes
-from ...privacy.secagg.server.share_files import DealSeen, read_deal
-from ...privacy.secagg.server.share_phases import SharingCollection
-from ...privacy.secagg.server.state_machine import SumCollection, offered
-from ...privacy.sharing.sums import columns_of
-from ..secagg.files import SumFiles
+from ...privacy.secagg.parameters.groups import find_group_session
+from ...privacy.secagg.planning.session import build_session
+from ...privacy.secagg.protocol.share_messages import SumDigest, detach_shares, share_offset
+from ...privacy.secagg.server.share_files import DealInfo, read_deal
+from ...privacy.secagg.server.share_phases import SharingServer
+from ...privacy.secagg.server.state_machine import MaskingServer, encode_offer
+from ...privacy.sharing.sums import make_column_reader
+from ..secagg.files import SecAggFiles
 
 
-def message_holds(kind: Kind, session: SessionDescriptor) -> str:
+def describe_message(kind: Kind, session: SessionDescriptor) -> str:
     """What a message of this site holds, in one sentence.
 
     Args:
@@ -79,7 +79,7 @@ def message_holds(kind: Kind, session: SessionDescriptor) -> str:
     }[kind]
 
 
-def words_hold(session: SessionDescriptor) -> str:
+def describe_payload(session: SessionDescriptor) -> str:
     """What is in the file that travels beside the messages, in one sentence."""
     noise = "" if session.noise is Noise.NONE else f" and {session.noise.name.lower().replace('_', '-')} noise"
     what = "counters" if session.whole else "update"
@@ -92,7 +92,7 @@ def words_hold(session: SessionDescriptor) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class PlayedFiles:
+class DryRunSiteFiles:
     """Those of one of the sites.
 
     Attributes:
@@ -100,7 +100,7 @@ class PlayedFiles:
         sealed: of all sites, the boxes that have been dealt: in which file, from which byte on, and how long.
     """
 
-    own: SumFiles
+    own: SecAggFiles
     sealed: Mapping[str, tuple[Path, int, int]]
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
@@ -122,23 +122,23 @@ class PlayedFiles:
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
+class DryRunFiles:
     """Those of all of them, under one folder."""
 
     root: Path
     sealed: dict[str, tuple[Path, int, int]] = field(default_factory=dict)
 
-    def of(self, site: bytes) -> PlayedFiles:
+    def for_site(self, site: bytes) -> DryRunSiteFiles:
         """One site's."""
-        return PlayedFiles(SumFiles(self.root / site.hex()), self.sealed)
+        return DryRunSiteFiles(SecAggFiles(self.root / site.hex()), self.sealed)
 
-    def deal_of(self, site: bytes, collection: SharingCollection) -> DealSeen:
+    def publish_deal(self, site: bytes, collection: SharingServer) -> DealInfo:
         """What a site has dealt, whose boxes can be opened from now on."""
-        path = self.of(site).own.path(collection.descriptor.sid, DEAL)
+        path = self.for_site(site).own.path(collection.descriptor.sid, DEAL)
         with path.open("rb") as file:
             seen = read_deal(file)
         for place, box in enumerate(seen.boxes[holder] for holder in sorted(seen.boxes)):
-            offset = box_offset(len(collection.survivors), collection.dealing.num_elements(site), place)
+            offset = share_offset(len(collection.survivors), collection.dealing.num_elements(site), place)
             self.sealed[box.sha256.hex()] = path, offset, box.num_bytes
         return seen
 
@@ -150,7 +150,7 @@ RUN = "preview"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Rehearsal:
+class DryRun:
     """What left this site.
 
     Attributes:
@@ -166,14 +166,14 @@ class Rehearsal:
     messages: tuple[dict[str, Any], ...]
 
 
-def rehearse(
+def dry_run_plan(
     update_D: npt.NDArray[np.float32],
     weight: int | None,
     plan: Plan,
     policy: SumPolicy,
     scratch: Path,
     num_buffers: int = 0,
-) -> Rehearsal:
+) -> DryRun:
     """Take part in a sum of as few sites as the plan begins with, all with keys made for this.
 
     The session is the one that a server would offer them. What is too long for messages lies under ``scratch`` until
@@ -187,7 +187,7 @@ def rehearse(
     digest = hashlib.sha256(plan.model_dump_json().encode()).digest()
 
     def describe(roster: Roster) -> SessionDescriptor:
-        return session_of(
+        return build_session(
             plan,
             quorum=plan.cohort.quorum or plan.cohort.sites_needed,
             run=RUN,
@@ -203,17 +203,17 @@ def rehearse(
         )
 
     with TemporaryDirectory(dir=scratch) as folder:
-        return play(update_D, weight, policy, plan.cohort.sites_needed, describe, Played(Path(folder)))
+        return dry_run_session(update_D, weight, policy, plan.cohort.sites_needed, describe, DryRunFiles(Path(folder)))
 
 
-def play(
+def dry_run_session(
     update_D: Update,
     weight: int | None,
     policy: SumPolicy,
     num_sites: int,
     describe: Callable[[Roster], SessionDescriptor],
-    files: Played | None = None,
-) -> Rehearsal:
+    files: DryRunFiles | None = None,
+) -> DryRun:
     """Take part in a sum with so many sites; the others send zeros, and a rule that selects would select everybody.
 
     Args:
@@ -228,22 +228,22 @@ def play(
         ConfigError, PolicyRefused, InvalidUpdate: as ``rehearse``.
     """
     operator, keys = Ed25519PrivateKey.generate(), [Ed25519PrivateKey.generate() for _ in range(num_sites)]
-    roster = signed_roster(operator, FEDERATION, 1, tuple(key.public_key().public_bytes_raw() for key in keys))
+    roster = create_roster(operator, FEDERATION, 1, tuple(key.public_key().public_bytes_raw() for key in keys))
     people = [Member(key, FEDERATION, operator.public_key().public_bytes_raw(), policy) for key in keys]
     whole, me = describe(roster), people[0].site
-    session = group_session(whole, me) if whole.mode is Mode.GROUPS else whole
+    session = find_group_session(whole, me) if whole.mode is Mode.GROUPS else whole
     members = {
-        member.site: replace(member, files=files.of(member.site)) if files else member
+        member.site: replace(member, files=files.for_site(member.site)) if files else member
         for member in people
         if member.site in session.participants
     }
     cast = _Cast(_collection(session, roster), members, me, files)
-    cast.join(offered(whole, roster), whole)
+    cast.join(encode_offer(whole, roster), whole)
     while not cast.collection.revealing:
         cast.answer()
         cast.send_updates(update_D, weight)
     assert cast.words is not None  # noqa: S101  (a sum is not revealed before its updates have left)
-    return Rehearsal(session, cast.words, cast.masked, tuple(_shown(message, session) for message in cast.said))
+    return DryRun(session, cast.words, cast.masked, tuple(_shown(message, session) for message in cast.said))
 
 
 @dataclass(slots=True)
@@ -259,10 +259,10 @@ class _Cast:
         masked, words: the one that names what left beside it, and that.
     """
 
-    collection: SumCollection | SharingCollection
+    collection: MaskingServer | SharingServer
     members: Mapping[bytes, Member]
     me: bytes
-    files: Played | None = None
+    files: DryRunFiles | None = None
     said: list[bytes] = field(default_factory=list)
     masked: bytes = b""
     words: Words | None = None
@@ -270,7 +270,7 @@ class _Cast:
 
     def join(self, offer: bytes, whole: SessionDescriptor) -> None:
         """Everybody answers the offer."""
-        local = Local(
+        local = LocalContext(
             num_coordinates=whole.num_coordinates,
             num_buffers=whole.num_buffers,
             layout_digest=whole.layout_digest,
@@ -298,15 +298,15 @@ class _Cast:
             if step is not None:
                 self._take(site, step)
 
-    def _take(self, site: bytes, step: Step | Refusal) -> None:
-        if isinstance(step, Refusal):
+    def _take(self, site: bytes, step: Step | Rejection) -> None:
+        if isinstance(step, Rejection):
             raise _forbidden(step)
         if step.refusal is not None:
             raise _forbidden(step.refusal)
         self._states[site] = step.state
         if step.reply is None:
             return
-        name = file_beside(step.state, step.reply)
+        name = get_attachment_name(step.state, step.reply)
         if name:
             self._pass_on_file(step.reply, name)
         else:
@@ -316,20 +316,20 @@ class _Cast:
             if step.words is not None:
                 self.masked, self.words = step.reply, step.words
             elif name == DEAL and self.files is not None:
-                path = self.files.of(site).own.path(step.state.descriptor.sid, name)
+                path = self.files.for_site(site).own.path(step.state.descriptor.sid, name)
                 self.masked, self.words = step.reply, np.memmap(path, np.uint8, "r")  # after it is gone from the folder
 
     def _pass_on_file(self, reply: bytes, name: str) -> None:
         """To the server, what has come as a file; nobody opens the sums."""
-        signed, collection = Signed.from_bytes(reply), self.collection
-        assert isinstance(collection, SharingCollection)  # noqa: S101  (nothing else goes with a file)
+        signed, collection = SignedMessage.from_bytes(reply), self.collection
+        assert isinstance(collection, SharingServer)  # noqa: S101  (nothing else goes with a file)
         assert self.files is not None  # noqa: S101  (it was written there)
         if name == DEAL:
-            seen = self.files.deal_of(signed.sender, collection)
+            seen = self.files.publish_deal(signed.sender, collection)
             refusal = collection.receive(seen.signed, boxes=seen.boxes)
         else:
-            named = SumNamed.from_bytes(signed.body)
-            none = columns_of(np.zeros(0, np.uint64))
+            named = SumDigest.from_bytes(signed.body)
+            none = make_column_reader(np.zeros(0, np.uint64))
             refusal = collection.receive(reply, words_digest=named.sha256, num_bytes=collection.sum_bytes, sums=none)
         if refusal is not None:
             raise abort(refusal.code, refusal.reason, refusal.blamed)
@@ -347,14 +347,14 @@ class _Cast:
             raise abort(refusal.code, refusal.reason, refusal.blamed)
 
 
-def _forbidden(refusal: Refusal) -> PolicyRefused:
+def _forbidden(refusal: Rejection) -> PolicyRefused:
     return PolicyRefused(f"{refusal.code}: {refusal.reason}")
 
 
-def _collection(session: SessionDescriptor, roster: Roster) -> SumCollection | SharingCollection:
+def _collection(session: SessionDescriptor, roster: Roster) -> MaskingServer | SharingServer:
     if session.mode in (Mode.SKETCH, Mode.SHARES):
-        return SharingCollection(session, roster, fresh_secret(), lambda judged: judged.sites)
-    return SumCollection(session, roster)
+        return SharingServer(session, roster, generate_secret(), lambda judged: judged.sites)
+    return MaskingServer(session, roster)
 
 
 def _leaving(state: SiteState, update_D: Update, member: Member, weight: int | None) -> Step | None:
@@ -370,6 +370,6 @@ def _leaving(state: SiteState, update_D: Update, member: Member, weight: int | N
 
 
 def _shown(message: bytes, session: SessionDescriptor) -> dict[str, Any]:
-    kind = split_boxes(message)[0].kind
-    holds = message_holds(kind, session)
+    kind = detach_shares(message)[0].kind
+    holds = describe_message(kind, session)
     return {"message": kind.label, "holds": holds, "num_bytes": len(message), "hex": message.hex()}

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 import torch
 from torch import Tensor, nn
 
-from .clipping import Bound, Clipped
+from .clipping import ClipBound, ClippedSums
 from .losses import Losses
 from .model_state import ModelState, frozen_statistics
 from .sampling import MicroBatch
@@ -18,8 +18,8 @@ def accumulate(
     losses: Losses,
     parameters: Mapping[str, Tensor],
     parts: Iterable[MicroBatch],
-    clip: Callable[[MicroBatch, Bound], Clipped],
-    bound: Bound,
+    clip: Callable[[MicroBatch, ClipBound], ClippedSums],
+    bound: ClipBound,
 ) -> tuple[dict[str, Tensor], int]:
     """Clip every micro-batch starting from the same model state.
 

@@ -9,20 +9,20 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from .clipping import Bound, Clipped, clip_factors, clipped
-from .hooks import captured, single
+from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors
+from .hooks import capture_gradients, upcast_half
 
 
 class Clipper(Protocol):
     """What computes sums of clipped gradients of one model."""
 
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: Bound) -> Clipped:
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Of ``size`` examples; ``losses`` runs the model and returns each one's loss, [B], or their sum."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class OnePass:
+class GhostClipper:
     """Clips the gradients of layers that have a rule, and holds no example's.
 
     Attributes:
@@ -31,23 +31,23 @@ class OnePass:
 
     model: nn.Module
 
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: Bound) -> Clipped:
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Of ``size`` examples; ``losses`` runs the model and returns each one's loss, [B], or their sum.
 
         Raises:
             ConfigError: as ``captured``.
         """
-        gradients = captured(self.model, losses, size)
-        return clipped(trainable(self.model), gradients, size, bound)
+        gradients = capture_gradients(self.model, losses, size)
+        return clip_and_sum(trainable_parameters(self.model), gradients, size, bound)
 
 
-class SingleExample:
+class SingleExampleClipper:
     """Clips the autograd gradient of one example, and so supports any model and loss."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._parameters = trainable(model)
+        self._parameters = trainable_parameters(model)
 
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: Bound) -> Clipped:
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Return the clipped gradient, or zeros if it is not finite. ``size`` must be 1."""
         if size != 1:
             raise ValueError(f"expected one example, got {size}")
@@ -59,7 +59,9 @@ class SingleExample:
             loss.backward()  # type: ignore[no-untyped-call]
         grads = {}
         for name, parameter in self._parameters.items():
-            grads[name] = single(torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense())
+            grads[name] = upcast_half(
+                torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+            )
             parameter.grad = None
         # Elementwise operations only: TF32 and autocast do not round them.
         squared_K1 = torch.stack([grad.square().sum() for grad in grads.values()])[:, None]
@@ -70,9 +72,9 @@ class SingleExample:
             name: grad * factor if factor else torch.zeros_like(grad)
             for (name, grad), factor in zip(grads.items(), factors, strict=True)
         }
-        return Clipped(sums, squared_1.sqrt())
+        return ClippedSums(sums, squared_1.sqrt())
 
 
-def trainable(model: nn.Module) -> dict[str, nn.Parameter]:
+def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     """The parameters that are trained, by name."""
     return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .per_sample_gradients import Gradient, Nothing
+from .per_sample_gradients import PerSampleGradient, ZeroGradient
 
 _LOCK = threading.RLock()  # the settings are global to the process
 
@@ -47,16 +47,16 @@ def _restore(backend: Any, precision: str) -> None:
         backend.fp32_precision = precision
 
 
-Total = Callable[[Tensor], Tensor]
+NormReducer = Callable[[Tensor], Tensor]
 
 
-def nothing_elsewhere(squared: Tensor) -> Tensor:
+def no_reduction(squared: Tensor) -> Tensor:
     """The total of squared norms where this process holds all parameters."""
     return squared
 
 
 @dataclass(frozen=True, slots=True)
-class Bound:
+class ClipBound:
     """The L2 norm that no example's gradient exceeds; with ``per_layer`` each of K tensors has 1/√K of it."""
 
     clip_norm: float
@@ -64,20 +64,20 @@ class Bound:
 
 
 @dataclass(frozen=True, slots=True)
-class Clipped:
+class ClippedSums:
     """Sums of clipped gradients by parameter name, in float32 at least; each example's norm before clipping, [B]."""
 
     sums: dict[str, Tensor]
     norms_B: Tensor
 
 
-def clipped(
+def clip_and_sum(
     parameters: Mapping[str, nn.Parameter],
-    gradients: Mapping[str, Gradient],
+    gradients: Mapping[str, PerSampleGradient],
     size: int,
-    bound: Bound,
-    total: Total = nothing_elsewhere,
-) -> Clipped:
+    bound: ClipBound,
+    total: NormReducer = no_reduction,
+) -> ClippedSums:
     """Clip the gradients of ``size`` examples, and sum; zeros for parameters that have none.
 
     ``total`` adds squared norms, [B] or with ``per_layer`` [K, B], over the ranks that hold shards of the same
@@ -86,8 +86,8 @@ def clipped(
     one = next(iter(parameters.values()))
     with torch.no_grad(), full_precision(one.device):
         zeros_B = torch.zeros(size, device=one.device, dtype=torch.promote_types(one.dtype, torch.float32))
-        found = {name: gradients.get(name) or Nothing(zeros_B, p.shape) for name, p in parameters.items()}
-        squared = [gradient.squared() for gradient in found.values()]
+        found = {name: gradients.get(name) or ZeroGradient(zeros_B, p.shape) for name, p in parameters.items()}
+        squared = [gradient.squared_norms() for gradient in found.values()]
         squared_KB = torch.stack(squared) if bound.per_layer else sum(squared, zeros_B)[None]
         norms_KB = total(squared_KB if bound.per_layer else squared_KB[0]).reshape(squared_KB.shape).sqrt()
         factors_KB, finite_B = clip_factors(norms_KB, bound)
@@ -96,17 +96,17 @@ def clipped(
             name: _sum(gradient, factors_B, finite_B)
             for (name, gradient), factors_B in zip(found.items(), factors, strict=True)
         }
-        return Clipped(sums, torch.linalg.vector_norm(norms_KB, dim=0))
+        return ClippedSums(sums, torch.linalg.vector_norm(norms_KB, dim=0))
 
 
-def clip_factors(norms_KB: Tensor, bound: Bound) -> tuple[Tensor, Tensor]:
+def clip_factors(norms_KB: Tensor, bound: ClipBound) -> tuple[Tensor, Tensor]:
     """Return the factors for K groups of tensors that share the bound, [K, B], and which examples are finite, [B]."""
     finite_B = norms_KB.isfinite().all(0)
     limit = bound.clip_norm / math.sqrt(len(norms_KB))
     return torch.where(finite_B, (limit / norms_KB).clamp(max=1), 0), finite_B
 
 
-def _sum(gradient: Gradient, factors_B: Tensor, finite_B: Tensor) -> Tensor:
+def _sum(gradient: PerSampleGradient, factors_B: Tensor, finite_B: Tensor) -> Tensor:
     if not finite_B.all():  # nought times NaN is NaN, so examples that are not finite leave before the sum
-        gradient, factors_B = gradient.only(finite_B), factors_B[finite_B]
-    return gradient.weighted(factors_B)
+        gradient, factors_B = gradient.select(finite_B), factors_B[finite_B]
+    return gradient.weighted_sum(factors_B)

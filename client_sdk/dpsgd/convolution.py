@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from .per_sample_gradients import SHORTEST, Gradient, Held, inner, longest
+from .per_sample_gradients import NORM_FLOOR, DenseGradient, PerSampleGradient, inner, squared_norm_bound
 
 Convolution = nn.Conv1d | nn.Conv2d | nn.Conv3d
 
@@ -18,7 +18,7 @@ _CHUNK = 1 << 18  # values in the patches that are held at a time
 
 
 @dataclass(frozen=True, slots=True)
-class Convolved:
+class ConvGradient:
     """A kernel's gradient: at every place the output's gradient times the patch below, both by group.
 
     Attributes:
@@ -31,14 +31,14 @@ class Convolved:
     input_B: Tensor
     grad_B: Tensor
 
-    def examples(self) -> Tensor:
+    def materialise(self) -> Tensor:
         parts = [grad_BGOT @ patches_BGIT.mT for patches_BGIT, grad_BGOT in self._chunks()]
         return torch.cat(parts).reshape(-1, *self.layer.weight.shape)
 
-    def squared(self) -> Tensor:
+    def squared_norms(self) -> Tensor:
         return torch.cat([_squared(patches_BGIT, grad_BGOT) for patches_BGIT, grad_BGOT in self._chunks()])
 
-    def weighted(self, factors_B: Tensor) -> Tensor:
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
         # Use the same patches as the norm. Convolution kernels may round differently (TF32, Winograd, FFT).
         shape, groups = self.layer.weight.shape, self.layer.groups
         sums_GOI = self.grad_B.new_zeros(groups, shape[0] // groups, shape[1:].numel())
@@ -47,7 +47,7 @@ class Convolved:
             sums_GOI.baddbmm_(grad_BGOT.movedim(0, 2).flatten(2), patches_BGIT.movedim(0, 2).flatten(2).mT)
         return sums_GOI.reshape(shape)
 
-    def only(self, kept_B: Tensor) -> Convolved:
+    def select(self, kept_B: Tensor) -> ConvGradient:
         return replace(self, input_B=self.input_B[kept_B], grad_B=self.grad_B[kept_B])
 
     def _chunks(self) -> Iterator[tuple[Tensor, Tensor]]:
@@ -61,20 +61,20 @@ class Convolved:
             yield _patches(self.layer, padded_B), grad_B.reshape(len(grad_B), groups, -1, grad_B[0, 0].numel())
 
 
-def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> Gradient:
+def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> PerSampleGradient:
     """Of the weight of a convolution with this input and gradient of its output."""
-    gradient = Convolved(layer, input_B, grad_B)
+    gradient = ConvGradient(layer, input_B, grad_B)
     small = layer.weight.numel() <= input_B[0].numel() + grad_B[0].numel()
-    return Held(gradient.examples()) if small else gradient
+    return DenseGradient(gradient.materialise()) if small else gradient
 
 
 def _squared(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
     inputs, positions, outputs = *patches_BGIT.shape[2:], grad_BGOT.shape[2]
-    longest_B = longest(grad_BGOT, patches_BGIT).sum(1)
+    longest_B = squared_norm_bound(grad_BGOT, patches_BGIT).sum(1)
     if positions * positions < inputs * outputs:
         products_B = inner(grad_BGOT.mT @ grad_BGOT, patches_BGIT.mT @ patches_BGIT)
-        return products_B.maximum(SHORTEST * longest_B)
-    return (grad_BGOT @ patches_BGIT.mT).square().sum((1, 2, 3)).maximum(SHORTEST**2 * longest_B)
+        return products_B.maximum(NORM_FLOOR * longest_B)
+    return (grad_BGOT @ patches_BGIT.mT).square().sum((1, 2, 3)).maximum(NORM_FLOOR**2 * longest_B)
 
 
 def _padded(layer: Convolution, input_B: Tensor) -> Tensor:

@@ -15,34 +15,34 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from ...errors import ConfigError
 from .clipping import full_precision
-from .layer_rules import gradient, has_rule, require_separate
-from .per_sample_gradients import Gradient, combined
+from .layer_rules import has_rule, layer_gradient, validate_norm_layers
+from .per_sample_gradients import PerSampleGradient, sum_gradients
 
 _HALF = (torch.float16, torch.bfloat16)
 
 
-class View(Protocol):
+class LayerView(Protocol):
     """How this process sees layers that it may share with others."""
 
     def input(self, given: Tensor) -> Tensor:
         """What a layer's rule takes, [B, ...], of the ``given`` input."""
         ...
 
-    def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> Gradient:
+    def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> PerSampleGradient:
         """The gradient of the layer's ``own`` parameter, where ``grad`` is that of its output."""
         ...
 
 
-class Alone:
+class LocalView:
     """The view of a process that has all layers to itself."""
 
     def input(self, given: Tensor) -> Tensor:
         """All of it."""
         return given
 
-    def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> Gradient:
+    def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> PerSampleGradient:
         """By the layer's rule."""
-        return gradient(module, own, single(input_B), single(grad))
+        return layer_gradient(module, own, upcast_half(input_B), upcast_half(grad))
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +59,12 @@ class _Use:
     edge: GradientEdge
 
 
-def captured(
+def capture_gradients(
     model: nn.Module,
     losses: Callable[[], Tensor],
     size: int,
-    view: View = Alone(),  # noqa: B008  (without state)
-) -> dict[str, Gradient]:
+    view: LayerView = LocalView(),  # noqa: B008  (without state)
+) -> dict[str, PerSampleGradient]:
     """The gradients of ``size`` examples by parameter name, without those that no example reaches.
 
     ``losses`` runs the model and returns the examples' losses or their sum; every layer's first dimension is that of
@@ -77,7 +77,7 @@ def captured(
             or gradients are recomputed where nobody sees them.
     """
     names = {id(p): name for name, p in model.named_parameters() if p.requires_grad}
-    require_separate(model)
+    validate_norm_layers(model)
     uses: list[_Use] = []
     with _watching(model, names, uses, size, view):
         summed = losses().sum()
@@ -87,11 +87,11 @@ def captured(
     grads = torch.autograd.grad(summed, [use.edge for use in uses], allow_unused=True)
     with torch.no_grad(), full_precision(summed.device):
         found = _gradients(uses, grads, size, view)
-        return {name: combined(rules) for name, rules in found.items()}
+        return {name: sum_gradients(rules) for name, rules in found.items()}
 
 
 @contextmanager
-def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: int, view: View) -> Iterator[None]:
+def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: int, view: LayerView) -> Iterator[None]:
     """Note what layers with trainable parameters take and give, and the parameters, which may be others in a call."""
 
     def spread(_module: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...] | None:
@@ -127,8 +127,10 @@ def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: i
             handle.remove()
 
 
-def _gradients(uses: list[_Use], grads: tuple[Tensor | None, ...], size: int, view: View) -> dict[str, list[Gradient]]:
-    found: dict[str, list[Gradient]] = {}
+def _gradients(
+    uses: list[_Use], grads: tuple[Tensor | None, ...], size: int, view: LayerView
+) -> dict[str, list[PerSampleGradient]]:
+    found: dict[str, list[PerSampleGradient]] = {}
     for use, grad_B in zip(uses, grads, strict=True):
         if grad_B is None:
             continue
@@ -145,7 +147,7 @@ def _gradients(uses: list[_Use], grads: tuple[Tensor | None, ...], size: int, vi
     return found
 
 
-def single(values: Tensor) -> Tensor:
+def upcast_half(values: Tensor) -> Tensor:
     """Half precision in float32, all else as it is."""
     return values.float() if values.dtype in _HALF else values
 

@@ -9,7 +9,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from ...errors import ConfigError
 from .convolution import kernel_gradient
 from .model_state import has_statistics
-from .per_sample_gradients import Gradient, Held, Outer, Rows
+from .per_sample_gradients import DenseGradient, EmbeddingGradient, LinearGradient, PerSampleGradient
 
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 _RULED = (nn.Linear, *_CONVOLUTIONS, nn.Embedding, nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _BatchNorm)
@@ -23,19 +23,21 @@ def has_rule(module: nn.Module) -> bool:
     return not isinstance(module, nn.Embedding) or (module.max_norm is None and not module.scale_grad_by_freq)
 
 
-def gradient(module: nn.Module, name: str, input_B: Tensor, grad_B: Tensor) -> Gradient:
+def layer_gradient(module: nn.Module, name: str, input_B: Tensor, grad_B: Tensor) -> PerSampleGradient:
     """The gradient of the parameter ``name`` of a module that has a rule."""
     match module:
         case nn.Linear():
             grad_BTO = _positions(grad_B)
-            return Held(grad_BTO.sum(1)) if name == "bias" else Outer(_positions(input_B), grad_BTO)
+            return DenseGradient(grad_BTO.sum(1)) if name == "bias" else LinearGradient(_positions(input_B), grad_BTO)
         case nn.Conv1d() | nn.Conv2d() | nn.Conv3d():
-            return Held(grad_B.flatten(2).sum(2)) if name == "bias" else kernel_gradient(module, input_B, grad_B)
+            return (
+                DenseGradient(grad_B.flatten(2).sum(2)) if name == "bias" else kernel_gradient(module, input_B, grad_B)
+            )
         case nn.Embedding():
             ids_BT = input_B.flatten(1) if input_B.dim() > 1 else input_B[:, None]
             if module.padding_idx is not None:
                 ids_BT = ids_BT.masked_fill(ids_BT == module.padding_idx, -1)
-            return Rows(ids_BT, _positions(grad_B), module.num_embeddings)
+            return EmbeddingGradient(ids_BT, _positions(grad_B), module.num_embeddings)
         case nn.LayerNorm():
             normal = functional.layer_norm(input_B, module.normalized_shape, eps=module.eps)
             return _scale(name, normal, grad_B, len(module.normalized_shape))
@@ -53,7 +55,7 @@ def gradient(module: nn.Module, name: str, input_B: Tensor, grad_B: Tensor) -> G
             raise ConfigError(f"{type(module).__name__} has no rule for DP-SGD")
 
 
-def require_separate(model: nn.Module) -> None:
+def validate_norm_layers(model: nn.Module) -> None:
     """Refuse layers whose output for one example depends on the others, or that keep what they saw.
 
     Raises:
@@ -73,6 +75,6 @@ def _positions(values_B: Tensor) -> Tensor:
     return values_B.reshape(len(values_B), -1, values_B.shape[-1])
 
 
-def _scale(name: str, normal_B: Tensor, grad_B: Tensor, dims: int) -> Held:
+def _scale(name: str, normal_B: Tensor, grad_B: Tensor, dims: int) -> DenseGradient:
     grad_B = grad_B if name == "bias" else grad_B * normal_B
-    return Held(grad_B.reshape(len(grad_B), -1, *grad_B.shape[grad_B.dim() - dims :]).sum(1))
+    return DenseGradient(grad_B.reshape(len(grad_B), -1, *grad_B.shape[grad_B.dim() - dims :]).sum(1))

@@ -14,14 +14,14 @@ import torch
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 from torch import Tensor
 
-from ...privacy.mechanisms.adaptive_clipping import count_deviation, moved, sum_multiplier
+from ...privacy.mechanisms.adaptive_clipping import adapt_clip_norm, count_deviation, sum_multiplier
 from ...privacy.mechanisms.gaussian import CHUNK, GRID_STEPS, deviation, fresh_secret
-from ..task import Terms
-from .clipping import Bound
+from ..task import DpSgdParameters
+from .clipping import ClipBound
 
 
 @dataclass(frozen=True, slots=True)
-class Noise:
+class GaussianNoise:
     """Adds noise to sums; every step, name and shard has a stream of its own (AES-256 in counter mode).
 
     Whoever shares the secret adds the same noise under the same name, so replicas stay equal. It must be new whenever
@@ -35,7 +35,7 @@ class Noise:
 
     secret: bytes = field(default_factory=fresh_secret, repr=False)
 
-    def added(self, sums: Tensor, deviation: float, *, step: int, name: str, shard: int = 0) -> Tensor:
+    def add(self, sums: Tensor, deviation: float, *, step: int, name: str, shard: int = 0) -> Tensor:
         """``sums`` with noise of this standard deviation on every coordinate, of the same shape, dtype and device."""
         grid = deviation / GRID_STEPS
         flat = sums.detach().to("cpu").flatten()
@@ -60,11 +60,11 @@ def _gaussian(stream: CipherContext, count: int) -> Tensor:
     return torch.cat([angles.cos().mul_(radii), angles.sin_().mul_(radii)])[:count]
 
 
-COUNT = "examples within the bound"  # has a stream of noise of its own; no parameter's name has spaces
+COUNT_STREAM = "examples within the bound"  # has a stream of noise of its own; no parameter's name has spaces
 
 
 @dataclass(slots=True)
-class Mechanism:
+class DpSgdMechanism:
     """Noises a step's sums as the site agreed to; all processes that share the noise's secret get the same.
 
     Attributes:
@@ -73,17 +73,17 @@ class Mechanism:
         clip_norm: the bound of the next step.
     """
 
-    terms: Terms
-    noise: Noise
+    terms: DpSgdParameters
+    noise: GaussianNoise
     clip_norm: float = field(init=False)
 
     def __post_init__(self) -> None:
         self.clip_norm = self.terms.privacy.clip_norm
 
     @property
-    def bound(self) -> Bound:
+    def bound(self) -> ClipBound:
         """What the next step's gradients are clipped to."""
-        return Bound(self.clip_norm, self.terms.privacy.clipping == "per-layer")
+        return ClipBound(self.clip_norm, self.terms.privacy.clipping == "per-layer")
 
     def deviation(self, num_coordinates: int) -> float:
         """The standard deviation of the noise on every coordinate of a step's sum, which has so many in all."""
@@ -94,7 +94,7 @@ class Mechanism:
 
     def gradient(self, sums: Tensor, deviation: float, *, step: int, name: str, shard: int = 0) -> Tensor:
         """One parameter's gradient, or a shard of it: the noised sum over the public batch size."""
-        return self.noise.added(sums, deviation, step=step, name=name, shard=shard).div_(self.terms.batch_size)
+        return self.noise.add(sums, deviation, step=step, name=name, shard=shard).div_(self.terms.batch_size)
 
     def adapt(self, step: int, within: int, drawn: int) -> None:
         """Let an adaptive bound follow a step's norms: of ``drawn`` examples ``within`` were no longer than it."""
@@ -103,6 +103,6 @@ class Mechanism:
             return
         # every example adds ±1/2, so that the count's sensitivity is 1/2
         count = torch.tensor([within - drawn / 2], dtype=torch.float64)
-        noised = self.noise.added(count, count_deviation(self.terms.batch_size), step=step, name=COUNT)
+        noised = self.noise.add(count, count_deviation(self.terms.batch_size), step=step, name=COUNT_STREAM)
         fraction = 0.5 + float(noised) / self.terms.batch_size
-        self.clip_norm = moved(self.clip_norm, fraction, privacy.quantile, privacy.clip_learning_rate)
+        self.clip_norm = adapt_clip_norm(self.clip_norm, fraction, privacy.quantile, privacy.clip_learning_rate)

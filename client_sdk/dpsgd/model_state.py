@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from ...errors import ConfigError
-from ..training.trainer import mode
+from ..training.trainer import module_mode
 
 FROZEN_COPY_BYTES = 64 << 20  # frozen parameters beyond this total are checksummed instead of copied
 
@@ -152,7 +152,7 @@ def frozen_statistics(model: nn.Module) -> Iterator[None]:
     with ExitStack() as stack:
         for name, module in model.named_modules():
             if has_statistics(module):
-                stack.enter_context(mode(module, training=False))
+                stack.enter_context(module_mode(module, training=False))
             elif isinstance(module, nn.SyncBatchNorm):
                 raise ConfigError(f"layer {name!r} mixes examples across processes", hint="use GroupNorm")
         yield

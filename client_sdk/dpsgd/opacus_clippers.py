@@ -13,19 +13,19 @@ from opacus.grad_sample import GradSampleHooks
 from torch import Tensor, nn
 
 from ...errors import ConfigError
-from .clipper import OnePass, trainable
-from .clipping import Bound, Clipped, clipped
-from .hooks import single
-from .layer_rules import require_separate
+from .clipper import GhostClipper, trainable_parameters
+from .clipping import ClipBound, ClippedSums, clip_and_sum
+from .hooks import upcast_half
+from .layer_rules import validate_norm_layers
 from .model_state import frozen_statistics
-from .per_sample_gradients import Gradient, Held
+from .per_sample_gradients import DenseGradient, PerSampleGradient
 
 _FAILURES = (RuntimeError, ValueError, TypeError, AttributeError)
 _RECURRENT = (nn.RNNBase, nn.RNNCellBase, nn.MultiheadAttention)
 
 
 @dataclass(slots=True)
-class PerExample:
+class OpacusClipper:
     """Holds every example's gradient: by Opacus' rule for the layer ("hooks"), or by vmap of the layer ("functorch").
 
     Raises:
@@ -41,13 +41,13 @@ class PerExample:
             _require_right(self.model, self.mode)
             self._hooks = GradSampleHooks(self.model, loss_reduction="sum", force_functorch=self.mode == "functorch")
 
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: Bound) -> Clipped:
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Of ``size`` examples; ``losses`` runs the model and returns each one's loss, [B], or their sum.
 
         Raises:
             ConfigError: Opacus cannot tell the examples of a layer apart.
         """
-        parameters, gradients = trainable(self.model), dict[str, Gradient]()
+        parameters, gradients = trainable_parameters(self.model), dict[str, PerSampleGradient]()
         with _explained(self.mode):
             losses().sum().backward()  # type: ignore[no-untyped-call]
         for name, parameter in parameters.items():
@@ -60,17 +60,17 @@ class PerExample:
                 raise ConfigError(
                     f"the layer of {name!r} does not see {size} rows for {size} examples: give it one each"
                 )
-            gradients[name] = Held(single(examples_B))
-        return clipped(parameters, gradients, size, bound)
+            gradients[name] = DenseGradient(upcast_half(examples_B))
+        return clip_and_sum(parameters, gradients, size, bound)
 
 
 # Opacus' ghost clipping takes norms and sums from two backward passes, which round differently, and cannot drop a
 # non-finite example. OnePass computes both from the same pass.
-Ghost = OnePass
+Ghost = GhostClipper
 
 
 def _require_right(model: nn.Module, mode: str) -> None:
-    require_separate(model)
+    validate_norm_layers(model)
     for path, module in model.named_modules():
         if not any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
             continue

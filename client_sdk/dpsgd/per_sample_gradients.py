@@ -16,184 +16,189 @@ from torch import Tensor
 # A server may choose a model in which what an example's positions add to a gradient all but cancels. What float32 makes
 # of such a sum, and of its norm, is rounding that no clip norm bounds. So none counts as shorter than this part of what
 # it could be, or where its square comes from inner products than the root of this part.
-SHORTEST = 2.0**-12
+NORM_FLOOR = 2.0**-12
 
 
-class Gradient(Protocol):
+class PerSampleGradient(Protocol):
     """What one parameter's gradient is for each of B examples."""
 
-    def examples(self) -> Tensor:
+    def materialise(self) -> Tensor:
         """Each example's gradient in full, [B, *parameter shape]."""
 
-    def squared(self) -> Tensor:
+    def squared_norms(self) -> Tensor:
         """Each example's squared gradient norm, [B]."""
 
-    def weighted(self, factors_B: Tensor) -> Tensor:
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
         """The examples' gradients times their factors, summed: [*parameter shape]."""
 
-    def only(self, kept_B: Tensor) -> Gradient:
+    def select(self, kept_B: Tensor) -> PerSampleGradient:
         """Of these examples alone, bool [B]."""
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class DenseGradient:
     """Gradients held in full: of vectors, and of what is no larger than its factors would be."""
 
     grad_BP: Tensor
 
-    def examples(self) -> Tensor:
+    def materialise(self) -> Tensor:
         return self.grad_BP
 
-    def squared(self) -> Tensor:
+    def squared_norms(self) -> Tensor:
         return self.grad_BP.flatten(1).square().sum(1)
 
-    def weighted(self, factors_B: Tensor) -> Tensor:
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
         return (factors_B @ self.grad_BP.flatten(1)).reshape(self.grad_BP.shape[1:])
 
-    def only(self, kept_B: Tensor) -> Held:
-        return Held(self.grad_BP[kept_B])
+    def select(self, kept_B: Tensor) -> DenseGradient:
+        return DenseGradient(self.grad_BP[kept_B])
 
 
 @dataclass(frozen=True, slots=True)
-class Nothing:
+class ZeroGradient:
     """The gradients of a parameter that no example reaches."""
 
     zeros_B: Tensor
     shape: tuple[int, ...]
 
-    def examples(self) -> Tensor:
+    def materialise(self) -> Tensor:
         return self.zeros_B.new_zeros(len(self.zeros_B), *self.shape)
 
-    def squared(self) -> Tensor:
+    def squared_norms(self) -> Tensor:
         return self.zeros_B
 
-    def weighted(self, _factors_B: Tensor) -> Tensor:
+    def weighted_sum(self, _factors_B: Tensor) -> Tensor:
         return self.zeros_B.new_zeros(self.shape)
 
-    def only(self, kept_B: Tensor) -> Nothing:
-        return Nothing(self.zeros_B[kept_B], self.shape)
+    def select(self, kept_B: Tensor) -> ZeroGradient:
+        return ZeroGradient(self.zeros_B[kept_B], self.shape)
 
 
 @dataclass(frozen=True, slots=True)
-class Outer:
+class LinearGradient:
     """A matrix's gradient, the sum over positions of output gradient times input."""
 
     input_BTI: Tensor
     grad_BTO: Tensor
 
-    def examples(self) -> Tensor:
+    def materialise(self) -> Tensor:
         return self.grad_BTO.mT @ self.input_BTI
 
-    def squared(self) -> Tensor:
+    def squared_norms(self) -> Tensor:
         positions, inputs, outputs = *self.input_BTI.shape[1:], self.grad_BTO.shape[2]
         if positions == 1:
             return self.input_BTI.square().sum((1, 2)) * self.grad_BTO.square().sum((1, 2))
         if positions * positions < inputs * outputs:
             products_B = inner(self.grad_BTO @ self.grad_BTO.mT, self.input_BTI @ self.input_BTI.mT)
-            return products_B.maximum(SHORTEST * self.longest())
-        return self.examples().square().sum((1, 2)).maximum(SHORTEST**2 * self.longest())
+            return products_B.maximum(NORM_FLOOR * self.squared_norm_bound())
+        return self.materialise().square().sum((1, 2)).maximum(NORM_FLOOR**2 * self.squared_norm_bound())
 
-    def longest(self) -> Tensor:
+    def squared_norm_bound(self) -> Tensor:
         """What no example's squared norm could exceed, [B], whatever cancels."""
-        return longest(self.grad_BTO, self.input_BTI)
+        return squared_norm_bound(self.grad_BTO, self.input_BTI)
 
-    def weighted(self, factors_B: Tensor) -> Tensor:
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
         grad = (self.grad_BTO * factors_B[:, None, None]).flatten(0, 1)
         return grad.T @ self.input_BTI.flatten(0, 1)
 
-    def only(self, kept_B: Tensor) -> Outer:
-        return Outer(self.input_BTI[kept_B], self.grad_BTO[kept_B])
+    def select(self, kept_B: Tensor) -> LinearGradient:
+        return LinearGradient(self.input_BTI[kept_B], self.grad_BTO[kept_B])
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
+class EmbeddingGradient:
     """A table's gradient: output gradients added to the rows that were looked up; negative ids add nothing."""
 
     ids_BT: Tensor
     grad_BTO: Tensor
     num_rows: int
 
-    def examples(self) -> Tensor:
+    def materialise(self) -> Tensor:
         table = self.grad_BTO.new_zeros(len(self.ids_BT), self.num_rows, self.grad_BTO.shape[2])
         ids_BT1 = self.ids_BT.clamp_min(0)[..., None]
         return table.scatter_add_(1, ids_BT1.expand_as(self.grad_BTO), self._unpadded())
 
-    def squared(self) -> Tensor:
+    def squared_norms(self) -> Tensor:
         # the examples' tables one below the other, without the rows that nobody looked up
         batch, grad_BTO = len(self.ids_BT), self._unpadded()
         places = torch.arange(batch, device=self.ids_BT.device)[:, None] * self.num_rows + self.ids_BT.clamp_min(0)
         present, where = torch.unique(places.flatten(), return_inverse=True)
         rows = grad_BTO.new_zeros(len(present), grad_BTO.shape[2]).index_add_(0, where, grad_BTO.flatten(0, 1))
         squared_B = rows.new_zeros(batch).index_add_(0, present // self.num_rows, rows.square().sum(1))
-        return squared_B.maximum(SHORTEST**2 * self.longest())
+        return squared_B.maximum(NORM_FLOOR**2 * self.squared_norm_bound())
 
-    def longest(self) -> Tensor:
+    def squared_norm_bound(self) -> Tensor:
         """As of ``Outer``."""
         norms_BT: Tensor = torch.linalg.vector_norm(self._unpadded(), dim=2)
         return norms_BT.sum(1).square()
 
-    def weighted(self, factors_B: Tensor) -> Tensor:
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
         grad = (self._unpadded() * factors_B[:, None, None]).flatten(0, 1)
         table = grad.new_zeros(self.num_rows, grad.shape[1])
         return table.index_add_(0, self.ids_BT.clamp_min(0).flatten(), grad)
 
-    def only(self, kept_B: Tensor) -> Rows:
-        return Rows(self.ids_BT[kept_B], self.grad_BTO[kept_B], self.num_rows)
+    def select(self, kept_B: Tensor) -> EmbeddingGradient:
+        return EmbeddingGradient(self.ids_BT[kept_B], self.grad_BTO[kept_B], self.num_rows)
 
-    def within(self, rows: range) -> Rows:
+    def slice_rows(self, rows: range) -> EmbeddingGradient:
         """That of a table which has these rows alone."""
         elsewhere_BT = (self.ids_BT < rows.start) | (self.ids_BT >= rows.stop)
-        return Rows((self.ids_BT - rows.start).masked_fill(elsewhere_BT, -1), self.grad_BTO, len(rows))
+        return EmbeddingGradient((self.ids_BT - rows.start).masked_fill(elsewhere_BT, -1), self.grad_BTO, len(rows))
 
     def _unpadded(self) -> Tensor:
         return self.grad_BTO.masked_fill((self.ids_BT < 0)[..., None], 0)
 
 
 @dataclass(frozen=True, slots=True)
-class Tied:
+class TiedGradient:
     """A table that is a layer's matrix too, [rows, O]."""
 
-    rows: Rows
-    outer: Outer
+    rows: EmbeddingGradient
+    outer: LinearGradient
 
-    def examples(self) -> Tensor:
-        return self.rows.examples() + self.outer.examples()
+    def materialise(self) -> Tensor:
+        return self.rows.materialise() + self.outer.materialise()
 
-    def squared(self) -> Tensor:
+    def squared_norms(self) -> Tensor:
         ids_BT = self.rows.ids_BT
         products_BTS = self.rows.grad_BTO @ self.outer.input_BTI.mT
         looked_up_BTS = self.outer.grad_BTO.mT.gather(
             1, ids_BT.clamp_min(0)[..., None].expand(-1, -1, self.outer.grad_BTO.shape[1])
         ).masked_fill((ids_BT < 0)[..., None], 0)
-        both_B = self.rows.squared() + self.outer.squared() + 2 * inner(products_BTS, looked_up_BTS)
-        return both_B.maximum(SHORTEST * (self.rows.longest() + self.outer.longest()))
+        both_B = self.rows.squared_norms() + self.outer.squared_norms() + 2 * inner(products_BTS, looked_up_BTS)
+        return both_B.maximum(NORM_FLOOR * (self.rows.squared_norm_bound() + self.outer.squared_norm_bound()))
 
-    def weighted(self, factors_B: Tensor) -> Tensor:
-        return self.rows.weighted(factors_B) + self.outer.weighted(factors_B)
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
+        return self.rows.weighted_sum(factors_B) + self.outer.weighted_sum(factors_B)
 
-    def only(self, kept_B: Tensor) -> Tied:
-        return Tied(self.rows.only(kept_B), self.outer.only(kept_B))
+    def select(self, kept_B: Tensor) -> TiedGradient:
+        return TiedGradient(self.rows.select(kept_B), self.outer.select(kept_B))
 
 
-def combined(uses: Sequence[Gradient]) -> Gradient:
+def sum_gradients(uses: Sequence[PerSampleGradient]) -> PerSampleGradient:
     """The gradient of a parameter that is used more than once: the sum of its uses' gradients."""
     if len(uses) == 1:
         return uses[0]
-    outers, rows = [use for use in uses if isinstance(use, Outer)], [use for use in uses if isinstance(use, Rows)]
+    outers, rows = (
+        [use for use in uses if isinstance(use, LinearGradient)],
+        [use for use in uses if isinstance(use, EmbeddingGradient)],
+    )
     if len(outers) + len(rows) < len(uses):
-        return Held(sum((use.examples() for use in uses[1:]), uses[0].examples()))
+        return DenseGradient(sum((use.materialise() for use in uses[1:]), uses[0].materialise()))
     # the positions of all uses side by side
     if not rows:
         return _outer(outers)
-    table = Rows(torch.cat([u.ids_BT for u in rows], 1), torch.cat([u.grad_BTO for u in rows], 1), rows[0].num_rows)
-    return Tied(table, _outer(outers)) if outers else table
+    table = EmbeddingGradient(
+        torch.cat([u.ids_BT for u in rows], 1), torch.cat([u.grad_BTO for u in rows], 1), rows[0].num_rows
+    )
+    return TiedGradient(table, _outer(outers)) if outers else table
 
 
-def _outer(uses: Sequence[Outer]) -> Outer:
-    return Outer(torch.cat([use.input_BTI for use in uses], 1), torch.cat([use.grad_BTO for use in uses], 1))
+def _outer(uses: Sequence[LinearGradient]) -> LinearGradient:
+    return LinearGradient(torch.cat([use.input_BTI for use in uses], 1), torch.cat([use.grad_BTO for use in uses], 1))
 
 
-def longest(grads: Tensor, inputs: Tensor) -> Tensor:
+def squared_norm_bound(grads: Tensor, inputs: Tensor) -> Tensor:
     """Σ |g|² Σ |x|² over positions, [...], of output gradients [..., T, O] and inputs [..., T, I]: no sum has a
     larger squared norm."""
     norms: Tensor = torch.linalg.vector_norm(grads, dim=(-2, -1)) * torch.linalg.vector_norm(inputs, dim=(-2, -1))

@@ -74,7 +74,7 @@ class PoissonSampler:
         return np.flatnonzero(words < np.uint64(math.floor(self.probability * 2**64))).astype(np.int64)
 
 
-def virtual_batches(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]]:
+def split_batch(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]]:
     """One step's examples in parts of at most ``most``: parts of one step, not steps of their own."""
     if most < 1:
         raise ConfigError(f"a physical batch of {most} examples holds none: give at least one")
@@ -112,7 +112,7 @@ def micro_batches(data: Batches, indices: Indices, limit: int, secret: bytes, se
         seed_everything(derive("data", index, 8), data.device)
         return data.batch([index])
 
-    for part in virtual_batches(indices, limit):
+    for part in split_batch(indices, limit):
         members = part.tolist()
         if limit == 1:
             batch = load(members[0])

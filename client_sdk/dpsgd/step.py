@@ -9,16 +9,16 @@ from functools import partial
 
 from torch import Tensor, nn
 
-from ..task import Terms
+from ..task import DpSgdParameters
 from ..training.checkpoint import Progress
 from ..training.rng import isolated_randomness, seed_everything
 from ..training.schedule import Indices, step_seed
 from ..training.trainer import Batches, Loss
 from .accumulator import accumulate
-from .clipper import Clipper, trainable
-from .clipping import Bound, Clipped
+from .clipper import Clipper, trainable_parameters
+from .clipping import ClipBound, ClippedSums
 from .losses import Losses
-from .mechanism import Mechanism, Noise
+from .mechanism import DpSgdMechanism, GaussianNoise
 from .sampling import MicroBatch, PoissonSampler, micro_batches
 
 
@@ -46,15 +46,15 @@ class DpSgd:
     data: Batches
     loss: Loss
     losses: Loss | None
-    terms: Terms
+    terms: DpSgdParameters
     clipper: Clipper
     at_once: int | None = None
-    noise: Noise = field(default_factory=Noise)
+    noise: GaussianNoise = field(default_factory=GaussianNoise)
     seed: int = 0
-    _mechanism: Mechanism = field(init=False)
+    _mechanism: DpSgdMechanism = field(init=False)
 
     def __post_init__(self) -> None:
-        self._mechanism = Mechanism(self.terms, self.noise)
+        self._mechanism = DpSgdMechanism(self.terms, self.noise)
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
         """The steps that were charged for, each with a sample."""
@@ -69,7 +69,7 @@ class DpSgd:
         Raises:
             ConfigError: the model writes state that cannot be restored, or the loss has a wrong shape.
         """
-        parameters = trainable(self.module)
+        parameters = trainable_parameters(self.module)
         sums, within = self._clipped_sums(step, indices)
         deviation = self._mechanism.deviation(sum(parameter.numel() for parameter in parameters.values()))
         for name, parameter in parameters.items():
@@ -85,7 +85,7 @@ class DpSgd:
     def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:
         losses, device = Losses(self.loss, self.losses), self.data.device
 
-        def clip(part: MicroBatch, bound: Bound) -> Clipped:
+        def clip(part: MicroBatch, bound: ClipBound) -> ClippedSums:
             seed_everything(part.seed, device)
             return self.clipper(partial(losses, self.module, part.batch, part.size), part.size, bound)
 
@@ -93,4 +93,6 @@ class DpSgd:
         seed = step_seed(self.seed, step)
         with isolated_randomness(seed, device):
             parts = micro_batches(self.data, indices, limit, self.noise.secret, seed)
-            return accumulate(self.module, losses, trainable(self.module), parts, clip, self._mechanism.bound)
+            return accumulate(
+                self.module, losses, trainable_parameters(self.module), parts, clip, self._mechanism.bound
+            )

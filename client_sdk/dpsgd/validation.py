@@ -29,9 +29,9 @@ from ...plan import ExamplePrivacy
 from ..losses import PerExampleLoss
 from ..training.conversion import HALF
 from ..training.rng import isolated_randomness, seed_everything
-from ..training.trainer import Batches, mode, on_device
-from .clipper import Clipper, OnePass, SingleExample, trainable
-from .clipping import Bound, Clipped
+from ..training.trainer import Batches, module_mode, to_device
+from .clipper import Clipper, GhostClipper, SingleExampleClipper, trainable_parameters
+from .clipping import ClipBound, ClippedSums
 from .layer_rules import has_rule
 from .losses import Losses
 from .model_state import ModelState, frozen_statistics, has_statistics
@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 
 _SAMPLED = 16  # examples, evenly spaced
 _BATCH_SIZE = 8
-_UNCLIPPED = Bound(math.inf)
-_NORMALIZED = Bound(1e-3)  # clips almost every gradient, so that all examples weigh the same in a comparison
+_UNCLIPPED = ClipBound(math.inf)
+_NORMALIZED = ClipBound(1e-3)  # clips almost every gradient, so that all examples weigh the same in a comparison
 
 
 class Probe:
@@ -64,7 +64,7 @@ class Probe:
         self._examples = [data.examples[place * len(data.examples) // count] for place in range(count)]
         self._tolerance = 0.1 if any(p.dtype in HALF for p in model.parameters()) else 0.01
         with torch.no_grad():
-            for parameter in trainable(model).values():
+            for parameter in trainable_parameters(model).values():
                 if not parameter.any():  # a zero matrix hides everything before it
                     parameter.add_(torch.randn_like(parameter), alpha=0.02)
         self._state = self._snapshot()
@@ -107,7 +107,7 @@ class Probe:
         Raises:
             ConfigError: the clipper does not support the model.
         """
-        expected = self._clip(SingleExample(self._model), self._examples[:1], _UNCLIPPED)
+        expected = self._clip(SingleExampleClipper(self._model), self._examples[:1], _UNCLIPPED)
         clipper = build(self._model)
         self._state = self._snapshot()  # Opacus adds attributes to the model
         found = self._clip(clipper, self._examples[:1], _UNCLIPPED)
@@ -138,7 +138,9 @@ class Probe:
         leaks = bool((first.norms_B[1:] > 0).any())
         return leaks or _distance(together, alone) > self._tolerance * _NORMALIZED.clip_norm
 
-    def _clip(self, clipper: Clipper, examples: Sequence[Any], bound: Bound, *, first_only: bool = False) -> Clipped:
+    def _clip(
+        self, clipper: Clipper, examples: Sequence[Any], bound: ClipBound, *, first_only: bool = False
+    ) -> ClippedSums:
         batch, size = concatenate([self._collate([example]) for example in examples]), len(examples)
         losses = partial(self._losses, self._model, batch, size)
         try:
@@ -157,7 +159,7 @@ class Probe:
         seed_everything(0, self._data.device)
         # Collate functions often remove keys from the examples they are given.
         copies = [copy.copy(example) if isinstance(example, (Mapping, list)) else example for example in examples]
-        return on_device(self._data.collate(copies), self._data.device)
+        return to_device(self._data.collate(copies), self._data.device)
 
     def _snapshot(self) -> ModelState:
         return ModelState(self._model, self._losses.loss, self._losses.example_losses)
@@ -232,8 +234,8 @@ def choose_path(
     """
     if losses.example_losses is None and isinstance(losses.loss, PerExampleLoss) and _is_known(fresh, losses.loss):
         losses = Losses(losses.loss, losses.loss.per_example)
-    build: Callable[[nn.Module], Clipper] = OnePass if sharded else partial(clipper_for, privacy=privacy)
-    with isolated_randomness(0, data.device), mode(fresh, training=True), frozen_statistics(fresh):
+    build: Callable[[nn.Module], Clipper] = GhostClipper if sharded else partial(build_clipper, privacy=privacy)
+    with isolated_randomness(0, data.device), module_mode(fresh, training=True), frozen_statistics(fresh):
         probe = Probe(fresh, data, losses, at_once)
         _warn_of_changes(fresh, probe, losses)
         probe.require_repeatable()
@@ -245,14 +247,14 @@ def choose_path(
                 "the task does not declare that its examples are independent",
                 hint="for the faster batched path, give the task example_losses (see foedus.client_sdk.losses)",
             )
-            return ClippingPath(build if sharded else SingleExample, losses, 1)
+            return ClippingPath(build if sharded else SingleExampleClipper, losses, 1)
         try:
             clipper = probe.require_correct(build)
         except ConfigError as error:
             if sharded:
                 raise
             _log_path("one example at a time", str(error), logging.WARNING, hint=error.hint)
-            return ClippingPath(SingleExample, losses, 1)
+            return ClippingPath(SingleExampleClipper, losses, 1)
         if at_once != 1 and probe.examples_interact(clipper):
             _log_path(
                 "one example at a time",
@@ -266,7 +268,7 @@ def choose_path(
     return ClippingPath(build, losses, at_once)
 
 
-def clipper_for(model: nn.Module, privacy: ExamplePrivacy) -> Clipper:
+def build_clipper(model: nn.Module, privacy: ExamplePrivacy) -> Clipper:
     """Build the plan's batched clipper: for "auto", the layer rules if they cover the model, else Opacus' functorch.
 
     Raises:
@@ -278,10 +280,10 @@ def clipper_for(model: nn.Module, privacy: ExamplePrivacy) -> Clipper:
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False))
     )
     if privacy.clipper in ("foedus", "ghost") or (privacy.clipper == "auto" and own):
-        return OnePass(model)
-    from .opacus_clippers import PerExample  # importing Opacus takes a second
+        return GhostClipper(model)
+    from .opacus_clippers import OpacusClipper  # importing Opacus takes a second
 
-    return PerExample(model, "hooks" if privacy.clipper == "hooks" else "functorch")
+    return OpacusClipper(model, "hooks" if privacy.clipper == "hooks" else "functorch")
 
 
 def _is_known(model: nn.Module, loss: PerExampleLoss) -> bool:

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import safetensors
 from safetensors.numpy import save
 
-from ...core.files import replacing, storing
+from ...core.files import atomic_write, storage_errors
 from ...errors import Corrupt
 
 Arrays: TypeAlias = dict[str, npt.NDArray[Any]]
@@ -22,7 +22,7 @@ def write_arrays(path: Path, arrays: Arrays, metadata: Mapping[str, str] | None 
     Raises:
         StoreError: it cannot be written.
     """
-    with replacing(path, mode=0o600) as file:
+    with atomic_write(path, mode=0o600) as file:
         file.write(save(arrays, dict(metadata or {})))
 
 
@@ -33,7 +33,7 @@ def read_arrays(path: Path) -> tuple[Arrays, dict[str, str]]:
         Corrupt: it is none.
         StoreError: it cannot be read.
     """
-    with storing(f"reading {path}"):
+    with storage_errors(f"reading {path}"):
         try:
             with safetensors.safe_open(path, "numpy") as file:
                 return {name: file.get_tensor(name) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118

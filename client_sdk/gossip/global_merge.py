@@ -19,23 +19,23 @@ from typing import Final
 
 import numpy as np
 
-from ...aggregators.gossip.state import JOINING, State
+from ...aggregators.gossip.state import JOINING, GossipState
 from ...aggregators.registry import aggregator_for
 from ...core.files import private_folder, sha256_file
 from ...core.logs import log_event
 from ...errors import Corrupt, FoedusError, InvalidUpdate, NotFound, StaleRound
 from ...layout import Layout
 from ...modelfile import Model, model_sha256
-from ...privacy.merges.entries import Input, canonical, read_receipt
-from ...privacy.peers.envelopes import Exchange
-from ...privacy.peers.records import PeerCard
+from ...privacy.merges.entries import MergeInput, read_receipt, to_canonical_json
+from ...privacy.peers.envelopes import ExchangeId
+from ...privacy.peers.records import PeerRecord
 from ...protos.messages import Delivery
-from ..peers.transport import Arrival, Post, sent_file
+from ..peers.transport import Arrival, PeerTransport, sent_file
 from .arrays import read_arrays, write_arrays
 from .merge_ledger import MergeLedger
-from .merge_rules import ByRule, Combining, ExactMean, Whole
-from .model_store import Own, States, model_of, values_of
-from .neighbourhood import Meeting
+from .merge_rules import AggregatorMerge, ExactMean, FullModel, MergeRule
+from .model_store import GossipStore, LocalModel, flatten_model, unflatten_model
+from .neighbourhood import Neighbourhood
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ SLACK_BYTES: Final = 1 << 16  # what a file has beside its values
 
 
 @dataclass(frozen=True, slots=True)
-class Merging:
+class GlobalMerge:
     """One site's part in one attempt at a merge. Whoever leads has the models of all in memory.
 
     Args:
@@ -63,17 +63,17 @@ class Merging:
 
     site: str
     leader: str
-    exchange: Exchange
-    members: Mapping[str, PeerCard]
+    exchange: ExchangeId
+    members: Mapping[str, PeerRecord]
     layout: Layout
-    combining: Combining
-    named: Callable[[Whole], str]
-    post: Post
+    rule: MergeRule
+    hash_model: Callable[[FullModel], str]
+    transport: PeerTransport
     ledger: MergeLedger
     folder: Path
-    came: Callable[[str, str], None]
+    on_arrival: Callable[[str, str], None]
 
-    async def run(self, own: Whole) -> Whole:
+    async def run(self, own: FullModel) -> FullModel:
         """Give the site's model, and return what all go on with. Begin again after a restart, with the same model.
 
         It waits for every member: cancel it when there is another attempt, without those who are gone.
@@ -83,75 +83,81 @@ class Merging:
             StaleRound: the round is over.
             FoedusError: the models cannot be merged, or a file cannot be written.
         """
-        self.post.expect(self.exchange, self.members, 4 * self._num_values + 8 * self.layout.num_counters + SLACK_BYTES)
+        self.transport.expect(
+            self.exchange, self.members, 4 * self._num_values + 8 * self.layout.num_counters + SLACK_BYTES
+        )
         path = self._path(self.leader)
         digest = await asyncio.to_thread(self._write_own, path, own)
         if self.leader == self.site:
             return await self._lead(own, digest)
-        await asyncio.to_thread(self.ledger.handed, self.exchange.round, {self.leader: digest}, self.exchange.attempt)
-        await self.post.send(self.exchange, self.leader, path)
-        async for arrival in self.post.arrivals(self.exchange):
+        await asyncio.to_thread(
+            self.ledger.record_sent, self.exchange.round, {self.leader: digest}, self.exchange.attempt
+        )
+        await self.transport.send(self.exchange, self.leader, path)
+        async for arrival in self.transport.arrivals(self.exchange):
             if arrival.sender == self.leader:
                 return await asyncio.to_thread(self._adopt, arrival)
         raise StaleRound(f"{self.exchange} is over")
 
-    async def _lead(self, own: Whole, digest: str) -> Whole:
+    async def _lead(self, own: FullModel, digest: str) -> FullModel:
         came, heads, digests = {self.site: own}, dict[str, bytes](), {self.site: digest}
         if len(came) < len(self.members):
-            async for arrival in self.post.arrivals(self.exchange):
+            async for arrival in self.transport.arrivals(self.exchange):
                 came[arrival.sender], heads[arrival.sender] = await asyncio.to_thread(self._read_other, arrival)
                 digests[arrival.sender] = arrival.sha256
-                self.came(arrival.sender, arrival.sha256)
+                self.on_arrival(arrival.sender, arrival.sha256)
                 if len(came) == len(self.members):
                     break
             else:
                 raise StaleRound(f"{self.exchange} is over")
         seed = int.from_bytes(hashlib.sha256("/".join(digests[site] for site in sorted(digests)).encode()).digest()[:8])
-        combined = await asyncio.to_thread(self.combining, came, seed)
-        inputs = [Input(site=site, sha256=digests[site], weight=combined.weights[site]) for site in came]
+        combined = await asyncio.to_thread(self.rule, came, seed)
+        inputs = [MergeInput(site=site, sha256=digests[site], weight=combined.weights[site]) for site in came]
         entry = await asyncio.to_thread(
-            self.ledger.merged,
+            self.ledger.record_merge,
             self.exchange.round,
             "leader",
-            self.combining.name,
+            self.rule.name,
             inputs,
-            self.named(combined.whole),
+            self.hash_model(combined.model),
             heads,
             self.exchange.attempt,
         )
         async with asyncio.TaskGroup() as group:
             for site in sorted(self.members.keys() - {self.site}):
-                group.create_task(self._give(site, combined.whole, canonical(entry.receipt(site)).decode()))
-        return combined.whole
+                group.create_task(self._give(site, combined.model, to_canonical_json(entry.receipt(site)).decode()))
+        return combined.model
 
-    async def _give(self, site: str, whole: Whole, receipt: str) -> None:
+    async def _give(self, site: str, whole: FullModel, receipt: str) -> None:
         path = self._path(site)
         try:
-            await asyncio.to_thread(write_arrays, path, whole.arrays(), {"receipt": receipt})
-            await self.post.send(self.exchange, site, path)
+            await asyncio.to_thread(write_arrays, path, whole.to_arrays(), {"receipt": receipt})
+            await self.transport.send(self.exchange, site, path)
         except FoedusError as error:
             log_event(log, "merge_not_sent", logging.WARNING, error, exchange=str(self.exchange), receiver=site)
 
-    def _adopt(self, arrival: Arrival) -> Whole:
+    def _adopt(self, arrival: Arrival) -> FullModel:
         arrays, metadata = read_arrays(arrival.path)
-        whole = Whole.of(arrays, self._num_values, self.layout.num_counters)
+        whole = FullModel.from_arrays(arrays, self._num_values, self.layout.num_counters)
         receipt = read_receipt(metadata.get("receipt", "").encode())
-        self.ledger.adopt(receipt, self.leader, self.members[self.leader].signing_key, self.named(whole))
+        self.ledger.adopt(receipt, self.leader, self.members[self.leader].signing_key, self.hash_model(whole))
         return whole
 
-    def _read_other(self, arrival: Arrival) -> tuple[Whole, bytes]:
+    def _read_other(self, arrival: Arrival) -> tuple[FullModel, bytes]:
         """Another site's model, or none where something else came: no site can keep the others from merging."""
         try:
             arrays, metadata = read_arrays(arrival.path)
-            return Whole.of(arrays, self._num_values, self.layout.num_counters), metadata.get("head", "").encode()
+            return FullModel.from_arrays(arrays, self._num_values, self.layout.num_counters), metadata.get(
+                "head", ""
+            ).encode()
         except (Corrupt, InvalidUpdate) as error:
             log_event(log, "model_refused", logging.WARNING, error, exchange=str(self.exchange), sender=arrival.sender)
-            return Whole(JOINING.whole, np.zeros(self.layout.num_counters, np.int64)), b""
+            return FullModel(JOINING.whole, np.zeros(self.layout.num_counters, np.int64)), b""
 
-    def _write_own(self, path: Path, own: Whole) -> str:
+    def _write_own(self, path: Path, own: FullModel) -> str:
         if not path.exists():
             private_folder(self.folder)
-            write_arrays(path, own.arrays(), {"head": self.ledger.head().decode()})
+            write_arrays(path, own.to_arrays(), {"head": self.ledger.head().decode()})
         return sha256_file(path)
 
     def _path(self, receiver: str) -> Path:
@@ -168,11 +174,16 @@ class MergedModel:
 
     model: Model
     initial: Model
-    given: Own
+    contribution: LocalModel
 
 
 async def merge_all(
-    now: Meeting, site: str, states: States, post: Post, ledger: MergeLedger, say: Callable[[Delivery], None]
+    now: Neighbourhood,
+    site: str,
+    states: GossipStore,
+    post: PeerTransport,
+    ledger: MergeLedger,
+    say: Callable[[Delivery], None],
 ) -> MergedModel:
     """Take part in one attempt at making the models of all members one.
 
@@ -188,46 +199,46 @@ async def merge_all(
     """
     initial, given, combining = await asyncio.to_thread(_read, now, site, states)
 
-    def model(whole: Whole) -> Model:
-        return model_of(initial, State(whole.parcel.values_K), whole.counters_C)
+    def model(whole: FullModel) -> Model:
+        return unflatten_model(initial, GossipState(whole.payload.values_K), whole.counters_C)
 
-    merging = Merging(
+    merging = GlobalMerge(
         site=site,
         leader=now.leader,
         exchange=now.exchange,
         members=now.members,
         layout=initial.layout,
-        combining=combining,
-        named=lambda whole: model_sha256(model(whole)),
-        post=post,
+        rule=combining,
+        hash_model=lambda whole: model_sha256(model(whole)),
+        transport=post,
         ledger=ledger,
-        folder=states.parcels(now.work.run),
-        came=lambda sender, sha256: say(Delivery(now.work, now.exchange.attempt, sender, site, sha256)),
+        folder=states.round_folder(now.work.run),
+        on_arrival=lambda sender, sha256: say(Delivery(now.work, now.exchange.attempt, sender, site, sha256)),
     )
-    whole = await merging.run(Whole(given.state.whole, given.counters_C, given.said.num_examples))
+    whole = await merging.run(FullModel(given.state.whole, given.counters_C, given.report.num_examples))
     return MergedModel(model(whole), initial, given)
 
 
-def _read(now: Meeting, site: str, states: States) -> tuple[Model, Own, Combining]:
-    run, initial, given = now.work.run, states.initial(now.work.run), _given(now, states)
+def _read(now: Neighbourhood, site: str, states: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
+    run, initial, given = now.work.run, states.load_initial(now.work.run), _given(now, states)
     if initial is None or given is None:
         raise NotFound(f"this site has lost its model of run {run}")
     if now.aggregator is None or now.leader != site:
         return initial, given, ExactMean()
-    begun = states.own(run, "begun", now.work.round)
-    values_V, counters_C = values_of(initial), initial.counters_C
+    begun = states.load(run, "begun", now.work.round)
+    values_V, counters_C = flatten_model(initial), initial.counters_C
     if begun is not None:
         values_V, counters_C = begun.state.values_D, begun.counters_C
-    base = Whole(State(values_V).whole, counters_C)
-    return initial, given, ByRule(aggregator_for(now.aggregator), base, initial.layout.num_trainable)
+    base = FullModel(GossipState(values_V).whole, counters_C)
+    return initial, given, AggregatorMerge(aggregator_for(now.aggregator), base, initial.layout.num_trainable)
 
 
-def _given(now: Meeting, states: States) -> Own | None:
+def _given(now: Neighbourhood, states: GossipStore) -> LocalModel | None:
     """The site's model as it was before the first attempt; where sites hide theirs, the last mean of several."""
-    run, own = now.work.run, states.own(now.work.run)
+    run, own = now.work.run, states.load(now.work.run)
     if own is not None and now.settings.mixing == "masked":
-        return states.own(run, "shared") or replace(own, state=JOINING)
-    given = states.own(run, "given", now.work.round)
+        return states.load(run, "shared") or replace(own, state=JOINING)
+    given = states.load(run, "given", now.work.round)
     if own is not None and given is None:
-        states.set_aside(run, "given", now.work.round)
+        states.snapshot(run, "given", now.work.round)
     return given or own

@@ -19,23 +19,23 @@ from ...core.inputs import MAX_EXPORT_BYTES, read_bytes
 from ...core.logs import log_event
 from ...errors import ConfigError, Corrupt, ProtocolError, StaleRound
 from ...privacy.merges.entries import (
-    Adopted,
+    AdoptAction,
     Entry,
-    Handed,
-    Input,
     Kind,
-    Merged,
+    MergeAction,
+    MergeInput,
     Receipt,
     Seal,
-    canonical,
+    SendAction,
+    hash_action,
     inputs_root,
     read_entry,
     read_seal,
-    sealed,
-    sha256,
+    sign_seal,
+    to_canonical_json,
 )
 from ...privacy.merges.ledger import Ledger
-from ..storage.hash_chain import ChainedFile, unbroken
+from ..storage.hash_chain import ChainedFile, read_valid_prefix
 
 log = logging.getLogger(__name__)
 
@@ -66,22 +66,22 @@ class MergeLedger:
     key: Ed25519PrivateKey = field(repr=False)
     clock: Clock
 
-    def handed(self, round: int, parcels: Mapping[str, str], attempt: int = 1) -> None:
+    def record_sent(self, round: int, parcels: Mapping[str, str], attempt: int = 1) -> None:
         """Enter what is about to leave: the SHA-256 of each receiver's parcel."""
-        self._enter(Handed(round=round, attempt=attempt, parcels=tuple(sorted(parcels.items()))))
+        self._enter(SendAction(round=round, attempt=attempt, parcels=tuple(sorted(parcels.items()))))
 
     def attempts(self, round: int) -> frozenset[int]:
         """The attempts at a round in which the site has handed anything over."""
-        with self.file.held():
-            given = [entry.deed for entry in self.file.entries if isinstance(entry.deed, Handed)]
+        with self.file.lock():
+            given = [entry.deed for entry in self.file.entries if isinstance(entry.deed, SendAction)]
         return frozenset(one.attempt for one in given if one.round == round and one.parcels)
 
-    def merged(
+    def record_merge(
         self,
         round: int,
         kind: Kind,
         rule: str,
-        inputs: Iterable[Input],
+        inputs: Iterable[MergeInput],
         output: str,
         heads: Mapping[str, bytes],
         attempt: int = 1,
@@ -93,7 +93,7 @@ class MergeLedger:
             heads: with which the inputs' sites' ledgers ended, as these said; what is no seal of theirs is left out.
         """
         ordered = tuple(sorted(inputs, key=lambda one: one.site))
-        deed = Merged(
+        deed = MergeAction(
             round=round,
             attempt=attempt,
             kind=kind,
@@ -119,22 +119,25 @@ class MergeLedger:
             raise ProtocolError(f"what came as the merge of round {merged.round} is not signed by its leader {leader}")
         if merged.output != output:
             raise ProtocolError(f"{leader} has signed model {merged.output[:12]}…, and sent {output[:12]}…")
-        with self.file.held():
-            given = [entry.deed for entry in self.file.entries if isinstance(entry.deed, Handed)]
+        with self.file.lock():
+            given = [entry.deed for entry in self.file.entries if isinstance(entry.deed, SendAction)]
         parcels = [one.parcels for one in given if (one.round, one.attempt) == (merged.round, merged.attempt)]
         if mine.site != self.site or not any((leader, mine.sha256) in some for some in parcels):
             raise ProtocolError(f"the merge that {leader} made in round {merged.round} does not hold this site's model")
-        self._enter(Adopted(receipt=receipt))
+        self._enter(AdoptAction(receipt=receipt))
 
     def head(self) -> bytes:
         """The seal of the last entry, for those to whom a model goes: they are witnesses of all that is before it."""
-        with self.file.held():
-            return canonical(self.file.entries[-1].seal) if self.file.entries else b""
+        with self.file.lock():
+            return to_canonical_json(self.file.entries[-1].seal) if self.file.entries else b""
 
     def _enter(
-        self, deed: Handed | Merged | Adopted, inputs: tuple[Input, ...] = (), heads: tuple[Seal, ...] = ()
+        self,
+        deed: SendAction | MergeAction | AdoptAction,
+        inputs: tuple[MergeInput, ...] = (),
+        heads: tuple[Seal, ...] = (),
     ) -> Entry:
-        with self.file.held():
+        with self.file.lock():
             asked, deeds = (deed.round, deed.attempt), [entry.deed for entry in self.file.entries]
             last = (deeds[-1].round, deeds[-1].attempt) if deeds else asked
             if last > asked:
@@ -142,8 +145,8 @@ class MergeLedger:
                 raise StaleRound(f"{seen} of run {self.run} is over: this site has gone on to {now}")
             if deed in deeds:
                 return self.file.entries[deeds.index(deed)]
-            if isinstance(deed, Handed) and any(
-                isinstance(one, Handed) and (one.round, one.attempt) == asked for one in deeds
+            if isinstance(deed, SendAction) and any(
+                isinstance(one, SendAction) and (one.round, one.attempt) == asked for one in deeds
             ):
                 # Of two models under the same masks whoever has both knows the difference.
                 raise StaleRound(f"in round {deed.round} of run {self.run} this site has handed over something else")
@@ -154,11 +157,11 @@ class MergeLedger:
                 key=self.key.public_key().public_bytes_raw().hex(),
                 number=len(self.file.entries) + 1,
                 previous=self.file.last.hex(),
-                deed_sha256=sha256(deed),
+                deed_sha256=hash_action(deed),
                 unix_seconds=self.clock.now(),
             )
-            entry = Entry(seal=sealed(self.key, seal), deed=deed, inputs=inputs, heads=heads)
-            self.file.append(canonical(entry))
+            entry = Entry(seal=sign_seal(self.key, seal), deed=deed, inputs=inputs, heads=heads)
+            self.file.append(to_canonical_json(entry))
             return entry
 
     def _heads(self, heads: Mapping[str, bytes]) -> Iterator[Seal]:
@@ -172,7 +175,7 @@ class MergeLedger:
                 log_event(log, "seal_refused", logging.WARNING, run=self.run, site=site)
 
 
-def merge_ledger(
+def open_merge_ledger(
     folder: Path, federation: str, run: str, site: str, key: Ed25519PrivateKey, clock: Clock
 ) -> MergeLedger:
     """The ledger of a run, in the folder of all; it is made with its first entry."""
@@ -189,7 +192,7 @@ def read_ledger(path: Path) -> Ledger:
         Corrupt: a line that does follow is no entry.
     """
     *lines, _cut_off = read_bytes(path, MAX_EXPORT_BYTES).split(b"\n")
-    followed = unbroken(lines)
+    followed = read_valid_prefix(lines)
     if not followed:
         raise ConfigError(
             f"{path} does not begin as a merge ledger does", hint="a site keeps one of each gossip run: HOME/merges/RUN"

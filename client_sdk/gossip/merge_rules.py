@@ -14,17 +14,17 @@ import numpy as np
 import numpy.typing as npt
 
 from ...aggregators.aggregator import Aggregator
-from ...aggregators.buffers import as_mean, beside, counted
+from ...aggregators.buffers import choose_buffer_combination, merge_counters, normalise_combination
 from ...aggregators.compute.engine import combine_into
 from ...aggregators.compute.rows import ArrayRows
-from ...aggregators.gossip.means import united
-from ...aggregators.gossip.state import Parcel
+from ...aggregators.gossip.means import merge_models
+from ...aggregators.gossip.state import GossipMessage
 from ...errors import InvalidUpdate, TooFewUpdates
 from .arrays import Arrays
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Whole:
+class FullModel:
     """All of a model that sites change, on its way to a leader or back.
 
     Attributes:
@@ -33,22 +33,22 @@ class Whole:
         num_examples: what the site has trained it on last.
     """
 
-    parcel: Parcel
+    payload: GossipMessage
     counters_C: npt.NDArray[np.int64]
     num_examples: int = 0
 
-    def arrays(self) -> Arrays:
+    def to_arrays(self) -> Arrays:
         """For a safetensors file."""
-        return {**self.parcel.arrays(), "counters": self.counters_C, "examples": np.array([self.num_examples])}
+        return {**self.payload.arrays(), "counters": self.counters_C, "examples": np.array([self.num_examples])}
 
     @staticmethod
-    def of(arrays: Arrays, num_values: int, num_counters: int) -> Whole:
+    def from_arrays(arrays: Arrays, num_values: int, num_counters: int) -> FullModel:
         """Read what ``arrays`` gave, from a site that may send anything.
 
         Raises:
             InvalidUpdate: a part is missing or of another form, or a value cannot be used.
         """
-        parcel = Parcel.of(arrays, num_values)
+        parcel = GossipMessage.from_arrays(arrays, num_values)
         for name, length in {"counters": num_counters, "examples": 1}.items():
             part = arrays.get(name)
             if part is None or part.dtype != np.int64 or part.shape != (length,):
@@ -56,21 +56,21 @@ class Whole:
         num_examples = int(arrays["examples"][0])
         if (parcel.ready and not parcel.whole) or num_examples < 0:
             raise InvalidUpdate("a part of a model came, or a number of examples below 0")
-        return Whole(parcel, arrays["counters"], num_examples)
+        return FullModel(parcel, arrays["counters"], num_examples)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Combined:
+class MergeResult:
     """What came of all models, and what each site's weighed in it.
 
     A rule that goes by the coordinate gives no weights: then those it has looked at have equal parts.
     """
 
-    whole: Whole
+    model: FullModel
     weights: Mapping[str, float]
 
 
-class Combining(Protocol):
+class MergeRule(Protocol):
     """What a leader does with the models of all members."""
 
     @property
@@ -78,7 +78,7 @@ class Combining(Protocol):
         """As it is written down in the ledger."""
         ...
 
-    def __call__(self, wholes: Mapping[str, Whole], seed: int) -> Combined:
+    def __call__(self, wholes: Mapping[str, FullModel], seed: int) -> MergeResult:
         """The model that all go on with; the same bytes of the same models.
 
         Args:
@@ -94,18 +94,18 @@ class ExactMean:
 
     name: ClassVar[str] = "mean"
 
-    def __call__(self, wholes: Mapping[str, Whole], seed: int) -> Combined:  # noqa: ARG002 (nothing is drawn)
+    def __call__(self, wholes: Mapping[str, FullModel], seed: int) -> MergeResult:  # noqa: ARG002 (nothing is drawn)
         """As ``Combining``."""
         having = _having(wholes)
         counters_NC = np.stack([whole.counters_C for whole in having.values()])
-        mean_V = united({site: whole.parcel for site, whole in having.items()})
-        total = math.fsum(whole.parcel.weight for whole in having.values())
-        weights = {site: whole.parcel.weight / total for site, whole in wholes.items()}
-        return Combined(Whole(Parcel(mean_V), counters_NC.max(axis=0)), weights)
+        mean_V = merge_models({site: whole.payload for site, whole in having.items()})
+        total = math.fsum(whole.payload.weight for whole in having.values())
+        weights = {site: whole.payload.weight / total for site, whole in wholes.items()}
+        return MergeResult(FullModel(GossipMessage(mean_V), counters_NC.max(axis=0)), weights)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class ByRule:
+class AggregatorMerge:
     """The model that all have begun the round with, moved by what a rule makes of their updates.
 
     Buffers and counters, at which no rule looks, become what a server makes of them.
@@ -117,7 +117,7 @@ class ByRule:
     """
 
     aggregator: Aggregator
-    base: Whole
+    base: FullModel
     num_trainable: int
 
     @property
@@ -125,33 +125,33 @@ class ByRule:
         """The rule's."""
         return self.aggregator.name
 
-    def __call__(self, wholes: Mapping[str, Whole], seed: int) -> Combined:
+    def __call__(self, wholes: Mapping[str, FullModel], seed: int) -> MergeResult:
         """As ``Combining``.
 
         Raises:
             TooFewUpdates, TooFewExamples, InvalidUpdate: nothing can be made of them by this rule.
         """
-        having, base_V = _having(wholes), self.base.parcel.values_K
+        having, base_V = _having(wholes), self.base.payload.values_K
         sites = sorted(having)
-        moved_NV = np.stack([having[site].parcel.values_K - base_V for site in sites])
+        moved_NV = np.stack([having[site].payload.values_K - base_V for site in sites])
         moved_ND, moved_NB = np.split(moved_NV, [self.num_trainable], axis=1)
         num_examples_N = [having[site].num_examples for site in sites]
         decision = self.aggregator.decide(ArrayRows(moved_ND), num_examples_N, seed=seed)
-        others = beside(self.aggregator, decision, len(sites))
+        others = choose_buffer_combination(self.aggregator, decision, len(sites))
         moved_V = np.zeros_like(base_V)
         combine_into(moved_V[: self.num_trainable], ArrayRows(moved_ND), decision.combination)
-        if mean := as_mean(others, len(sites)):
+        if mean := normalise_combination(others, len(sites)):
             combine_into(moved_V[self.num_trainable :], ArrayRows(moved_NB), mean)
         counters_UC = np.array([having[sites[place]].counters_C for place in others.used])
-        whole = Whole(Parcel(base_V + moved_V), counted(self.base.counters_C, counters_UC, others))
+        whole = FullModel(GossipMessage(base_V + moved_V), merge_counters(self.base.counters_C, counters_UC, others))
         weights_N = decision.weights_N
         if weights_N is None:
             weights_N = np.isin(np.arange(len(sites)), decision.selected) / len(decision.selected)
-        return Combined(whole, dict.fromkeys(wholes, 0.0) | dict(zip(sites, weights_N.tolist(), strict=True)))
+        return MergeResult(whole, dict.fromkeys(wholes, 0.0) | dict(zip(sites, weights_N.tolist(), strict=True)))
 
 
-def _having(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
-    having = {site: whole for site, whole in wholes.items() if whole.parcel.ready}
+def _having(wholes: Mapping[str, FullModel]) -> dict[str, FullModel]:
+    having = {site: whole for site, whole in wholes.items() if whole.payload.ready}
     if not having:
         raise TooFewUpdates("no site has a model")
     return having

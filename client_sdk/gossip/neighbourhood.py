@@ -11,21 +11,21 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import Final
 
-from ...aggregators.gossip.mixing import Mixing, mixing
-from ...aggregators.gossip.topology import Graph, leader, planned, receivers
+from ...aggregators.gossip.mixing import GossipMethod, create_gossip_method
+from ...aggregators.gossip.topology import Graph, build_graph, elect_leader, receivers
 from ...errors import ProtocolError
 from ...plan import AggregatorPlan, Gossip
-from ...privacy.peers.clique_masks import CliqueMasks, clique_masks
-from ...privacy.peers.envelopes import Exchange
-from ...privacy.peers.records import PeerCard
+from ...privacy.peers.clique_masks import CliqueMasks, derive_clique_masks
+from ...privacy.peers.envelopes import ExchangeId
+from ...privacy.peers.records import PeerRecord
 from ...protos.messages import Assignment, Work
-from ..peers.transport import Post
+from ..peers.transport import PeerTransport
 
 SLACK_BYTES: Final = 1 << 16  # what a parcel has beside its values: more than a tiny model
 
 
 @dataclass(frozen=True, slots=True)
-class Meeting:
+class Neighbourhood:
     """What follows from an assignment alone, so that every member finds the same.
 
     Attributes:
@@ -46,20 +46,20 @@ class Meeting:
 
     work: Work
     settings: Gossip
-    exchange: Exchange
-    members: Mapping[str, PeerCard]
+    exchange: ExchangeId
+    members: Mapping[str, PeerRecord]
     receivers: tuple[str, ...]
-    method: Mixing
+    method: GossipMethod
     ready: frozenset[str]
     joins: bool
     evaluates: bool
     delivered: Graph
-    parcel_bytes: int
+    max_message_bytes: int
     leader: str
     aggregator: AggregatorPlan | None
 
 
-def meeting(order: Assignment, site: str) -> Meeting:
+def build_neighbourhood(order: Assignment, site: str) -> Neighbourhood:
     """What ``site`` is asked to take part in.
 
     Raises:
@@ -71,18 +71,18 @@ def meeting(order: Assignment, site: str) -> Meeting:
     members = _members(peers.cards)
     graph = _graph(peers.settings, frozenset(members), order.seed, work.round)
     ready = peers.ready or frozenset(members)
-    return Meeting(
+    return Neighbourhood(
         work=work,
         settings=peers.settings,
-        exchange=Exchange(work.run, work.round, peers.attempt),
+        exchange=ExchangeId(work.run, work.round, peers.attempt),
         members=members,
         receivers=tuple(sorted(receivers(graph, site))),
-        method=mixing(peers.settings, left=peers.left),
+        method=create_gossip_method(peers.settings, left=peers.left),
         ready=ready,
         joins=site not in ready,
         evaluates=peers.evaluates,
         delivered=peers.delivered,
-        parcel_bytes=2 * order.model_bytes + SLACK_BYTES,
+        max_message_bytes=2 * order.model_bytes + SLACK_BYTES,
         leader=_leader(ready, order.seed, work.round, peers.attempt),
         aggregator=peers.aggregator,
     )
@@ -90,22 +90,22 @@ def meeting(order: Assignment, site: str) -> Meeting:
 
 # A site is told the same in each phase of a round, and in a simulation all sites are.
 @lru_cache(maxsize=8)
-def _members(cards: tuple[bytes, ...]) -> Mapping[str, PeerCard]:
-    return MappingProxyType({card.site: card for card in map(PeerCard.from_bytes, cards)})
+def _members(cards: tuple[bytes, ...]) -> Mapping[str, PeerRecord]:
+    return MappingProxyType({card.site: card for card in map(PeerRecord.from_bytes, cards)})
 
 
 @lru_cache(maxsize=8)
 def _graph(settings: Gossip, members: frozenset[str], seed: int, round: int) -> Graph:
-    return planned(settings, members, seed, round)
+    return build_graph(settings, members, seed, round)
 
 
 @lru_cache(maxsize=8)
 def _leader(ready: frozenset[str], seed: int, round: int, attempt: int) -> str:
-    return leader(ready, seed, round, attempt)
+    return elect_leader(ready, seed, round, attempt)
 
 
-def masks_of(
-    now: Meeting, site: str, clique: Collection[str], believed: Collection[str], post: Post
+def derive_masks(
+    now: Neighbourhood, site: str, clique: Collection[str], believed: Collection[str], post: PeerTransport
 ) -> CliqueMasks | None:
     """What hides a site's model among those of others, or opens their sum to a site that joins.
 
@@ -126,4 +126,6 @@ def masks_of(
     if not summed <= {site, *believed}:
         return None
     me = now.members[site]
-    return clique_masks(now.exchange, me, post.private_key(me.exchange_key), [now.members[name] for name in summed])
+    return derive_clique_masks(
+        now.exchange, me, post.private_key(me.exchange_key), [now.members[name] for name in summed]
+    )

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from ...privacy.accounting.accountant import Price, price
+from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.calibration import rounds_left
 from ...privacy.events import Event, NoiselessRelease
 from ...privacy.guarantee import Guarantee
@@ -43,7 +43,7 @@ def list_events(uses: Iterable[Use]) -> tuple[Event, ...]:
     return tuple(event for use in uses for event in use.events)
 
 
-def foreseen(entries: Iterable[Entry], use: Use) -> Use:
+def forecast_use(entries: Iterable[Entry], use: Use) -> Use:
     """Complete a use before it is charged, assuming that the split and the run's secure aggregation stay the same."""
     uses = list_uses(entries, use.dataset)
     sums = [one for one in uses if one.purpose == "sum" and (one.federation, one.run) == (use.federation, use.run)]
@@ -51,7 +51,7 @@ def foreseen(entries: Iterable[Entry], use: Use) -> Use:
     return replace(use, split=split, events=sums[-1].events if sums and not use.events else use.events)
 
 
-def afforded(entries: Iterable[Entry], use: Use, limits: DatasetSettings) -> Price:
+def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) -> PrivacyLoss:
     """Return the privacy loss of the records that ``use`` reads, including all earlier uses of them.
 
     Raises:
@@ -61,10 +61,10 @@ def afforded(entries: Iterable[Entry], use: Use, limits: DatasetSettings) -> Pri
     events = use.events if limits.counts(use) else ()
     groups = partition_uses([*list_uses(entries, use.dataset), use], limits)
     histories = {list_events(filter(limits.counts, uses[:-1])) for uses in groups if uses and uses[-1] is use}
-    prices = {history: price((*history, *events), limits.delta) for history in histories}
+    prices = {history: compute_privacy_loss((*history, *events), limits.delta) for history in histories}
     before, after = max(prices.items(), key=lambda item: item[1].epsilon)
     if events and limits.limited:
-        alone, spent = (price(part, limits.delta).epsilon for part in (events, before))
+        alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
         limits.require(use, alone=alone, before=spent, after=after.epsilon)
     return after
 
@@ -80,7 +80,7 @@ class RunStatement:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Statement:
+class DatasetStatement:
     """A dataset's account.
 
     Attributes:
@@ -98,7 +98,7 @@ class Statement:
     dataset: str
     guarantee: Guarantee
     runs: tuple[RunStatement, ...]
-    price: Price
+    price: PrivacyLoss
     max_epsilon: float | None
     rounds_left: int | None
     num_charges: int
@@ -115,17 +115,19 @@ class Statement:
         return f"{self.dataset}: {self.guarantee}\n  budget: {spent}; {budget}{left}{metrics}{runs}"
 
 
-def statement(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> Statement:
+def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> DatasetStatement:
     """The account of a dataset under the limits that hold now. It can take seconds."""
     charges = [entry for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
     uses = list_uses(entries, dataset)
     groups = {tuple(filter(limits.counts, group)) for group in partition_uses(uses, limits)}
     left = [count for group in groups if (count := _count_rounds_left(group, limits)) is not None]
-    return Statement(
+    return DatasetStatement(
         dataset=dataset,
         guarantee=compute_guarantee(uses, limits),
         runs=tuple(summarise_run(run, limits) for run in group_private_runs(uses)),
-        price=max((price(list_events(group), limits.delta) for group in groups), key=lambda one: one.epsilon),
+        price=max(
+            (compute_privacy_loss(list_events(group), limits.delta) for group in groups), key=lambda one: one.epsilon
+        ),
         max_epsilon=limits.max_epsilon,
         rounds_left=min(left, default=None),
         num_charges=len(charges),
@@ -139,8 +141,8 @@ def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings) -> Guarantee
     training, held_out = map(list_events, partition_uses(uses, limits))
     evaluated = any(use.purpose in ("evaluation", "answer") for use in uses)
     return Guarantee(
-        training_epsilon=price(training, limits.delta).epsilon,
-        held_out_epsilon=price(held_out, limits.delta).epsilon if evaluated else None,
+        training_epsilon=compute_privacy_loss(training, limits.delta).epsilon,
+        held_out_epsilon=compute_privacy_loss(held_out, limits.delta).epsilon if evaluated else None,
         delta=limits.delta,
         disjoint=is_disjoint(uses, limits),
     )

@@ -13,27 +13,27 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...core.files import storing, write_private
+from ...core.files import storage_errors, write_private
 from ...errors import Corrupt
 from ..storage.hash_chain import ChainedFile
-from .entries import Entry, entry, line
+from .entries import Entry, format_entry, parse_entry
 
 HINT = "data were used that this ledger does not know of: restore the newer ledger, or give the datasets up"
 
 
-def note(path: Path, number: int, digest: bytes) -> None:
+def write_counter(path: Path, number: int, digest: bytes) -> None:
     """Remember, durably, how many entries there are and the last one's hash."""
     write_private(path, json.dumps({"entries": number, "sha256": digest.hex()}))
 
 
-def noted(path: Path) -> tuple[int, bytes]:
+def read_counter(path: Path) -> tuple[int, bytes]:
     """What was remembered last; (0, b"") before the first time.
 
     Raises:
         Corrupt: the file holds something else.
     """
     try:
-        with storing(f"reading {path}"):
+        with storage_errors(f"reading {path}"):
             if not path.exists():
                 return 0, b""
             found = json.loads(path.read_bytes())
@@ -48,7 +48,7 @@ def require_not_older(path: Path, hashes: list[bytes]) -> None:
     Raises:
         Corrupt: the ledger is older than it was, or another one.
     """
-    number, digest = noted(path)
+    number, digest = read_counter(path)
     if number > len(hashes):
         raise Corrupt(f"the ledger has {len(hashes)} entries, {path} has counted {number}", hint=HINT)
     if number and hashes[number - 1] != digest:
@@ -69,7 +69,7 @@ class Chain:
     _file: ChainedFile[Entry] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._file = ChainedFile(self.path, entry, HINT)
+        self._file = ChainedFile(self.path, parse_entry, HINT)
 
     def entries(self) -> tuple[Entry, ...]:
         """All entries, the first first; none where there is no ledger yet, and none is made.
@@ -91,7 +91,7 @@ class Chain:
             Corrupt: a line was changed, or the file is older than it was.
             StoreError: it cannot be read.
         """
-        with self._file.held():
+        with self._file.lock():
             require_not_older(self.counter, self._file.hashes)
             yield tuple(self._file.entries)
 
@@ -101,9 +101,9 @@ class Chain:
         Raises:
             StoreError: it may be there or not.
         """
-        self._file.append(line(new).encode())
+        self._file.append(format_entry(new).encode())
         # Only now: a counter ahead of a ledger whose last line was cut off would look like a backup.
-        note(self.counter, len(self._file.hashes), self._file.last)
+        write_counter(self.counter, len(self._file.hashes), self._file.last)
 
     @property
     def hashes(self) -> tuple[str, ...]:

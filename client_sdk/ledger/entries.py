@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
 
 from ...errors import Corrupt
-from ...privacy.events import Event, fields, from_fields
+from ...privacy.events import Event, event_from_dict, event_to_dict
 
 Purpose: TypeAlias = Literal["training", "evaluation", "sum", "answer"]
 
@@ -81,7 +81,7 @@ class Released:
 Entry: TypeAlias = Charge | Released
 
 
-def line(entry: Entry) -> str:
+def format_entry(entry: Entry) -> str:
     """An entry as JSON without line breaks, the same for equal entries."""
     return json.dumps(entry_fields(entry), sort_keys=True, separators=(",", ":"), allow_nan=False)
 
@@ -90,13 +90,13 @@ def entry_fields(entry: Entry) -> dict[str, Any]:
     """An entry as what JSON can hold."""
     found: dict[str, Any] = {"entry": type(entry).__name__, **asdict(entry)}
     if isinstance(entry, Charge):
-        found["use"]["events"] = [fields(event) for event in entry.use.events]
+        found["use"]["events"] = [event_to_dict(event) for event in entry.use.events]
         if not entry.use.split:  # entries without the field must keep their bytes, which are hashed
             del found["use"]["split"]
     return found
 
 
-def entry(text: str | bytes) -> Entry:
+def parse_entry(text: str | bytes) -> Entry:
     """What ``line`` wrote.
 
     Raises:
@@ -107,7 +107,7 @@ def entry(text: str | bytes) -> Entry:
         if found.pop("entry") == Released.__name__:
             return Released(**found)
         use = found.pop("use")
-        events = tuple(from_fields(event) for event in use.pop("events"))
+        events = tuple(event_from_dict(event) for event in use.pop("events"))
         return Charge(use=Use(events=events, **use), **found)
     except (ValueError, KeyError, TypeError) as error:
         raise Corrupt(f"a line of the ledger is no entry: {text[:80]!r}", hint="a newer foedus wrote it") from error

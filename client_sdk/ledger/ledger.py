@@ -9,8 +9,8 @@ from importlib.metadata import PackageNotFoundError, version
 
 from ...core.clock import Clock
 from ...errors import SiteVeto
-from ...privacy.accounting.accountant import Price
-from .balance import afforded, foreseen
+from ...privacy.accounting.accountant import PrivacyLoss
+from .balance import forecast_use, require_budget
 from .chain import Chain
 from .entries import Charge, Entry, Released, Use
 from .settings import DatasetSettings
@@ -26,7 +26,7 @@ class Ledger:
     chain: Chain
     clock: Clock
 
-    def require(self, use: Use, limits: DatasetSettings) -> Price:
+    def require(self, use: Use, limits: DatasetSettings) -> PrivacyLoss:
         """What all uses of a dataset cost once there is this one; nothing is charged.
 
         Raises:
@@ -35,7 +35,7 @@ class Ledger:
             Corrupt, StoreError: the ledger cannot be trusted or read.
         """
         entries = self.chain.entries()
-        return afforded(entries, foreseen(entries, use), limits)
+        return require_budget(entries, forecast_use(entries, use), limits)
 
     def charge(self, use: Use, limits: DatasetSettings) -> None:
         """Enter a use, before the data are looked at. It is never taken back; a secure sum is entered once.
@@ -46,7 +46,7 @@ class Ledger:
         with self.chain.held() as entries:
             if use.session and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
                 return
-            after = afforded(entries, use, limits)
+            after = require_budget(entries, use, limits)
             self.chain.append(
                 Charge(
                     use=use,

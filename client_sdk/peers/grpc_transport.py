@@ -14,28 +14,28 @@ from ...core.configuration import load
 from ...core.files import write
 from ...core.logs import log_event
 from ...errors import FoedusError
-from ...privacy.peers.envelopes import Exchange
-from ...privacy.peers.records import PeerCard
+from ...privacy.peers.envelopes import ExchangeId
+from ...privacy.peers.records import PeerRecord
 from ...privacy.secrets import Secret
 from ...protos.messages import ParcelWaits, PublishedRoster, SiteMessage
-from ..config import PeerPlace
+from ..config import PeerSettings
 from ..home import SiteHome
 from ..policy import Policy
-from ..secagg.store import SumStore
-from ..transport.transfer import Connect, Moved
-from .identity import OwnCard
-from .inbox import Expected, Letterbox
-from .listener import listening
-from .receiver import Reception
-from .sender import Outgoing
+from ..secagg.store import SecAggStore
+from ..transport.transfer import Connect, ProgressCallback
+from .identity import PeerIdentity
+from .inbox import ExpectedSenders, PeerInbox
+from .listener import serve_peers
+from .receiver import PeerReceiver
+from .sender import PeerSender
 from .transport import Arrival
-from .trust import Trust
+from .trust import PeerVerifier
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class SitePost:
+class GrpcPeerTransport:
     """One site's ``Post``.
 
     Args:
@@ -52,35 +52,35 @@ class SitePost:
     """
 
     home: SiteHome
-    place: PeerPlace | None
-    store: SumStore
+    settings: PeerSettings | None
+    store: SecAggStore
     clock: Clock
     connect: Connect
-    say: Callable[[SiteMessage], None]
-    moved: Moved
+    report: Callable[[SiteMessage], None]
+    on_bytes: ProgressCallback
     port: int = field(default=0, init=False)
     _neighbours: dict[str, str] | None = field(default=None, init=False)
-    _own: OwnCard = field(init=False)
-    _trust: Trust = field(init=False)
-    _letterbox: Letterbox = field(init=False)
-    _reception: Reception = field(init=False)
-    _outgoing: Outgoing = field(init=False)
+    _own: PeerIdentity = field(init=False)
+    _trust: PeerVerifier = field(init=False)
+    _letterbox: PeerInbox = field(init=False)
+    _reception: PeerReceiver = field(init=False)
+    _outgoing: PeerSender = field(init=False)
 
     def __post_init__(self) -> None:
-        self._own = OwnCard(self.home, self.clock)
-        self._trust = Trust(self.home, self.store)
-        self._letterbox = Letterbox(self.home.peers / "in", self._own, self._trust)
-        self._reception = Reception(self._letterbox, self.connect, self.say)
-        self._outgoing = Outgoing(self.home.peers / "out", self._own, self.connect, self.moved)
+        self._own = PeerIdentity(self.home, self.clock)
+        self._trust = PeerVerifier(self.home, self.store)
+        self._letterbox = PeerInbox(self.home.peers / "in", self._own, self._trust)
+        self._reception = PeerReceiver(self._letterbox, self.connect, self.report)
+        self._outgoing = PeerSender(self.home.peers / "out", self._own, self.connect, self.on_bytes)
 
     @property
-    def card(self) -> PeerCard:
+    def record(self) -> PeerRecord:
         """What other sites must know of this one."""
         return self._own.current()
 
     def private_key(self, exchange_key: bytes) -> Secret:
         """The half that no other site knows of a key on this site's card, or on one of its last."""
-        return self._own.private(exchange_key)
+        return self._own.private_key(exchange_key)
 
     def begin_session(self) -> bytes:
         """The card for the server to pass on; none where the policy lets this site exchange models with nobody.
@@ -92,18 +92,18 @@ class SitePost:
             if not load(Policy, self.home.policy).peers:
                 return b""
             self._trust.pinned_key()
-            return self.card.to_bytes()
+            return self.record.to_bytes()
         except FoedusError as error:
             log_event(log, "no_peer_card", logging.WARNING, error)
             return b""
 
-    def expect(self, exchange: Exchange, members: Mapping[str, PeerCard], max_bytes: int) -> frozenset[str]:
+    def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
         """As ``Post``."""
-        others = {site: card for site, card in members.items() if card.signing_key != self.card.signing_key}
-        trusted = self._trust.among(others) | (members.keys() - others.keys())
+        others = {site: card for site, card in members.items() if card.signing_key != self.record.signing_key}
+        trusted = self._trust.filter_trusted(others) | (members.keys() - others.keys())
         self._note({site: others[site].address for site in others.keys() & trusted if others[site].address})
-        self._letterbox.expect(exchange, Expected({site: members[site] for site in trusted}, max_bytes))
-        self._reception.look()
+        self._letterbox.expect(exchange, ExpectedSenders({site: members[site] for site in trusted}, max_bytes))
+        self._reception.wake()
         return trusted
 
     def _note(self, addresses: dict[str, str]) -> None:
@@ -112,19 +112,19 @@ class SitePost:
             write(self.home.neighbours, json.dumps(addresses), durable=False)
             self._neighbours = addresses
 
-    async def send(self, exchange: Exchange, receiver: str, path: Path) -> None:
+    async def send(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
         """As ``Post``."""
         await self._outgoing.send(exchange, self._receiver(exchange, receiver), path)
 
-    async def send_again(self, exchange: Exchange, receiver: str, path: Path) -> None:
+    async def send_again(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
         """As ``Post``."""
         await self._outgoing.send_again(exchange, self._receiver(exchange, receiver), path)
 
-    def arrived(self, exchange: Exchange) -> tuple[Arrival, ...]:
+    def arrived(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
         """As ``Post``."""
-        return self._letterbox.arrivals.of(exchange)
+        return self._letterbox.arrivals.get(exchange)
 
-    def arrivals(self, exchange: Exchange) -> AsyncIterator[Arrival]:
+    def arrivals(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
         """As ``Post``."""
         return self._letterbox.arrivals.follow(exchange)
 
@@ -132,19 +132,19 @@ class SitePost:
         """As ``Post``."""
         self._letterbox.forget(run, through)
         self._outgoing.forget(run, through)
-        self._reception.look()
+        self._reception.wake()
 
-    def hear(self, message: ParcelWaits | PublishedRoster) -> None:
+    def handle(self, message: ParcelWaits | PublishedRoster) -> None:
         """Take what the server says of other sites.
 
         Raises:
             ProtocolError: it cannot be read.
         """
         if isinstance(message, ParcelWaits):
-            self._reception.hear(message.label)
+            self._reception.enqueue(message.label)
             return
         try:
-            self._trust.hear(message.signed)
+            self._trust.update_roster(message.signed)
         except FoedusError as error:
             log_event(log, "roster_refused", logging.WARNING, error)
 
@@ -155,19 +155,19 @@ class SitePost:
         Raises:
             ConfigError: the address cannot be listened on.
         """
-        if self.place is None:
+        if self.settings is None:
             yield
             return
-        async with listening(self.home, self.place.listen, self._reception) as self.port:
-            host = self.place.listen.rpartition(":")[0]
-            self._own.address = self.place.address or f"{host}:{self.port}"
+        async with serve_peers(self.home, self.settings.listen, self._reception) as self.port:
+            host = self.settings.listen.rpartition(":")[0]
+            self._own.address = self.settings.address or f"{host}:{self.port}"
             yield
 
     async def run(self) -> None:
         """Fetch what lies at the relay for this site, until cancelled."""
         await self._reception.run()
 
-    def _receiver(self, exchange: Exchange, site: str) -> PeerCard:
+    def _receiver(self, exchange: ExchangeId, site: str) -> PeerRecord:
         card = self._letterbox.member(exchange, site)
-        self._trust.require(card)  # the policy may have changed
+        self._trust.verify(card)  # the policy may have changed
         return card

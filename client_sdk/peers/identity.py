@@ -9,20 +9,20 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...core.clock import Clock
-from ...core.files import private_folder, storing, write_private
+from ...core.files import private_folder, storage_errors, write_private
 from ...errors import ConfigError, NotFound
-from ...privacy.peers.records import PeerCard, signed_card
+from ...privacy.peers.records import PeerRecord, sign_peer_record
 from ...privacy.pki.certificates import read_identity
-from ...privacy.secagg.crypto.keys import fresh_secret, public_key
+from ...privacy.secagg.crypto.keys import generate_secret, public_key
 from ...privacy.secrets import Secret
 from ..home import SiteHome
 
 KEY_SECONDS: Final = 7 * 86_400
-KEPT_SECONDS: Final = 2 * KEY_SECONDS  # longer than any round, for whoever still has the card before
+KEY_RETENTION_SECONDS: Final = 2 * KEY_SECONDS  # longer than any round, for whoever still has the card before
 
 
 @dataclass(slots=True)
-class OwnCard:
+class PeerIdentity:
     """The card, and the private halves of the keys that were on it lately.
 
     A key lies in a file named by the incarnation in which it was made, and is gone after two weeks: whoever steals the
@@ -37,10 +37,10 @@ class OwnCard:
     home: SiteHome
     clock: Clock
     address: str = ""
-    _card: PeerCard | None = field(default=None)
+    _card: PeerRecord | None = field(default=None)
     _key_made: int = field(default=0)
 
-    def current(self) -> PeerCard:
+    def current(self) -> PeerRecord:
         """The card of the present incarnation.
 
         Raises:
@@ -51,7 +51,7 @@ class OwnCard:
             self._card = self._issue()
         return self._card
 
-    def private(self, exchange_key: bytes) -> Secret:
+    def private_key(self, exchange_key: bytes) -> Secret:
         """The private half of a key that is, or lately was, on this site's card.
 
         Raises:
@@ -77,26 +77,26 @@ class OwnCard:
             )
         return signer
 
-    def _issue(self) -> PeerCard:
+    def _issue(self) -> PeerRecord:
         signer = self.signer()
         incarnation = self._next_incarnation()
         made = max(self._keys(), default=0)
         if incarnation >= made + KEY_SECONDS:
             made = incarnation
-            write_private(self._folder / str(made), fresh_secret().reveal_bytes())
+            write_private(self._folder / str(made), generate_secret().reveal_bytes())
         self._key_made = made
         for old in self._keys():
-            if old + KEPT_SECONDS <= incarnation:
+            if old + KEY_RETENTION_SECONDS <= incarnation:
                 (self._folder / str(old)).unlink()
         identity = read_identity(self.home.certificate.read_bytes())
         signing, exchange = signer.public_key().public_bytes_raw(), public_key(self._read(made))
-        card = PeerCard(identity.name, incarnation, self.address, signing, exchange)
-        return signed_card(signer, identity.federation, card)
+        card = PeerRecord(identity.name, incarnation, self.address, signing, exchange)
+        return sign_peer_record(signer, identity.federation, card)
 
     def _next_incarnation(self) -> int:
         private_folder(self._folder)
         path = self.home.peers / "incarnation"
-        with storing(f"reading {path}"):
+        with storage_errors(f"reading {path}"):
             before = int(path.read_text()) if path.exists() else 0
         incarnation = max(before + 1, int(self.clock.now()))
         write_private(path, f"{incarnation}\n")
@@ -111,5 +111,5 @@ class OwnCard:
 
     def _read(self, made: int) -> Secret:
         path = self._folder / str(made)
-        with storing(f"reading {path}"):
+        with storage_errors(f"reading {path}"):
             return Secret(path.read_bytes())

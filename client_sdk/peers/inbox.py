@@ -8,48 +8,48 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...core.files import private_folder, replacing, storing, write
+from ...core.files import atomic_write, private_folder, storage_errors, write
 from ...errors import AccessDenied, MessageTooLarge, NotFound, StaleRound
-from ...privacy.peers.envelopes import Exchange, Label, opened
-from ...privacy.peers.records import PeerCard
-from .identity import OwnCard
+from ...privacy.peers.envelopes import ExchangeId, MessageHeader, decrypt_file
+from ...privacy.peers.records import PeerRecord
+from .identity import PeerIdentity
 from .transport import Arrival, Arrivals
-from .trust import Trust
+from .trust import PeerVerifier
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
+class ExpectedSenders:
     """Whose parcels may come in an exchange, and how long one may be."""
 
-    members: Mapping[str, PeerCard]
+    members: Mapping[str, PeerRecord]
     max_bytes: int
 
 
 @dataclass(slots=True)
-class Letterbox:
+class PeerInbox:
     """Parcels lie in a folder for each exchange: ``SENDER`` is the file as it was sent, ``SENDER~label`` what was
     written on it, and what is still sealed is named by its digest."""
 
     folder: Path
-    own: OwnCard
-    trust: Trust
+    identity: PeerIdentity
+    trust: PeerVerifier
     arrivals: Arrivals = field(default_factory=Arrivals)
-    _expected: dict[Exchange, Expected] = field(default_factory=dict)
+    _expected: dict[ExchangeId, ExpectedSenders] = field(default_factory=dict)
 
-    def expect(self, exchange: Exchange, expected: Expected) -> None:
+    def expect(self, exchange: ExchangeId, expected: ExpectedSenders) -> None:
         """Take parcels of an exchange from now on; those that came before a restart are there at once."""
         self._expected[exchange] = expected
-        folder = private_folder(self.sealed(exchange))
+        folder = private_folder(self.exchange_folder(exchange))
         for label in sorted(folder.glob("*~label")):
             path = folder / label.name.removesuffix("~label")
             if path.exists():
-                self.arrivals.add(_arrival(Label.from_bytes(label.read_bytes()), path))
+                self.arrivals.add(_arrival(MessageHeader.from_bytes(label.read_bytes()), path))
 
-    def knows(self, exchange: Exchange) -> bool:
+    def knows(self, exchange: ExchangeId) -> bool:
         """Whether an exchange is under way here, or was."""
         return exchange in self._expected or self.arrivals.is_over(exchange)
 
-    def member(self, exchange: Exchange, site: str) -> PeerCard:
+    def member(self, exchange: ExchangeId, site: str) -> PeerRecord:
         """The card of a site that takes part in an exchange.
 
         Raises:
@@ -70,7 +70,7 @@ class Letterbox:
             )
         return card
 
-    def require(self, label: Label) -> None:
+    def validate(self, label: MessageHeader) -> None:
         """Let a parcel come in.
 
         Raises:
@@ -81,11 +81,11 @@ class Letterbox:
             NotFound: as ``member``, and where this site has lost the key to which it is sealed.
         """
         sender, card = label.sender, self.member(label.exchange, label.sender.site)
-        self.trust.require(sender)
+        self.trust.verify(sender)
         label.require_signed()
         if sender.signing_key != card.signing_key:
             raise AccessDenied(f"{sender.site!r} signs with another key than the one on its card for {label.exchange}")
-        mine = self.own.current()
+        mine = self.identity.current()
         if (label.receiver.site, label.receiver.signing_key) != (mine.site, mine.signing_key):
             raise AccessDenied(f"a parcel for {label.receiver.site!r:.80} was brought to {mine.site!r}")
         if sender.incarnation < card.incarnation:
@@ -98,29 +98,29 @@ class Letterbox:
             raise MessageTooLarge(
                 f"a parcel of {sender.site!r} has {label.num_bytes} bytes, at most {largest} are taken"
             )
-        self.own.private(label.receiver.exchange_key)
+        self.identity.private_key(label.receiver.exchange_key)
 
-    def has(self, label: Label) -> bool:
+    def has(self, label: MessageHeader) -> bool:
         """Whether something of that sender has come in that exchange; what comes later changes nothing."""
-        return any(arrival.sender == label.sender.site for arrival in self.arrivals.of(label.exchange))
+        return any(arrival.sender == label.sender.site for arrival in self.arrivals.get(label.exchange))
 
-    def sealed(self, exchange: Exchange) -> Path:
+    def exchange_folder(self, exchange: ExchangeId) -> Path:
         """Where parcels of an exchange are gathered, each in a file named by the digest of what is sealed."""
         return self.folder / exchange.run / f"{exchange.round}.{exchange.attempt}"
 
-    def open(self, label: Label) -> Arrival:
+    def decrypt(self, label: MessageHeader) -> Arrival:
         """Open a parcel that is here whole; it is on the disk when this returns.
 
         Raises:
             CorruptTransfer: it is not what its label says.
             StoreError: it cannot be kept.
         """
-        folder = self.sealed(label.exchange)
+        folder = self.exchange_folder(label.exchange)
         path, sealed = folder / label.sender.site, folder / label.sealed_sha256.hex()
         write(folder / f"{label.sender.site}~label", label.to_bytes())
         try:
-            with storing(f"opening {sealed}"), sealed.open("rb") as file, replacing(path, mode=0o600) as out:
-                opened(label, file, self.own.private(label.receiver.exchange_key), out.write)
+            with storage_errors(f"opening {sealed}"), sealed.open("rb") as file, atomic_write(path, mode=0o600) as out:
+                decrypt_file(label, file, self.identity.private_key(label.receiver.exchange_key), out.write)
         finally:
             sealed.unlink(missing_ok=True)
         return _arrival(label, path)
@@ -143,5 +143,5 @@ def forget_rounds(folder: Path, through: int) -> None:
             folder.rmdir()
 
 
-def _arrival(label: Label, path: Path) -> Arrival:
+def _arrival(label: MessageHeader, path: Path) -> Arrival:
     return Arrival(label.exchange, label.sender.site, label.sha256.hex(), path)

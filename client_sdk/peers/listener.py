@@ -17,11 +17,11 @@ from ...core.logs import log_event
 from ...errors import AccessDenied, CertificateExpired, ConfigError, FoedusError, ProtocolError, RateLimited
 from ...privacy.pki.certificates import expires, read_identity
 from ...protos.channel import SERVER_OPTIONS
-from ...protos.chunks import Piece, decode_parcel
+from ...protos.chunks import ChunkView, decode_parcel
 from ...protos.status import to_status
 from ...protos.v1 import peers_pb2, transfer_pb2
 from ..home import Credentials, SiteHome
-from .receiver import Reception
+from .receiver import PeerReceiver
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
@@ -29,19 +29,19 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SERVICE: Final = peers_pb2.DESCRIPTOR.services_by_name["PeerExchange"].full_name
-OPEN_CALLS: Final = 64
-CALLS_OF_A_SITE: Final = 4  # more come through the relay, or later; so none keeps the others out
+MAX_CALLS: Final = 64
+MAX_CALLS_PER_SITE: Final = 4  # more come through the relay, or later; so none keeps the others out
 
 
 @asynccontextmanager
-async def listening(home: SiteHome, listen: str, reception: Reception) -> AsyncIterator[int]:
+async def serve_peers(home: SiteHome, listen: str, reception: PeerReceiver) -> AsyncIterator[int]:
     """Take parcels until the block ends; the port that was bound.
 
     Raises:
         ConfigError: the address cannot be listened on.
     """
-    server = grpc.aio.server(options=list(SERVER_OPTIONS), maximum_concurrent_rpcs=OPEN_CALLS)
-    door = Door(reception, reception.letterbox.trust.federation)
+    server = grpc.aio.server(options=list(SERVER_OPTIONS), maximum_concurrent_rpcs=MAX_CALLS)
+    door = PeerService(reception, reception.inbox.trust.federation)
     # The bytes are parsed behind the door, and not by the library before it.
     deliver = grpc.stream_stream_rpc_method_handler(door.deliver, None, transfer_pb2.UploadReply.SerializeToString)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Deliver": deliver}),))
@@ -60,10 +60,10 @@ async def listening(home: SiteHome, listen: str, reception: Reception) -> AsyncI
 
 
 @dataclass(frozen=True, slots=True)
-class Door:
+class PeerService:
     """Lets in sites of the federation; the reception decides about the rest."""
 
-    reception: Reception
+    receiver: PeerReceiver
     federation: str
     _open: Counter[str] = field(default_factory=Counter)
 
@@ -73,7 +73,7 @@ class Door:
         """A parcel, as ``PeerExchange.Deliver`` says."""
         try:
             with self._counted(self._caller(context)) as site:
-                async for reply in self.reception.take(site, _parsed(requests)):
+                async for reply in self.receiver.receive(site, _parsed(requests)):
                     yield reply
         except FoedusError as error:
             log_event(log, "parcel_refused", logging.WARNING, error, origin=context.peer())
@@ -82,8 +82,10 @@ class Door:
     @contextmanager
     def _counted(self, site: str) -> Iterator[str]:
         """Let a site bring one more parcel, unless it does so many already."""
-        if self._open[site] >= CALLS_OF_A_SITE:
-            raise RateLimited(f"{site!r} brings {CALLS_OF_A_SITE} parcels already", hint="wait until one has arrived")
+        if self._open[site] >= MAX_CALLS_PER_SITE:
+            raise RateLimited(
+                f"{site!r} brings {MAX_CALLS_PER_SITE} parcels already", hint="wait until one has arrived"
+            )
         self._open[site] += 1
         try:
             yield site
@@ -101,7 +103,7 @@ class Door:
         return identity.name
 
 
-async def _parsed(requests: AsyncIterator[bytes]) -> AsyncIterator[Piece | peers_pb2.ParcelMessage]:
+async def _parsed(requests: AsyncIterator[bytes]) -> AsyncIterator[ChunkView | peers_pb2.ParcelMessage]:
     async for data in requests:
         try:
             yield decode_parcel(data)

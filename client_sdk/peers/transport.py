@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from ...privacy.peers.envelopes import Exchange
-from ...privacy.peers.records import PeerCard
+from ...privacy.peers.envelopes import ExchangeId
+from ...privacy.peers.records import PeerRecord
 from ...privacy.secrets import Secret
 
 
@@ -27,22 +27,22 @@ class Arrival:
         path: where it lies until its round is forgotten.
     """
 
-    exchange: Exchange
+    exchange: ExchangeId
     sender: str
     sha256: str
     path: Path
 
 
-def sent_file(folder: Path, exchange: Exchange, receiver: str) -> Path:
+def sent_file(folder: Path, exchange: ExchangeId, receiver: str) -> Path:
     """Where a file for another site lies until its round is over: what is sent again is sent as it was."""
     return folder / f"{exchange.round}.{exchange.attempt}.{receiver}"
 
 
-class Post(Protocol):
+class PeerTransport(Protocol):
     """The post of one site. Over the network it is ``site_post``; ``simulations.post`` has one without."""
 
     @property
-    def card(self) -> PeerCard:
+    def record(self) -> PeerRecord:
         """What other sites must know of this one."""
         ...
 
@@ -54,7 +54,7 @@ class Post(Protocol):
         """
         ...
 
-    def expect(self, exchange: Exchange, members: Mapping[str, PeerCard], max_bytes: int) -> frozenset[str]:
+    def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
         """Take parcels of these sites from now on, each of so many bytes at most; to be said again after a restart.
 
         Returns:
@@ -63,7 +63,7 @@ class Post(Protocol):
         """
         ...
 
-    async def send(self, exchange: Exchange, receiver: str, path: Path) -> None:
+    async def send(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
         """Bring a file to a site of an exchange, or to the relay, where it lies durably when this returns.
 
         It is tried for as long as it takes; after a restart the same file goes on where it was.
@@ -73,15 +73,15 @@ class Post(Protocol):
         """
         ...
 
-    async def send_again(self, exchange: Exchange, receiver: str, path: Path) -> None:
+    async def send_again(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
         """As ``send``, of a file that was delivered, and which the receiver does not have all the same."""
         ...
 
-    def arrived(self, exchange: Exchange) -> tuple[Arrival, ...]:
+    def arrived(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
         """What has come so far, before a restart too."""
         ...
 
-    def arrivals(self, exchange: Exchange) -> AsyncIterator[Arrival]:
+    def arrivals(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
         """What has come, and then what comes; ends when the round is forgotten."""
         ...
 
@@ -94,7 +94,7 @@ class Post(Protocol):
 class Arrivals:
     """In the order in which they came, one for each sender of an exchange."""
 
-    _known: dict[Exchange, dict[str, Arrival]] = field(default_factory=dict)
+    _known: dict[ExchangeId, dict[str, Arrival]] = field(default_factory=dict)
     _over: dict[str, int] = field(default_factory=dict)
     _news: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -103,22 +103,22 @@ class Arrivals:
         self._known.setdefault(arrival.exchange, {}).setdefault(arrival.sender, arrival)
         self._tell()
 
-    def of(self, exchange: Exchange) -> tuple[Arrival, ...]:
+    def get(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
         """What has come so far."""
         return tuple(self._known.get(exchange, {}).values())
 
-    def is_over(self, exchange: Exchange) -> bool:
+    def is_over(self, exchange: ExchangeId) -> bool:
         """Whether its round has been forgotten."""
         return exchange.round <= self._over.get(exchange.run, 0)
 
-    async def follow(self, exchange: Exchange) -> AsyncIterator[Arrival]:
+    async def follow(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
         """What has come, then what comes, until the round is forgotten."""
         told = 0
         while not self.is_over(exchange):
-            for arrival in self.of(exchange)[told:]:
+            for arrival in self.get(exchange)[told:]:
                 told += 1
                 yield arrival
-            if told == len(self.of(exchange)) and not self.is_over(exchange):
+            if told == len(self.get(exchange)) and not self.is_over(exchange):
                 await self._news.wait()
 
     def forget(self, run: str, through: int) -> tuple[Arrival, ...]:

@@ -9,18 +9,18 @@ from dataclasses import dataclass, field
 from ...core.configuration import load
 from ...core.logs import log_event
 from ...errors import AccessDenied, ConfigError, SecureSumFailed, SiteVeto
-from ...privacy.peers.records import PeerCard
+from ...privacy.peers.records import PeerRecord
 from ...privacy.pki.certificates import read_identity
 from ...privacy.secagg.crypto.roster import Roster
 from ..home import PIN_ROSTER_KEY, SiteHome
 from ..policy import Policy, check_peer
-from ..secagg.store import SumStore
+from ..secagg.store import SecAggStore
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Trust:
+class PeerVerifier:
     """Rests on what the server cannot change: the roster key that was pinned when joining, and ``policy.toml``.
 
     Attributes:
@@ -29,10 +29,10 @@ class Trust:
     """
 
     home: SiteHome
-    store: SumStore
+    store: SecAggStore
     _keys: frozenset[bytes] = field(default=frozenset())
-    _signed: set[PeerCard] = field(default_factory=set)
-    _newest: dict[bytes, PeerCard] = field(default_factory=dict)  # by signing key, since this site has started
+    _signed: set[PeerRecord] = field(default_factory=set)
+    _newest: dict[bytes, PeerRecord] = field(default_factory=dict)  # by signing key, since this site has started
 
     @property
     def federation(self) -> str:
@@ -53,7 +53,7 @@ class Trust:
             )
         return pinned
 
-    def hear(self, signed: bytes) -> None:
+    def update_roster(self, signed: bytes) -> None:
         """Take a roster that the server has passed on.
 
         Raises:
@@ -66,7 +66,7 @@ class Trust:
             roster.verify(pinned, federation=self.federation, at_least=self.store.roster_version())
         except SecureSumFailed as error:
             raise AccessDenied(f"the server's roster is refused: {error}") from None
-        self.store.note_roster(roster.version)
+        self.store.record_roster(roster.version)
         self._keys = frozenset(roster.public_keys)
         self._signed.clear()  # so that cards of former incarnations do not pile up
 
@@ -81,7 +81,7 @@ class Trust:
         if refusal is not None:
             raise SiteVeto(refusal.reason)
 
-    def require(self, card: PeerCard) -> None:
+    def verify(self, card: PeerRecord) -> None:
         """Believe a card.
 
         Raises:
@@ -91,7 +91,7 @@ class Trust:
         self._require_known(card)
         self.require_permitted(card.site, card.id)
 
-    def among(self, members: Mapping[str, PeerCard]) -> frozenset[str]:
+    def filter_trusted(self, members: Mapping[str, PeerRecord]) -> frozenset[str]:
         """Those whose cards are believed, and whom the policy allows.
 
         Raises:
@@ -104,7 +104,7 @@ class Trust:
             if check_peer(policy, site, card.id) is None and self._believes(site, card)
         )
 
-    def _believes(self, site: str, card: PeerCard) -> bool:
+    def _believes(self, site: str, card: PeerRecord) -> bool:
         try:
             self._require_known(card)
             if card.site != site:
@@ -115,7 +115,7 @@ class Trust:
             return False
         return True
 
-    def _require_in_use(self, card: PeerCard) -> None:
+    def _require_in_use(self, card: PeerRecord) -> None:
         """Refuse to seal anything to a key that its site has replaced: somebody may have stolen it since."""
         newest = self._newest.setdefault(card.signing_key, card)
         if card.incarnation > newest.incarnation:
@@ -126,7 +126,7 @@ class Trust:
                 f"{card.incarnation}, newest {newest.incarnation}"
             )
 
-    def _require_known(self, card: PeerCard) -> None:
+    def _require_known(self, card: PeerRecord) -> None:
         if card not in self._signed:  # in large federations there are many, and the same in every round
             card.require_signed(self.federation)
             self._signed.add(card)

@@ -14,16 +14,16 @@ from ...core.configuration import load
 from ...core.logs import log_event
 from ...errors import BudgetExhausted, SiteVeto
 from ...plan import Evaluation, Protection
-from ...privacy.accounting.accountant import Price
+from ...privacy.accounting.accountant import PrivacyLoss
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.sessions import DELTA
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, NoiselessRelease
-from ...privacy.secagg.client.dp_events import charge, release, release_of_example
+from ...privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
 from ...privacy.secagg.client.state import SiteState
 from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
 from ...protos.messages import Phase, Work
-from ..config import LedgerPlace
+from ..config import LedgerSettings
 from ..home import SiteHome
 from ..ledger.balance import RunStatement, group_private_runs, summarise_run
 from ..ledger.chain import Chain
@@ -31,7 +31,7 @@ from ..ledger.entries import Charge, Purpose, Use
 from ..ledger.ledger import Ledger
 from ..loading import InstalledTask
 from ..policy import Policy
-from ..task import TrainingJob, terms
+from ..task import TrainingJob, dp_sgd_parameters
 from .evaluation import SplitTask, require_per_example
 from .job import Interrupted
 
@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Accounts:
+class PrivacyBudgets:
     """The datasets of a site, as its policy names and limits them.
 
     Its methods read files and work out prices, which can take seconds: call them in a thread. Each raises
@@ -57,7 +57,7 @@ class Accounts:
     ledger: Ledger
     _splits: dict[tuple[str, str], str] = field(default_factory=dict, init=False, compare=False)
 
-    def ask(
+    def plan_use(
         self,
         task: InstalledTask,
         job: TrainingJob,
@@ -118,10 +118,10 @@ class Accounts:
         runs = group_private_runs(use for use in uses if use.federation == self.federation and run in (None, use.run))
         return [summarise_run(one, policy.limits_of(one[-1].dataset)) for one in runs[-limit:]]
 
-    def in_sum(self, task: str, session: SessionDescriptor) -> Use:
+    def plan_secagg_use(self, task: str, session: SessionDescriptor) -> Use:
         """What a secure sum is for the examples behind an update that has no noise of its own."""
         dataset = load(Policy, self.home.policy).dataset_of(task)
-        return self._of_session(session, dataset, "sum", release_of_example(session))
+        return self._of_session(session, dataset, "sum", make_example_event(session))
 
     def charge_answer(self, session: SessionDescriptor, cost: Event) -> None:
         """Enter what an answer costs each person, before anything of it leaves, if the policy says whose records these
@@ -129,7 +129,7 @@ class Accounts:
         if (dataset := load(Policy, self.home.policy).analytics.dataset) is not None:
             self.charge(self._of_session(session, dataset, "answer", cost))
 
-    def require(self, use: Use) -> Price:
+    def require(self, use: Use) -> PrivacyLoss:
         """What all uses of the dataset cost once there is this one."""
         return self.ledger.require(use, load(Policy, self.home.policy).limits_of(use.dataset))
 
@@ -173,7 +173,7 @@ class Accounts:
         )
 
 
-def ledger_of(home: SiteHome, place: LedgerPlace) -> Ledger:
+def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
     """A site's ledger; its folder is made once something is charged."""
     return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
 
@@ -186,15 +186,15 @@ def _plan_evaluation(task: InstalledTask, job: TrainingJob, evaluation: Evaluati
 
 
 def _events(task: InstalledTask, job: TrainingJob, protection: Protection) -> tuple[Event, ...]:
-    if (found := terms(task.task, job)) is not None:
+    if (found := dp_sgd_parameters(task.task, job)) is not None:
         return found.events
     # Under protection it is the sum that leaves, and its noise is known once there is a session.
     return (NoiselessRelease(),) if protection == "none" else ()
 
 
-def epsilon_of(session: SessionDescriptor) -> float | None:
+def compute_session_epsilon(session: SessionDescriptor) -> float | None:
     """ε of one sum of updates, at δ = 1e-6; None without noise, where no ε holds."""
-    return None if session.noise is Noise.NONE else epsilon([release(session)], DELTA)
+    return None if session.noise is Noise.NONE else epsilon([make_site_event(session)], DELTA)
 
 
 def log_spent(state: SiteState | None) -> None:
@@ -203,7 +203,11 @@ def log_spent(state: SiteState | None) -> None:
     Args:
         state: of the latest attempt; None if there was no sum.
     """
-    if state is None or charge(state) is None or (spent := epsilon_of(state.descriptor)) is None:
+    if (
+        state is None
+        or get_incurred_event(state) is None
+        or (spent := compute_session_epsilon(state.descriptor)) is None
+    ):
         return
     session = state.descriptor
     log_event(log, "privacy_spent", run=session.run, round=session.round, epsilon=round(spent, 6), delta=DELTA)

@@ -7,22 +7,24 @@ import asyncio
 import logging
 from pathlib import Path
 
-from ...core.files import storing, sync_file
+from ...core.files import storage_errors, sync_file
 from ...core.logs import log_event
 from ...errors import FoedusError, LayoutMismatch, StoreError
 from ...modelfile import Model, ModelFile
 from ..home import SiteHome
 from ..loading import InstalledTask
-from ..storage.local_buffers import with_local_buffers
+from ..storage.local_buffers import restore_local_buffers
 from ..transport.backoff import Backoff
-from ..transport.transfer import Connect, Moved, download, worth_retrying
+from ..transport.transfer import Connect, ProgressCallback, download, is_retryable
 from .job import Interrupted, Job
 from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)
 
 
-async def fetch_model(job: Job, task: InstalledTask, home: SiteHome, connect: Connect, moved: Moved) -> Model:
+async def fetch_model(
+    job: Job, task: InstalledTask, home: SiteHome, connect: Connect, moved: ProgressCallback
+) -> Model:
     """The model that a job starts from, however often the connection breaks.
 
     Args:
@@ -46,7 +48,7 @@ async def fetch_model(job: Job, task: InstalledTask, home: SiteHome, connect: Co
             path = await download(connect, home.models, order.model_sha256, order.model_bytes, moved)
             break
         except FoedusError as error:
-            if not worth_retrying(error) or isinstance(error, StoreError):
+            if not is_retryable(error) or isinstance(error, StoreError):
                 raise
             log_event(log, "download_interrupted", work=str(job.work), reason=str(error))
             await job.pause(backoff)
@@ -57,11 +59,11 @@ async def fetch_model(job: Job, task: InstalledTask, home: SiteHome, connect: Co
     model.layout.require(expected, f"task {order.task!r} at this site")
     # DP-SGD changes no buffer, and those of rounds without it must not leave with its updates.
     if order.local_buffers and order.privacy is None:
-        model = with_local_buffers(model, home.checkpoints, job.work)
+        model = restore_local_buffers(model, home.checkpoints, job.work)
     return model
 
 
-async def fetch_box(folder: Path, connect: Connect, sha256: str, num_bytes: int) -> None:
+async def fetch_share(folder: Path, connect: Connect, sha256: str, num_bytes: int) -> None:
     """What another site has sealed for this one, into a file named by its digest, however often the connection breaks.
 
     Args:
@@ -80,9 +82,9 @@ async def fetch_box(folder: Path, connect: Connect, sha256: str, num_bytes: int)
             path = await download(connect, folder, sha256, num_bytes, lambda _: None, kept=None)
             break
         except FoedusError as error:
-            if not worth_retrying(error) or isinstance(error, StoreError):
+            if not is_retryable(error) or isinstance(error, StoreError):
                 raise
             log_event(log, "download_interrupted", box=sha256, reason=str(error))
             await asyncio.sleep(backoff.next_seconds())
-    with storing(f"keeping {path}"):
+    with storage_errors(f"keeping {path}"):
         await asyncio.to_thread(sync_file, path)

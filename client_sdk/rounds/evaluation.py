@@ -12,8 +12,8 @@ from ...errors import ConfigError
 from ...modelfile import Model
 from ...plan import Evaluation, EvaluationPrivacy
 from ...privacy.evaluation import calibrate, release_means
-from ..task import Measurement, Task, evaluated, no_check
-from .validation import checked_measurement
+from ..task import Measurement, Task, evaluate_model, no_check
+from .validation import validate_measurement
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ def evaluate_task(
         ConfigError, TaskFailed: the task cannot provide the metrics.
     """
     if evaluation is None or evaluation.privacy is None:
-        return checked_measurement(evaluated(task, model, check))
+        return validate_measurement(evaluate_model(task, model, check))
 
     def examples() -> Iterator[Mapping[str, float]]:
         for example in require_per_example(task).evaluate_examples(model):
@@ -74,7 +74,7 @@ def evaluate_task(
 
     watched = _warn_of_bias(examples(), evaluation.privacy)
     count, means = release_means(watched, evaluation.privacy, calibrate(evaluation, rounds))
-    return checked_measurement(Measurement(num_examples=count, metrics=means))
+    return validate_measurement(Measurement(num_examples=count, metrics=means))
 
 
 def _warn_of_bias(examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy) -> Iterator[Mapping[str, float]]:

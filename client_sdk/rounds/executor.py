@@ -10,17 +10,17 @@ from ...modelfile import Model
 from ...plan import Protection
 from ..ledger.entries import Use
 from ..loading import InstalledTask
-from ..task import LocalResult, Measurement, TrainingJob, trained
-from .budget import Accounts
+from ..task import LocalResult, Measurement, TrainingJob, train_model
+from .budget import PrivacyBudgets
 from .evaluation import evaluate_task
 from .job import Interrupted, Job
 from .privacy_report import PrivacyReporter
 from .task_thread import run_task_code
-from .validation import checked_result
+from .validation import validate_result
 
 
 @dataclass(frozen=True, slots=True)
-class Doing:
+class JobExecutor:
     """A job with the task that does it.
 
     Args:
@@ -35,18 +35,20 @@ class Doing:
     job: Job
     task: InstalledTask
     training: TrainingJob
-    accounts: Accounts
+    accounts: PrivacyBudgets
     reporter: PrivacyReporter
     moved: Callable[[int], None]
 
-    async def ask(self) -> Use:
+    async def plan_use(self) -> Use:
         """What it is for the site's data.
 
         Raises:
             BudgetExhausted, ConfigError, StoreError: it may not, or cannot, be done (``Accounts.ask``).
         """
         phase, evaluation = self.job.work.phase, self.job.assignment.evaluation
-        return await run_task_code(self.accounts.ask, self.task, self.training, phase, self._protection, evaluation)
+        return await run_task_code(
+            self.accounts.plan_use, self.task, self.training, phase, self._protection, evaluation
+        )
 
     async def train(self, use: Use, received: Model) -> LocalResult:
         """Train from a model, for which the use is charged first.
@@ -58,12 +60,12 @@ class Doing:
         use = await self._attach_split(use)
         await run_task_code(self.accounts.charge_training, use, self.task, self.training, self._protection)
         await self.reporter.report(use.run)
-        result = await run_task_code(trained, self.task.task, received, self.training)
+        result = await run_task_code(train_model, self.task.task, received, self.training)
         if self.job.stop.is_set():
             raise Interrupted
-        return checked_result(result)
+        return validate_result(result)
 
-    async def measure(self, use: Use, model: Model) -> Measurement:
+    async def evaluate(self, use: Use, model: Model) -> Measurement:
         """Measure a model on the site's held-out data, for which the use is charged first.
 
         Raises:

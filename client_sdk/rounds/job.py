@@ -31,21 +31,21 @@ class Job:
 
     assignment: Assignment
     stop: threading.Event = field(default_factory=threading.Event)
-    called_off: asyncio.Event = field(default_factory=asyncio.Event)
-    goes_on: bool = False  # off the desk, until its update is delivered
-    times_asked: int = 1
+    cancelled: asyncio.Event = field(default_factory=asyncio.Event)
+    in_background: bool = False  # off the desk, until its update is delivered
+    times_assigned: int = 1
     _order_sha256: str = ""
 
     @property
-    def order_sha256(self) -> str:
+    def assignment_sha256(self) -> str:
         """The digest of all that its update hangs on."""
         self._order_sha256 = self._order_sha256 or training_sha256(self.assignment)
         return self._order_sha256
 
-    def call_off(self) -> None:
+    def cancel(self) -> None:
         """Stop it, wherever it is: in the task's thread or waiting here."""
         self.stop.set()
-        self.called_off.set()
+        self.cancelled.set()
 
     def check(self) -> None:
         """Go on.
@@ -60,7 +60,7 @@ class Job:
         """Wait before the next attempt, unless it is called off."""
         with suppress(TimeoutError):
             async with asyncio.timeout(backoff.next_seconds()):
-                await self.called_off.wait()
+                await self.cancelled.wait()
 
     @property
     def work(self) -> Work:
@@ -68,7 +68,7 @@ class Job:
         return self.assignment.work
 
 
-def training_job(job: Job, site: str, checkpoints: Path | None, moved: Callable[[int], None]) -> TrainingJob:
+def build_training_job(job: Job, site: str, checkpoints: Path | None, moved: Callable[[int], None]) -> TrainingJob:
     """What a task is told of an assignment to train.
 
     Args:
@@ -99,7 +99,7 @@ def training_job(job: Job, site: str, checkpoints: Path | None, moved: Callable[
     )
 
 
-def failure(work: Work, error: Exception) -> Refusal:
+def build_refusal(work: Work, error: Exception) -> Refusal:
     """What the server is told of work that failed. Of an error of a task's own code that is its kind alone, since its
     text may hold an example; the log has the rest."""
     if isinstance(error, FoedusError):

@@ -8,12 +8,12 @@ from ...core.configuration import load
 from ...protos.messages import Assignment, Phase
 from ..home import SiteHome
 from ..loading import InstalledTask
-from ..policy import Policy, Refusal, WorkRequest, check
+from ..policy import Policy, PolicyRefusal, WorkRequest, check
 
 
-def refusal_of(
+def check_assignment(
     home: SiteHome, task: InstalledTask, order: Assignment, rounds_done: int, *, trains: bool
-) -> Refusal | None:
+) -> PolicyRefusal | None:
     """The policy's answer to an assignment: None is yes.
 
     Args:

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from ...core.logs import log_event
 from ...errors import FoedusError
 from ...protos.messages import PrivacyReport, SiteMessage
-from .budget import Accounts
+from .budget import PrivacyBudgets
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ class PrivacyReporter:
         enabled: whether the connected server accepts reports.
     """
 
-    accounts: Accounts
+    accounts: PrivacyBudgets
     send: Callable[[SiteMessage], None]
     enabled: bool = False
     _in_order: asyncio.Lock = field(default_factory=asyncio.Lock)

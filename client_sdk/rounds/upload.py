@@ -12,25 +12,25 @@ from dataclasses import dataclass, replace
 from ...core.configuration import load
 from ...core.logs import log_event
 from ...errors import FoedusError, InvalidUpdate, SiteVeto, StaleRound
-from ...privacy.secagg.client.member import Prepared
+from ...privacy.secagg.client.member import BufferedUpdate
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.config_digest import training_sha256
 from ...protos.messages import Assignment, Phase, Work
 from ..policy import Policy, check_round
-from ..secagg.client import Sums, read_update, weight_of
+from ..secagg.client import SecAggClient, compute_weight, read_update
 from ..secagg.steps import Update
 from ..storage.outbox import Outbox
 from ..transport.backoff import Backoff
-from ..transport.payload import Parcel
-from ..transport.transfer import Connect, Moved, upload, worth_retrying
-from .budget import Accounts
+from ..transport.payload import UploadPayload
+from ..transport.transfer import Connect, ProgressCallback, is_retryable, upload
+from .budget import PrivacyBudgets
 from .job import Interrupted, Job
 from .privacy_report import PrivacyReporter
 
 log = logging.getLogger(__name__)
 
 
-def update_for(outbox: Outbox, order: Assignment) -> Parcel | None:
+def find_update(outbox: Outbox, order: Assignment) -> UploadPayload | None:
     """The update that an order asks for, if it lies in the outbox.
 
     That is one that was trained for this very order; or the newest of its run that was prepared, by an order that said
@@ -46,7 +46,7 @@ def update_for(outbox: Outbox, order: Assignment) -> Parcel | None:
     return outbox.find(order.work.run, order.work.round, order.model_sha256, training_sha256(order))
 
 
-def prepared_for(order: Assignment, parcel: Parcel | None, policy: Policy) -> Prepared | None:
+def require_prepared(order: Assignment, parcel: UploadPayload | None, policy: Policy) -> BufferedUpdate | None:
     """What the site knows of an update that it has prepared; None where the order asks for none.
 
     Raises:
@@ -62,11 +62,11 @@ def prepared_for(order: Assignment, parcel: Parcel | None, policy: Policy) -> Pr
     age = order.work.round - parcel.header.round
     if age >= len(order.staleness):
         raise StaleRound(f"the update's model is {age} models old, the run takes up to {len(order.staleness) - 1}")
-    return Prepared(bytes.fromhex(parcel.header.model_sha256), order.staleness[age])
+    return BufferedUpdate(bytes.fromhex(parcel.header.model_sha256), order.staleness[age])
 
 
 @dataclass(frozen=True, slots=True)
-class Delivery:
+class Uploader:
     """The way of updates from the outbox to the server.
 
     Args:
@@ -79,10 +79,10 @@ class Delivery:
     """
 
     outbox: Outbox
-    sums: Sums
-    accounts: Accounts
+    sums: SecAggClient
+    accounts: PrivacyBudgets
     connect: Connect
-    moved: Moved
+    moved: ProgressCallback
     reporter: PrivacyReporter
 
     async def deliver(self, job: Job) -> None:
@@ -95,11 +95,11 @@ class Delivery:
         """
         work, backoff = job.work, Backoff()
         protected = job.assignment.protection != "none"
-        parcel = update_for(self.outbox, job.assignment)
+        parcel = find_update(self.outbox, job.assignment)
         if parcel is not None:
             await asyncio.to_thread(self.accounts.release, parcel.header.work, parcel.header.sha256)
         while parcel is not None and not job.stop.is_set():
-            asked = job.times_asked
+            asked = job.times_assigned
             try:
                 outgoing = await self._masked(job, parcel) if protected else parcel
                 receipt = await upload(self.connect, outgoing, self.moved)
@@ -108,23 +108,23 @@ class Delivery:
                     raise Interrupted from None
                 # Masked for an attempt that has failed: it is masked again for the next one, or released.
                 stale = protected and isinstance(error, StaleRound)
-                if not stale and not worth_retrying(error):
+                if not stale and not is_retryable(error):
                     raise
                 log_event(log, "upload_interrupted", work=str(work), reason=str(error))
                 await job.pause(backoff)
                 continue
-            self.outbox.delivered(parcel.header.run, parcel.header.round, parcel.header.model_sha256, receipt)
+            self.outbox.record_receipt(parcel.header.run, parcel.header.round, parcel.header.model_sha256, receipt)
             log_event(log, "update_delivered", work=str(work), accepted=receipt.accepted, reason=receipt.reason)
-            if protected and job.times_asked != asked:
+            if protected and job.times_assigned != asked:
                 continue  # that receipt may be for an earlier attempt
             if not protected and not receipt.accepted:
                 self.outbox.release(work.run, work.round)
             return
 
-    async def _masked(self, job: Job, parcel: Parcel) -> Parcel:
+    async def _masked(self, job: Job, parcel: UploadPayload) -> UploadPayload:
         """The update as it leaves, once the others' shares have come. The same again while the session is the same."""
         per_weight = job.assignment.examples_per_weight
-        weight = weight_of(parcel.header.num_examples, per_weight) if per_weight else None
+        weight = compute_weight(parcel.header.num_examples, per_weight) if per_weight else None
 
         def update(session: SessionDescriptor) -> Update:
             joined = self.sums.store.find(session.run, session.round)
@@ -132,11 +132,11 @@ class Delivery:
                 # It would be remembered as one of that model, and could be summed once more.
                 raise InvalidUpdate("the secure sum was joined with an update from another model")
             if job.assignment.privacy is None:  # what has noise of its own was charged when it was trained
-                self.accounts.charge(self.accounts.in_sum(job.assignment.task, session))
+                self.accounts.charge(self.accounts.plan_secagg_use(job.assignment.task, session))
             return read_update(parcel.path, session.num_values)
 
-        masking = asyncio.ensure_future(self.sums.masked(job.assignment, update, weight))
-        called_off = asyncio.ensure_future(job.called_off.wait())
+        masking = asyncio.ensure_future(self.sums.mask(job.assignment, update, weight))
+        called_off = asyncio.ensure_future(job.cancelled.wait())
         try:
             await asyncio.wait({masking, called_off}, return_when=asyncio.FIRST_COMPLETED)
             if not masking.done():
@@ -156,11 +156,11 @@ class Delivery:
         limits = policy.for_updates(step.state.descriptor.mode, dp_sgd_task=dp_sgd_task)
         summed = replace(parcel, header=replace(header, allows_repeats=limits.repeats == "always"))
         if step.words is None:
-            return summed.shared(self.sums.path_of(step.state, step.reply), step.reply)
-        return summed.masked(step.words.data.cast("B"), step.reply)
+            return summed.to_shared(self.sums.attachment_path(step.state, step.reply), step.reply)
+        return summed.to_masked(step.words.data.cast("B"), step.reply)
 
 
-async def upload_sums(connect: Connect, parcel: Parcel) -> None:
+async def upload_sum_shares(connect: Connect, parcel: UploadPayload) -> None:
     """Bring this site's shares of sums to the server, however often the connection breaks.
 
     Raises:
@@ -172,7 +172,7 @@ async def upload_sums(connect: Connect, parcel: Parcel) -> None:
             receipt = await upload(connect, parcel, lambda _: None)
             break
         except FoedusError as error:
-            if not worth_retrying(error):
+            if not is_retryable(error):
                 raise
             log_event(log, "upload_interrupted", round=parcel.header.round, reason=str(error))
             await asyncio.sleep(backoff.next_seconds())

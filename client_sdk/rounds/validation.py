@@ -11,7 +11,7 @@ from ...protos.bounds import MAX_EXAMPLES, metrics
 from ..task import LocalResult, Measurement
 
 
-def checked_result(result: LocalResult) -> LocalResult:
+def validate_result(result: LocalResult) -> LocalResult:
     """The result with its numbers and metrics as plain Python numbers.
 
     Raises:
@@ -28,7 +28,7 @@ def checked_result(result: LocalResult) -> LocalResult:
         raise InvalidUpdate(f"what training returned cannot be sent: {error}") from None
 
 
-def checked_measurement(measured: Measurement) -> Measurement:
+def validate_measurement(measured: Measurement) -> Measurement:
     """The measurement with its numbers as plain Python numbers.
 
     Raises:

@@ -15,14 +15,14 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from ...core.files import storing
+from ...core.files import storage_errors
 from ...core.logs import log_event
 from ...errors import ConfigError, FoedusError, PolicyRefused, SecureSumFailed, StoreError
 from ...privacy.analytics.query import Query
 from ...privacy.secagg.abort import AbortCode
-from ...privacy.secagg.abort import Refusal as SumRefusal
-from ...privacy.secagg.client.member import Local, Prepared
-from ...privacy.secagg.client.share_files import file_beside
+from ...privacy.secagg.abort import Rejection as SumRefusal
+from ...privacy.secagg.client.member import BufferedUpdate, LocalContext
+from ...privacy.secagg.client.share_files import get_attachment_name
 from ...privacy.secagg.client.state import SiteState, Stage, Step
 from ...privacy.secagg.crypto.signing import Kind
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
@@ -30,15 +30,15 @@ from ...privacy.secagg.protocol.messages import unframe
 from ...protos.config_digest import config_sha256, training_sha256
 from ...protos.messages import Assignment, Question, Refusal, SecureMessage, SiteMessage, Work
 from ..home import SiteHome
-from ..transport.payload import Parcel, sums_parcel
-from .steps import SumSteps, Update
-from .store import SumStore
+from ..transport.payload import UploadPayload, build_sum_shares_payload
+from .steps import SecAggSteps, Update
+from .store import SecAggStore
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Moving:
+class BackgroundTransfers:
     """At most one for each piece of work: the server has nothing more to say before that is answered."""
 
     _under_way: dict[Work, tuple[SecureMessage, asyncio.Task[None]]] = field(default_factory=dict)
@@ -75,7 +75,7 @@ class Moving:
             del self._under_way[work]
 
 
-async def to_the_end(begun: Coroutine[None, None, None]) -> None:
+async def run_to_completion(begun: Coroutine[None, None, None]) -> None:
     """Wait until something is over, even if cancelled meanwhile: a thread goes on without the task that waits for it,
     and what comes next must not overtake it. What becomes of it then, nobody asks."""
     task = asyncio.create_task(begun)
@@ -95,7 +95,7 @@ MODEL_REUSED = (
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
+class ExpectedWork:
     """Work that the site was asked for.
 
     Attributes:
@@ -105,12 +105,12 @@ class Expected:
     """
 
     order: Assignment | Question
-    local: Local | None = None
+    local: LocalContext | None = None
     query: Query | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class QueuedMessage:
     """A message of the server, and the order that was the latest when it came: it may be of an earlier attempt by the
     time that it is answered."""
 
@@ -119,7 +119,7 @@ class Heard:
 
 
 @dataclass(slots=True)
-class Sums:
+class SecAggClient:
     """Sessions of one site.
 
     Args:
@@ -133,47 +133,47 @@ class Sums:
     """
 
     home: SiteHome
-    store: SumStore
-    say: Callable[[SiteMessage], None]
+    store: SecAggStore
+    send: Callable[[SiteMessage], None]
     refused: Callable[[Work], None]
     kept: Callable[[SessionDescriptor], npt.NDArray[np.float32]]
     fetch: Callable[[Path, str, int], Awaitable[None]]
-    upload: Callable[[Parcel], Awaitable[None]]
-    _steps: SumSteps = field(init=False)
-    _expected: dict[Work, Expected] = field(default_factory=dict)
+    upload: Callable[[UploadPayload], Awaitable[None]]
+    _steps: SecAggSteps = field(init=False)
+    _expected: dict[Work, ExpectedWork] = field(default_factory=dict)
     _early: dict[Work, SecureMessage] = field(default_factory=dict)
     _current: dict[Work, bytes] = field(default_factory=dict)  # sid of what was answered since the assignment
-    _queue: asyncio.Queue[Heard] = field(default_factory=lambda: asyncio.Queue(MAX_WAITING))
-    _moving: Moving = field(default_factory=Moving)
+    _queue: asyncio.Queue[QueuedMessage] = field(default_factory=lambda: asyncio.Queue(MAX_WAITING))
+    _moving: BackgroundTransfers = field(default_factory=BackgroundTransfers)
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     _news: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
-        self._steps = SumSteps(self.home, self.store, self.kept)
+        self._steps = SecAggSteps(self.home, self.store, self.kept)
 
     def announce(self, order: Assignment | Question) -> None:
         """Work has come, for another attempt perhaps: what was said about an earlier one counts no more."""
-        self._expected[order.work] = Expected(order)
+        self._expected[order.work] = ExpectedWork(order)
         self._current.pop(order.work, None)
         self._moving.stop(order.work)
 
-    async def expect(self, order: Assignment | Question, local: Local, query: Query | None = None) -> None:
+    async def expect(self, order: Assignment | Question, local: LocalContext, query: Query | None = None) -> None:
         """The site may do this work, if it is the latest: its sum is joined when the offer comes, or has come.
 
         Raises:
             ConfigError: this site can be in no secure sum.
         """
         work = order.work
-        self._steps.member()
+        self._steps.load_member()
         if work not in self._expected or self._expected[work].order is not order:
             return
-        self._expected[work] = Expected(order, local, query)
+        self._expected[work] = ExpectedWork(order, local, query)
         if (early := self._early.pop(work, None)) is not None:
-            await self.hear(early)
+            await self.receive(early)
 
-    async def hear(self, message: SecureMessage) -> None:
+    async def receive(self, message: SecureMessage) -> None:
         """Take a message of the server, as soon as those before it leave room."""
-        await self._queue.put(Heard(message, self._order(message.work)))
+        await self._queue.put(QueuedMessage(message, self._order(message.work)))
 
     async def run(self) -> None:
         """Answer one message after the other, until cancelled. What is long is fetched beside, so that other sums need
@@ -186,7 +186,7 @@ class Sums:
         finally:
             await self._moving.interrupt()
 
-    async def masked(
+    async def mask(
         self, order: Assignment | Question, update: Callable[[SessionDescriptor], Update], weight: int | None = None
     ) -> Step:
         """Wait until shares are dealt, then mask an update, or the counters of a query; or share an update as it is.
@@ -228,9 +228,9 @@ class Sums:
         self.store.forget(run, through)
         self._sweep()
 
-    def path_of(self, state: SiteState, reply: bytes) -> Path:
+    def attachment_path(self, state: SiteState, reply: bytes) -> Path:
         """Where the file lies that an answer goes with."""
-        return self._steps.files.path(state.descriptor.sid, file_beside(state, reply))
+        return self._steps.files.path(state.descriptor.sid, get_attachment_name(state, reply))
 
     def _sweep(self) -> None:
         self._steps.files.keep_sessions(self.store.sessions())
@@ -238,11 +238,15 @@ class Sums:
     def _order(self, work: Work) -> Assignment | Question | None:
         return self._expected[work].order if work in self._expected else None
 
-    async def _hear_out(self, heard: Heard) -> None:
+    async def _hear_out(self, heard: QueuedMessage) -> None:
         """Answer a message, or begin to fetch the boxes that it is about."""
         message = heard.message
         kind, sid, _ = unframe(message.body)
-        wanted = await asyncio.to_thread(self._steps.to_fetch, message.work, message.body) if kind is Kind.BOXES else {}
+        wanted = (
+            await asyncio.to_thread(self._steps.list_shares_to_fetch, message.work, message.body)
+            if kind is Kind.BOXES
+            else {}
+        )
         if not wanted:
             await self._answer(heard)
             return
@@ -268,11 +272,11 @@ class Sums:
         news, self._news = self._news, asyncio.Event()
         news.set()
 
-    async def _answer(self, heard: Heard) -> None:
+    async def _answer(self, heard: QueuedMessage) -> None:
         async with self._turn:
-            await to_the_end(self._answer_in_turn(heard))
+            await run_to_completion(self._answer_in_turn(heard))
 
-    async def _answer_in_turn(self, heard: Heard) -> None:
+    async def _answer_in_turn(self, heard: QueuedMessage) -> None:
         work, body = heard.message.work, heard.message.body
         kind, sid, _ = unframe(body)
         if kind is Kind.OFFER:
@@ -299,11 +303,11 @@ class Sums:
                 step = await asyncio.to_thread(self._steps.sketch, step)
             if not step.reply:
                 return
-            if file_beside(step.state, step.reply):
-                parcel = sums_parcel(step, self.path_of(step.state, step.reply))
+            if get_attachment_name(step.state, step.reply):
+                parcel = build_sum_shares_payload(step, self.attachment_path(step.state, step.reply))
                 self._moving.begin(heard.message, partial(self._attend, work, partial(self.upload, parcel)))
             else:
-                self.say(SecureMessage(work, step.reply))
+                self.send(SecureMessage(work, step.reply))
 
     def _keep_early(self, offer: SecureMessage) -> None:
         """Until the desk has asked the policy; the oldest makes room, should the server offer without end."""
@@ -321,14 +325,16 @@ class Sums:
 
     def _refuse(self, work: Work, code: str, reason: str) -> None:
         log_event(log, "secure_sum_left", logging.WARNING, work=str(work), code=code, reason=reason)
-        self.say(Refusal(work, code, reason))
+        self.send(Refusal(work, code, reason))
         self.refused(work)
 
 
-def local_of(order: Assignment, num_coordinates: int, prepared: Prepared | None = None, num_buffers: int = 0) -> Local:
+def build_local_context(
+    order: Assignment, num_coordinates: int, prepared: BufferedUpdate | None = None, num_buffers: int = 0
+) -> LocalContext:
     """What a site knows by itself of training, whose layout has so many trainable values; and of an update that it has
     prepared before."""
-    return Local(
+    return LocalContext(
         num_coordinates=num_coordinates,
         layout_digest=bytes.fromhex(order.layout_sha256),
         model_digest=bytes.fromhex(order.model_sha256),
@@ -351,10 +357,10 @@ def read_update(path: Path, num_coordinates: int) -> npt.NDArray[np.float32]:
     Raises:
         StoreError: it cannot be read.
     """
-    with storing(f"reading {path}"):
+    with storage_errors(f"reading {path}"):
         return np.fromfile(path, "<f4", num_coordinates)
 
 
-def weight_of(num_examples: int, examples_per_weight: int) -> int:
+def compute_weight(num_examples: int, examples_per_weight: int) -> int:
     """Return a site's weight before the session caps it: units of ``examples_per_weight``, rounded up."""
     return -(-num_examples // examples_per_weight)

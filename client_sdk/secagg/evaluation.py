@@ -6,16 +6,16 @@ import asyncio
 
 from ...errors import NotFound, SiteVeto
 from ...privacy.evaluation import LAYOUT_DIGEST, encode_metrics, session_fields
-from ...privacy.secagg.client.member import Local
+from ...privacy.secagg.client.member import LocalContext
 from ...privacy.secagg.client.state import Step
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.messages import Phase, Question, Work
 from ..storage.evaluations import EvaluationStore
-from .client import Sums
+from .client import SecAggClient
 from .steps import Update
 
 
-async def mask_metrics(sums: Sums, request: Question) -> Step:
+async def mask_metrics(sums: SecAggClient, request: Question) -> Step:
     """Join the request's session and mask the result, which was checked against the policy and charged before.
 
     Raises:
@@ -33,8 +33,8 @@ async def mask_metrics(sums: Sums, request: Question) -> Step:
             raise SiteVeto(f"the session differs from that of an evaluation in {', '.join(wrong)}")
         return counters_K
 
-    local = Local(
+    local = LocalContext(
         num_coordinates=len(counters_K), layout_digest=LAYOUT_DIGEST, model_digest=digest, config_digest=digest
     )
     await sums.expect(request, local)
-    return await sums.masked(request, read_counters)
+    return await sums.mask(request, read_counters)

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from ...core.files import private_folder, replacing, storing
+from ...core.files import atomic_write, private_folder, storage_errors
 
 
 @dataclass(frozen=True, slots=True)
-class SumFiles:
+class SecAggFiles:
     """Files under ``folder/session id/name``."""
 
     root: Path
@@ -32,12 +32,12 @@ class SumFiles:
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
         """A file to be written; durable when this ends, and not there before. Raises StoreError."""
-        return replacing(self.folder(sid) / name, mode=0o600)
+        return atomic_write(self.folder(sid) / name, mode=0o600)
 
     def open(self, sid: bytes, name: str) -> BinaryIO:
         """A file to be read. Raises StoreError: it cannot be."""
         path = self.path(sid, name)
-        with storing(f"reading {path}"):
+        with storage_errors(f"reading {path}"):
             return path.open("rb")
 
     def has(self, sid: bytes, name: str) -> bool:

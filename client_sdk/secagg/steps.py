@@ -13,13 +13,13 @@ import numpy.typing as npt
 from ...core.configuration import load
 from ...errors import ConfigError, SecureSumFailed
 from ...privacy.analytics.query import Query
-from ...privacy.analytics.sessions import guarded, require_session
+from ...privacy.analytics.sessions import guard_against_differencing, require_session
 from ...privacy.pki.certificates import read_identity
-from ...privacy.secagg.abort import AbortCode, Refusal, abort, refusal_of
-from ...privacy.secagg.client.join import UNVERIFIED_ROSTER, join, require_unused
+from ...privacy.secagg.abort import AbortCode, Rejection, abort, to_rejection
+from ...privacy.secagg.client.join import UNVERIFIED_ROSTER, join, require_safe_reuse
 from ...privacy.secagg.client.masking import mask
-from ...privacy.secagg.client.member import Local, Member
-from ...privacy.secagg.client.share_files import boxes_wanted, files_needed
+from ...privacy.secagg.client.member import LocalContext, Member
+from ...privacy.secagg.client.share_files import list_expected_shares, list_needed_files
 from ...privacy.secagg.client.share_update import share_update
 from ...privacy.secagg.client.sketching import share_sketch
 from ...privacy.secagg.client.state import SiteState, Stage, Step
@@ -27,18 +27,18 @@ from ...privacy.secagg.client.state_machine import receive
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from ...privacy.secagg.protocol.messages import Offer, unframe
-from ...privacy.secagg.protocol.share_sizes import apart
+from ...privacy.secagg.protocol.share_sizes import is_out_of_band
 from ...protos.messages import Assignment, Phase, Question, Work
 from ..home import PIN_ROSTER_KEY, SiteHome
 from ..policy import Policy
-from .files import SumFiles
-from .store import SumStore
+from .files import SecAggFiles
+from .store import SecAggStore
 
 Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
-class SumSteps:
+class SecAggSteps:
     """One step after the other; each reads and writes files, so that it is to be called in a thread.
 
     Args:
@@ -48,15 +48,15 @@ class SumSteps:
     """
 
     home: SiteHome
-    store: SumStore
+    store: SecAggStore
     kept: Callable[[SessionDescriptor], npt.NDArray[np.float32]]
 
     @property
-    def files(self) -> SumFiles:
+    def files(self) -> SecAggFiles:
         """What is too long for a state."""
-        return SumFiles(self.home.sum_files)
+        return SecAggFiles(self.home.sum_files)
 
-    def member(self) -> Member:
+    def load_member(self) -> Member:
         """Return this site's identity and unrelaxed limits.
 
         Raises:
@@ -81,7 +81,7 @@ class SumSteps:
         Raises:
             ConfigError: as ``member``, or the session needs a roster key and none is pinned.
         """
-        member, policy, noised = self.member(), load(Policy, self.home.policy), session.noise is not Noise.NONE
+        member, policy, noised = self.load_member(), load(Policy, self.home.policy), session.noise is not Noise.NONE
         # Invented participants would expose an answer that never leaves in plain, or void the ε in the ledger.
         if member.operator_key is None and (query or noised):
             use = "federated analytics" if query else "distributed DP"
@@ -92,8 +92,13 @@ class SumSteps:
         return replace(member, policy=policy.for_updates(session.mode, noised=noised, dp_sgd_task=task))
 
     def join(
-        self, offer: bytes, work: Work, local: Local, query: Query | None, order: Assignment | Question | None = None
-    ) -> Step | Refusal:
+        self,
+        offer: bytes,
+        work: Work,
+        local: LocalContext,
+        query: Query | None,
+        order: Assignment | Question | None = None,
+    ) -> Step | Rejection:
         """Answer an offer, or say why it is left alone.
 
         Raises:
@@ -120,19 +125,19 @@ class SumSteps:
             FoedusError: as ``receive`` of ``privacy.secagg.site``; ConfigError and StoreError as ``join``.
         """
         # After the offer, relaxed limits matter only for the staleness weights of the survivors.
-        member = self._load_member_for(state.descriptor) if state.descriptor.staleness else self.member()
+        member = self._load_member_for(state.descriptor) if state.descriptor.staleness else self.load_member()
         step = receive(state, message, member)
         if state.descriptor.whole:  # of sites that differ, so many may tell the server what they have sent
             fewest = state.descriptor.colluders + member.policy.min_honest
-            step = guarded(step, self.store.answered(), fewest)
+            step = guard_against_differencing(step, self.store.answered(), fewest)
         return self._keep(step, state)
 
-    def to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
+    def list_shares_to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
         """By dealer the digest and size of each box that a message is about and that is to be fetched before."""
         state = self.store.find(work.run, work.round)
-        if state is None or not apart(state.descriptor) or state.stage is not Stage.CONFIRMED:
+        if state is None or not is_out_of_band(state.descriptor) or state.stage is not Stage.CONFIRMED:
             return {}
-        return boxes_wanted(state) if unframe(message)[1] == state.descriptor.sid else {}
+        return list_expected_shares(state) if unframe(message)[1] == state.descriptor.sid else {}
 
     def mask(
         self,
@@ -150,11 +155,11 @@ class SumSteps:
         """
         session = state.descriptor
         if refusal := self._recheck(state, order):
-            step = Step(state.ended(refusal), refusal=refusal)
+            step = Step(state.to_aborted(refusal), refusal=refusal)
         elif session.mode is Mode.SHARES:
-            step = share_update(state, update(session), self.member())
+            step = share_update(state, update(session), self.load_member())
         else:
-            step = mask(state, update(session), self.member(), weight=weight)
+            step = mask(state, update(session), self.load_member(), weight=weight)
         return self._keep(step, state)
 
     def sketch(self, step: Step) -> Step:
@@ -166,14 +171,14 @@ class SumSteps:
         state = step.state
         if state.descriptor.mode is not Mode.SKETCH or state.stage not in (Stage.SETTLED, Stage.DEALT):
             return step
-        return self._keep(share_sketch(state, self.kept(state.descriptor), self.member()), state)
+        return self._keep(share_sketch(state, self.kept(state.descriptor), self.load_member()), state)
 
     def _keep(self, step: Step, before: SiteState | None) -> Step:
         if step.state != before:
-            self.store.keep(step.state, before)
+            self.store.save(step.state, before)
             if before is not None and before.descriptor.sid != step.state.descriptor.sid:
                 self.files.keep_only(before.descriptor.sid, ())
-            self.files.keep_only(step.state.descriptor.sid, files_needed(step.state))
+            self.files.keep_only(step.state.descriptor.sid, list_needed_files(step.state))
         return step
 
     def _note_roster(self, offer: bytes, member: Member) -> None:
@@ -183,9 +188,9 @@ class SumSteps:
         roster = Roster.from_bytes(Offer.from_bytes(unframe(offer)[2]).roster)
         with suppress(SecureSumFailed):
             roster.verify(member.operator_key, federation=member.federation, at_least=self.store.roster_version() + 1)
-            self.store.note_roster(roster.version)
+            self.store.record_roster(roster.version)
 
-    def _recheck(self, state: SiteState, order: Assignment | Question | None) -> Refusal | None:
+    def _recheck(self, state: SiteState, order: Assignment | Question | None) -> Rejection | None:
         """Check a joined session again: the policy may be stricter by now, or another session used the model."""
         session = state.descriptor
         if session.whole:
@@ -198,21 +203,21 @@ class SumSteps:
             if session.mode is not Mode.GROUPS:  # there the state has the descriptor of one group only
                 policy.require(session)
             trainings = self.store.trainings(state.base_digest.hex(), work)
-            require_unused(state.asked, trainings, policy, session)
+            require_safe_reuse(state.asked, trainings, policy, session)
         except SecureSumFailed as error:
-            return refusal_of(error)
+            return to_rejection(error)
         return None
 
-    def _elsewhere(self, session: SessionDescriptor, work: Work, query: Query | None) -> Refusal | None:
+    def _elsewhere(self, session: SessionDescriptor, work: Work, query: Query | None) -> Rejection | None:
         """Why an offer cannot be of this work, whose state alone it is held against."""
         if (session.run, session.round) != (work.run, work.round):
             reason = f"the session is of round {session.round} of run {session.run}, the assignment of {work}"
-            return Refusal(AbortCode.POLICY, reason)
+            return Rejection(AbortCode.POLICY, reason)
         if self.store.is_over(work.run, work.round):
-            return Refusal(AbortCode.ALREADY_REVEALED, f"round {work.round} of run {work.run} is over")
+            return Rejection(AbortCode.ALREADY_REVEALED, f"round {work.round} of run {work.run} is over")
         try:
             if query is not None:
                 require_session(query, session)
         except SecureSumFailed as error:
-            return refusal_of(error)
+            return to_rejection(error)
         return None

@@ -16,10 +16,10 @@ from typing import Final
 from ...core.files import private_folder
 from ...errors import SchemaTooNew, StaleRound
 from ...privacy.analytics.differencing import Cohort
-from ...privacy.analytics.sessions import may_be_answered
-from ...privacy.events import Event, read, written
-from ...privacy.secagg.client.model_reuse import Training, find_fixed_cohort
-from ...privacy.secagg.client.state import SiteState, restored, stored
+from ...privacy.analytics.sessions import find_exposed_cohort
+from ...privacy.events import Event, event_from_json, event_to_json
+from ...privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort
+from ...privacy.secagg.client.state import SiteState, deserialise_state, serialise_state
 from ...privacy.secagg.crypto.encoding import SITE_ID_BYTES
 from ...privacy.secagg.parameters.descriptor import Mode
 from ...privacy.secrets import Secret
@@ -71,7 +71,7 @@ SCHEMA_VERSION: Final = len(_MIGRATIONS)
 
 
 @dataclass(slots=True)
-class SumStore:
+class SecAggStore:
     """One site's states. Its methods may run in any thread."""
 
     _path: Path
@@ -79,7 +79,7 @@ class SumStore:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @staticmethod
-    def open(folder: Path) -> SumStore:
+    def open(folder: Path) -> SecAggStore:
         """Open the store, or make it.
 
         Raises:
@@ -103,7 +103,7 @@ class SumStore:
                 )
             for number, script in enumerate(_MIGRATIONS[version:], version + 1):
                 db.executescript(f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {number}; COMMIT;")
-        return SumStore(path, db)
+        return SecAggStore(path, db)
 
     def close(self) -> None:
         """Let another process open it."""
@@ -121,7 +121,7 @@ class SumStore:
             query = "SELECT 1 FROM sums WHERE run = ? AND round = ? AND state = ''"
             return self._db.execute(query, (run, round)).fetchone() is not None
 
-    def keep(self, state: SiteState, before: SiteState | None) -> None:
+    def save(self, state: SiteState, before: SiteState | None) -> None:
         """Remember a state in place of the one that it follows from; durable when this returns.
 
         Raises:
@@ -137,14 +137,14 @@ class SumStore:
             if session.mode is Mode.GROUPS and state.exposures:
                 group = b"".join(session.participants)
                 self._db.execute("INSERT OR IGNORE INTO groups VALUES (?, ?)", (session.run, group))
-            if cohort := may_be_answered(state):
+            if cohort := find_exposed_cohort(state):
                 self._db.execute("INSERT OR IGNORE INTO answered VALUES (?)", (b"".join(sorted(cohort)),))
 
     def sessions(self) -> set[bytes]:
         """The ids of the sessions in which this site may yet have to say something, or to say it again."""
         with self._reading():
             rows = self._db.execute("SELECT state FROM sums WHERE state != ''").fetchall()
-        states = (restored(Secret(row["state"])) for row in rows)
+        states = (deserialise_state(Secret(row["state"])) for row in rows)
         return {state.descriptor.sid for state in states if state.answers}
 
     def answered(self) -> list[Cohort]:
@@ -157,14 +157,14 @@ class SumStore:
         """What answering queries has cost, but for the session ``beside``."""
         with self._reading():
             rows = self._db.execute("SELECT event FROM spent WHERE sid != ? ORDER BY rowid", (beside,)).fetchall()
-        return [read(row["event"]) for row in rows]
+        return [event_from_json(row["event"]) for row in rows]
 
     def spend(self, sid: bytes, event: Event) -> None:
         """Enter what a session costs, before anything leaves that costs it; once, however often it is entered."""
         with self._reading(), transaction(self._db):
-            self._db.execute("INSERT OR IGNORE INTO spent VALUES (?, ?)", (sid, written(event)))
+            self._db.execute("INSERT OR IGNORE INTO spent VALUES (?, ?)", (sid, event_to_json(event)))
 
-    def trainings(self, model_sha256: str, beside: Work) -> tuple[Training, ...]:
+    def trainings(self, model_sha256: str, beside: Work) -> tuple[ModelUse, ...]:
         """The attempts in which an update of this model was sent, in order of time, but for those at one round."""
         with self._reading():
             rows = self._db.execute(
@@ -172,7 +172,7 @@ class SumStore:
                 (model_sha256, beside.run, beside.round),
             ).fetchall()
         return tuple(
-            Training(
+            ModelUse(
                 row["run"],
                 row["round"],
                 row["colluders"],
@@ -192,7 +192,7 @@ class SumStore:
         with self._reading():
             return int(self._db.execute("SELECT coalesce(max(version), 0) FROM rosters").fetchone()[0])
 
-    def note_roster(self, version: int) -> None:
+    def record_roster(self, version: int) -> None:
         """Remember that a roster of this version was seen, signed by the operator: no older one is believed again."""
         with self._reading(), transaction(self._db):
             self._db.execute("INSERT OR IGNORE INTO rosters VALUES (?)", (version,))
@@ -202,13 +202,13 @@ class SumStore:
         with self._reading(), transaction(self._db):
             self._db.execute("UPDATE sums SET state = '' WHERE run = ? AND round < ? AND state != ''", (run, through))
             state = self._state(run, through)
-            if state is not None and state != state.remembered():
-                self._put(state.remembered())
+            if state is not None and state != state.to_tombstone():
+                self._put(state.to_tombstone())
 
     def _state(self, run: str, round: int) -> SiteState | None:
         query = "SELECT state FROM sums WHERE run = ? AND round = ? AND state != ''"
         row = self._db.execute(query, (run, round)).fetchone()
-        return restored(Secret(row["state"])) if row else None
+        return deserialise_state(Secret(row["state"])) if row else None
 
     def _note_training(self, state: SiteState) -> None:
         """Remember for good that an update of a model was sent, and the sum that it is in once that is known."""
@@ -229,7 +229,8 @@ class SumStore:
     def _put(self, state: SiteState) -> None:
         session = state.descriptor
         self._db.execute(
-            "INSERT OR REPLACE INTO sums VALUES (?, ?, ?)", (session.run, session.round, stored(state).reveal())
+            "INSERT OR REPLACE INTO sums VALUES (?, ?, ?)",
+            (session.run, session.round, serialise_state(state).reveal()),
         )
 
     @contextmanager

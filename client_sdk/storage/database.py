@@ -37,7 +37,7 @@ CREATE TABLE work (
 """
 
 
-def open_table(path: Path) -> sqlite3.Connection:
+def open_outbox_database(path: Path) -> sqlite3.Connection:
     """Open the database, or make it.
 
     Raises:

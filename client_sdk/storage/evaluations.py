@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass
 
-from ...core.files import private_folder, storing, write_private
+from ...core.files import private_folder, storage_errors, write_private
 from ...errors import Corrupt
 from ...protos.bounds import digest
 from ..home import SiteHome
@@ -34,14 +34,14 @@ class EvaluationStore:
         """Return the stored result of a request, if any."""
         path = self._folder / f"{digest(request_sha256, 'the evaluation request')}.json"
         try:
-            with storing(f"reading {path}"):
+            with storage_errors(f"reading {path}"):
                 return StoredEvaluation(**json.loads(path.read_bytes())) if path.exists() else None
         except (ValueError, TypeError) as error:
             raise Corrupt(f"{path} is not an evaluation result", hint="delete it to evaluate again") from error
 
     def put(self, request_sha256: str, result: StoredEvaluation) -> None:
         """Store a result durably. Call this before any part of it leaves the site."""
-        with storing(f"pruning {self._folder}"):
+        with storage_errors(f"pruning {self._folder}"):
             kept = sorted(private_folder(self._folder).iterdir(), key=lambda path: path.stat().st_mtime_ns)
             for path in kept[:-MAX_KEPT]:
                 path.unlink()

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
-from ...core.files import forcing, private_folder, storing, sync_folder
+from ...core.files import is_fsync_enabled, private_folder, storage_errors, sync_folder
 from ...errors import Corrupt
 
-FIRST: Final = bytes(32)  # stands for the hash before the first line
+GENESIS_HASH: Final = bytes(32)  # stands for the hash before the first line
 T = TypeVar("T")
 
 
@@ -41,7 +41,7 @@ class ChainedFile(Generic[T]):
     _num_bytes: int = 0  # of whole lines; these were checked, and are not read again
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def lock(self) -> Iterator[None]:
         """All entries are read, and nobody else appends any.
 
         Raises:
@@ -49,7 +49,7 @@ class ChainedFile(Generic[T]):
             StoreError: it cannot be read.
         """
         folder = private_folder(self.path.parent)
-        with storing(f"locking {folder}"):
+        with storage_errors(f"locking {folder}"):
             descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -61,7 +61,7 @@ class ChainedFile(Generic[T]):
     @property
     def last(self) -> bytes:
         """The hash with which the next line is hashed."""
-        return self.hashes[-1] if self.hashes else FIRST
+        return self.hashes[-1] if self.hashes else GENESIS_HASH
 
     def append(self, text: bytes) -> None:
         """Add an entry's text, without line breaks, to a file that is held; it is on the disk when this returns.
@@ -69,25 +69,25 @@ class ChainedFile(Generic[T]):
         Raises:
             StoreError: it may be there or not.
         """
-        digest = chained(self.last, text)
+        digest = hash_line(self.last, text)
         written = b"%s %s\n" % (digest.hex().encode(), text)
-        with storing(f"writing {self.path}"), open(self.path, "ab", opener=_private) as file:
+        with storage_errors(f"writing {self.path}"), open(self.path, "ab", opener=_private) as file:
             file.truncate(self._num_bytes)
             file.write(written)
             file.flush()
-            if forcing():
+            if is_fsync_enabled():
                 os.fsync(file.fileno())
             sync_folder(self.path.parent)
         self._take(text, digest)
 
     def _read(self) -> None:
         """What others have appended, or all that there is."""
-        with storing(f"reading {self.path}"), open(self.path, "a+b", opener=_private) as file:
+        with storage_errors(f"reading {self.path}"), open(self.path, "a+b", opener=_private) as file:
             if file.seek(0, os.SEEK_END) < self._num_bytes:
                 raise Corrupt(f"{self.path} is shorter than it was", hint=self.hint)
             file.seek(self._num_bytes)
             *lines, _cut_off = file.read().split(b"\n")
-        followed = unbroken(lines, self.last)
+        followed = read_valid_prefix(lines, self.last)
         for text, digest in followed:
             self._take(text, digest)
         if len(followed) < len(lines):
@@ -100,7 +100,7 @@ class ChainedFile(Generic[T]):
         self._num_bytes += 2 * len(digest) + len(b" ") + len(text) + len(b"\n")
 
 
-def unbroken(lines: Iterable[bytes], last: bytes = FIRST) -> list[tuple[bytes, bytes]]:
+def read_valid_prefix(lines: Iterable[bytes], last: bytes = GENESIS_HASH) -> list[tuple[bytes, bytes]]:
     """Text and hash of each line, up to the first that does not follow from those before.
 
     Args:
@@ -109,14 +109,14 @@ def unbroken(lines: Iterable[bytes], last: bytes = FIRST) -> list[tuple[bytes, b
     found = []
     for line in lines:
         digest, _, text = line.partition(b" ")
-        last = chained(last, text)
+        last = hash_line(last, text)
         if digest != last.hex().encode():
             break
         found.append((text, last))
     return found
 
 
-def chained(previous: bytes, text: bytes) -> bytes:
+def hash_line(previous: bytes, text: bytes) -> bytes:
     """A line's hash: of the one before it, and its text."""
     return hashlib.sha256(previous + text).digest()
 

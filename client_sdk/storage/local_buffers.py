@@ -7,12 +7,12 @@ from pathlib import Path
 
 import numpy as np
 
-from ...core.files import replacing
+from ...core.files import atomic_write
 from ...modelfile import Model
 from ...protos.messages import Work
 
 
-def with_local_buffers(model: Model, folder: Path, work: Work) -> Model:
+def restore_local_buffers(model: Model, folder: Path, work: Work) -> Model:
     """The model with this site's own buffers and counters, once it has trained in this run.
 
     Training starts from those of an earlier round, so that a round trained again after a crash
@@ -33,9 +33,9 @@ def with_local_buffers(model: Model, folder: Path, work: Work) -> Model:
     )
 
 
-def keep_local_buffers(model: Model, folder: Path, work: Work) -> None:
+def save_local_buffers(model: Model, folder: Path, work: Work) -> None:
     """Keep a trained model's buffers and counters for the run's next rounds."""
-    with replacing(_path(folder, work.run, work.round)) as file:
+    with atomic_write(_path(folder, work.run, work.round)) as file:
         file.write(model.buffers_B.tobytes() + model.counters_C.tobytes())
     # The round before is still what this one is trained from, should it be trained again.
     for number in _rounds(folder, work.run)[:-2]:

@@ -21,17 +21,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ...core.clock import Clock
-from ...core.files import lock_folder, private_folder, replacing, sha256_file, storing, sync_folder
+from ...core.files import atomic_write, lock_folder, private_folder, sha256_file, storage_errors, sync_folder
 from ...errors import ProtocolError, StaleRound
 from ...protos.messages import Receipt, UploadHeader
-from ..transport.payload import Parcel
-from .database import database_errors, open_table, transaction
+from ..transport.payload import UploadPayload
+from .database import database_errors, open_outbox_database, transaction
 
 _RUN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trained:
+class UpdateMetadata:
     """What is said about an update, besides its bytes."""
 
     layout_sha256: str
@@ -65,7 +65,7 @@ class Outbox:
         private_folder(folder)
         guard = lock_folder(folder, hint="stop the other foedus site that runs in this home")
         try:
-            outbox = Outbox(folder, clock, open_table(folder / "outbox.sqlite"), guard)
+            outbox = Outbox(folder, clock, open_outbox_database(folder / "outbox.sqlite"), guard)
         except BaseException:
             os.close(guard)
             raise
@@ -105,12 +105,12 @@ class Outbox:
                 (run, round, model_sha256, seed, order_sha256, self._clock.now()),
             )
         # Bytes that belong to no row any more.
-        with storing(f"removing the old update for round {round} of run {run}"):
+        with storage_errors(f"removing the old update for round {round} of run {run}"):
             self._path(run, round).unlink(missing_ok=True)
 
     def put(
-        self, run: str, round: int, model_sha256: str, blocks: Iterable[bytes | memoryview], trained: Trained
-    ) -> Parcel:
+        self, run: str, round: int, model_sha256: str, blocks: Iterable[bytes | memoryview], trained: UpdateMetadata
+    ) -> UploadPayload:
         """Keep an update; from here on no crash of this process loses it.
 
         ``blocks`` are written as they come and never held together (``outbound.update_blocks``).
@@ -123,7 +123,7 @@ class Outbox:
         self._require(run, round, model_sha256, "training")
         digest, num_bytes = hashlib.sha256(), 0
         # Not forced to the disk: only a power cut could lose it, which ``_recover`` finds out.
-        with replacing(self._path(run, round), mode=0o600, durable=False) as file:
+        with atomic_write(self._path(run, round), mode=0o600, durable=False) as file:
             for block in blocks:
                 digest.update(block)
                 file.write(block)
@@ -146,7 +146,7 @@ class Outbox:
             )
             return self._parcel(self._require(run, round, model_sha256, "ready"))
 
-    def find(self, run: str, round: int, model_sha256: str, order_sha256: str | None = None) -> Parcel | None:
+    def find(self, run: str, round: int, model_sha256: str, order_sha256: str | None = None) -> UploadPayload | None:
         """The update of this round that was trained from this model, if there is one; with an order, for that alone."""
         with self._reading():
             row = self._row(run, round)
@@ -156,7 +156,7 @@ class Outbox:
                 return None
             return self._parcel(row)
 
-    def newest(self, run: str, through: int) -> Parcel | None:
+    def newest(self, run: str, through: int) -> UploadPayload | None:
         """The update of the latest round of a run, up to and including ``through``, that is not released."""
         with self._reading():
             row = self._db.execute(
@@ -166,13 +166,13 @@ class Outbox:
             ).fetchone()
             return self._parcel(row) if row else None
 
-    def pending(self) -> list[Parcel]:
+    def pending(self) -> list[UploadPayload]:
         """The updates without a receipt, oldest first."""
         with self._reading():
             rows = self._db.execute("SELECT * FROM work WHERE state = 'ready' ORDER BY began, run, round").fetchall()
             return [self._parcel(row) for row in rows]
 
-    def delivered(self, run: str, round: int, model_sha256: str, receipt: Receipt) -> Parcel:
+    def record_receipt(self, run: str, round: int, model_sha256: str, receipt: Receipt) -> UploadPayload:
         """Note the server's decision. The last one stands, should the server decide again.
 
         Raises:
@@ -195,10 +195,10 @@ class Outbox:
         with self._change() as db:
             db.execute("DELETE FROM work WHERE run = ? AND round = ? AND state = 'training'", (run, round))
             db.execute("UPDATE work SET state = 'released' WHERE run = ? AND round = ?", (run, round))
-        with storing(f"removing the update for round {round} of run {run}"):
+        with storage_errors(f"removing the update for round {round} of run {run}"):
             self._path(run, round).unlink(missing_ok=True)
 
-    def kept(self, run: str, through: int) -> list[int]:
+    def list_unreleased(self, run: str, through: int) -> list[int]:
         """The rounds of a run, up to and including ``through``, that are not released."""
         with self._reading():
             query = "SELECT round FROM work WHERE run = ? AND round <= ? AND state != 'released'"
@@ -226,7 +226,7 @@ class Outbox:
                     db.execute(
                         "UPDATE work SET state = 'released' WHERE run = ? AND round = ?", (row["run"], row["round"])
                     )
-        with storing(f"clearing {self._folder}"):
+        with storage_errors(f"clearing {self._folder}"):
             for path in self._folder.iterdir():
                 orphan = path.name.endswith(".update") and path.name not in kept
                 if orphan or path.name.endswith(".tmp"):
@@ -250,7 +250,7 @@ class Outbox:
             raise StaleRound(f"round {round} of run {run} is {state} here, expected {' or '.join(states)}")
         return row
 
-    def _parcel(self, row: sqlite3.Row) -> Parcel:
+    def _parcel(self, row: sqlite3.Row) -> UploadPayload:
         header = UploadHeader(
             run=row["run"],
             round=row["round"],
@@ -263,7 +263,7 @@ class Outbox:
             metrics=json.loads(row["metrics"]),
         )
         receipt = None if row["accepted"] is None else Receipt(bool(row["accepted"]), row["code"], row["reason"])
-        return Parcel(header, self._path(row["run"], row["round"]), row["seed"], receipt)
+        return UploadPayload(header, self._path(row["run"], row["round"]), row["seed"], receipt)
 
     @contextmanager
     def _reading(self) -> Iterator[None]:

@@ -10,10 +10,10 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import ConfigError, InvalidUpdate, LayoutMismatch
-from ...layout import Layout, Role, layout_of
+from ...layout import Layout, Role, infer_layout
 from ...modelfile import Model
 from ..task import LocalResult, Measurement, TrainingJob
-from ..training.schedule import counting_steps
+from ..training.schedule import track_steps
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 Trained = tuple[Arrays, int] | tuple[Arrays, int, Mapping[str, float]]
@@ -94,7 +94,7 @@ class ArrayTask:
             LayoutMismatch: ``received`` or the trained arrays are not of this task's layout.
             InvalidUpdate: a trained value is not finite, or the number of examples is negative.
         """
-        counted, num_steps = counting_steps(job)
+        counted, num_steps = track_steps(job)
         arrays, num_examples, *rest = self._train(self._arrays(received), counted)
         unknown = sorted(arrays.keys() - {tensor.name for tensor in self.layout().tensors})
         if unknown:
@@ -126,7 +126,7 @@ class ArrayTask:
         unknown = sorted(self._roles.keys() - arrays.keys())
         if unknown:
             raise ConfigError(f"task {self.name!r} gives a role to {unknown[0]!r}, which is no array of its model")
-        return layout_of(arrays, self._roles)
+        return infer_layout(arrays, self._roles)
 
     def _arrays(self, model: Model) -> dict[str, npt.NDArray[Any]]:
         model.layout.require(self.layout(), f"task {self.name!r}")

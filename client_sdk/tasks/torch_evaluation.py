@@ -11,7 +11,7 @@ from torch import nn
 from ...core.logs import log_event
 from ..dpsgd.losses import NEEDS_BATCH
 from ..dpsgd.model_state import ModelState
-from ..training.trainer import Examples, mode
+from ..training.trainer import Examples, module_mode
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ def evaluate_separately(
 
     def measure_copies(index: int, copies: int) -> Mapping[str, float]:
         try:
-            with mode(module, training=False), torch.no_grad():
+            with module_mode(module, training=False), torch.no_grad():
                 return measure(torch.utils.data.Subset(examples, [index] * copies))  # type: ignore[arg-type]
         finally:
             state.restore()

@@ -17,17 +17,27 @@ with explain_imports():
 from ...errors import ConfigError
 from ...layout import Layout
 from ...modelfile import Model
-from ..dpsgd.calibration import terms_of
+from ..dpsgd.calibration import calibrate_dp_sgd
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.step import DpSgd
 from ..dpsgd.validation import choose_path
-from ..task import LocalResult, Measurement, Terms, TrainingJob, no_check
+from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob, no_check
 from ..training.checkpoint import Checkpoint
-from ..training.conversion import layout_of_module, load_model, model_of_module
+from ..training.conversion import load_model, module_to_layout, module_to_model
 from ..training.rng import isolated_randomness
-from ..training.schedule import counting_steps
-from ..training.trainer import Batches, Collate, Descent, Examples, Loss, Method, mean_loss, mode, train_module
+from ..training.schedule import track_steps
+from ..training.trainer import (
+    Batches,
+    Collate,
+    Examples,
+    GradientMethod,
+    Loss,
+    MinibatchGradient,
+    mean_loss,
+    module_mode,
+    train_module,
+)
 from .torch_evaluation import evaluate_separately
 from .torch_split import fingerprint_split
 
@@ -112,7 +122,7 @@ class TorchTask:
 
     def initial(self, seed: int) -> Model:
         """The module as built right after seeding every generator with ``seed``."""
-        return model_of_module(self._build(seed), self.layout())
+        return module_to_model(self._build(seed), self.layout())
 
     def fresh(self) -> nn.Module:
         """The module on the CPU as it is built before a model is loaded into it, every time the same."""
@@ -133,12 +143,12 @@ class TorchTask:
         if self.train_function is not None:
             return self._train_by_function(self.train_function, received, job)
 
-        def descent(module: nn.Module, data: Batches) -> Method:
-            return Descent(module, data, self.loss, job)
+        def descent(module: nn.Module, data: Batches) -> GradientMethod:
+            return MinibatchGradient(module, data, self.loss, job)
 
         return self._trained(received, job, descent)
 
-    def private_terms(self, job: TrainingJob) -> Terms:
+    def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """What DP-SGD as ``job.privacy`` asks for comes to here: steps, sampling and noise, to be charged for.
 
         Raises:
@@ -151,7 +161,7 @@ class TorchTask:
                 f"task {self.name!r} trains by its own function, in which nothing is clipped or noised",
                 hint="leave train_function out, so that foedus trains",
             )
-        return terms_of(job.privacy, job.training, len(sized(self.train_data(), self.name)), job.rounds)
+        return calibrate_dp_sgd(job.privacy, job.training, len(require_sized(self.train_data(), self.name)), job.rounds)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """As ``train``, by DP-SGD as ``job.privacy`` says (Abadi et al. 2016). No loss is told, since none is noised.
@@ -161,7 +171,7 @@ class TorchTask:
         """
         terms = self.private_terms(job)
 
-        def dp_sgd(module: nn.Module, data: Batches) -> Method:
+        def dp_sgd(module: nn.Module, data: Batches) -> GradientMethod:
             losses = Losses(self.loss, self.example_losses)
             path = choose_path(self.fresh().to(data.device), data, losses, terms.privacy, self.examples_at_once)
             clipper, per_example = path.build(module), path.losses.example_losses
@@ -181,10 +191,10 @@ class TorchTask:
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
         """As ``evaluate``; ``check`` is called before every batch, and what it raises ends the evaluation."""
         examples = self.test_data()
-        if examples is None or not len(sized(examples, self.name)):
+        if examples is None or not len(require_sized(examples, self.name)):
             return Measurement(num_examples=0, metrics={})
         module = self._loaded(model)
-        with mode(module, training=False), torch.no_grad():
+        with module_mode(module, training=False), torch.no_grad():
             return self.measured(module, examples, self.checked_device, check)
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
@@ -193,7 +203,7 @@ class TorchTask:
         return evaluate_separately(
             module,
             ModelState(module, self.loss, self.metrics),
-            () if examples is None else sized(examples, self.name),
+            () if examples is None else require_sized(examples, self.name),
             lambda single: self.measured(module, single, device, no_check).metrics,
         )
 
@@ -223,15 +233,15 @@ class TorchTask:
         return Measurement(num_examples=len(examples), metrics=measured)
 
     def _trained(
-        self, received: Model, job: TrainingJob, method: Callable[[nn.Module, Batches], Method]
+        self, received: Model, job: TrainingJob, method: Callable[[nn.Module, Batches], GradientMethod]
     ) -> LocalResult:
-        module, examples = self._loaded(received), sized(self.train_data(), self.name)
+        module, examples = self._loaded(received), require_sized(self.train_data(), self.name)
         if not len(examples):
             return LocalResult(model=received, num_examples=0, num_steps=0)
         data = Batches(examples, job.training.batch_size, self.collate, self.checked_device)
-        checkpoint = Checkpoint.of(job, received, len(examples))
+        checkpoint = Checkpoint.for_job(job, received, len(examples))
         progress = train_module(module, job, method(module, data), data.device, checkpoint, self.checkpoint_seconds)
-        trained = model_of_module(module, self.layout(), received) if progress.num_steps else received
+        trained = module_to_model(module, self.layout(), received) if progress.num_steps else received
         if checkpoint:
             checkpoint.discard()
         return LocalResult(
@@ -244,14 +254,14 @@ class TorchTask:
         )
 
     def _train_by_function(self, train: Train, received: Model, job: TrainingJob) -> LocalResult:
-        module, examples = self._loaded(received), sized(self.train_data(), self.name)
+        module, examples = self._loaded(received), require_sized(self.train_data(), self.name)
         if not len(examples):
             return LocalResult(model=received, num_examples=0, num_steps=0)
-        counted, num_steps = counting_steps(job)
-        with isolated_randomness(job.seed, self.checked_device), mode(module, training=True):
+        counted, num_steps = track_steps(job)
+        with isolated_randomness(job.seed, self.checked_device), module_mode(module, training=True):
             num_examples, metrics = train(module, examples, counted)
         return LocalResult(
-            model=model_of_module(module, self.layout(), received),
+            model=module_to_model(module, self.layout(), received),
             num_examples=num_examples,
             num_steps=num_steps(),
             metrics={name: float(value) for name, value in metrics.items()},
@@ -259,7 +269,7 @@ class TorchTask:
 
     @cached_property
     def _layout(self) -> Layout:
-        return layout_of_module(self._build(BUILD_SEED))
+        return module_to_layout(self._build(BUILD_SEED))
 
     @cached_property
     def checked_device(self) -> torch.device:
@@ -292,7 +302,7 @@ class TorchTask:
         return module
 
 
-def sized(examples: Examples, task: str) -> Examples:
+def require_sized(examples: Examples, task: str) -> Examples:
     """The data of a task, which must have a length.
 
     Raises:

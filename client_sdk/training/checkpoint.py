@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ...core.files import private_folder, replacing, storing
+from ...core.files import atomic_write, private_folder, storage_errors
 from ...modelfile import Model
 from ..task import TrainingJob
 
-DAMAGED = (OSError, EOFError, NotImplementedError, zipfile.BadZipFile)
+READ_ERRORS = (OSError, EOFError, NotImplementedError, zipfile.BadZipFile)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Checkpoint:
     job: str
 
     @staticmethod
-    def of(job: TrainingJob, received: Model, num_examples: int) -> Checkpoint | None:
+    def for_job(job: TrainingJob, received: Model, num_examples: int) -> Checkpoint | None:
         """Where the job's checkpoint belongs, or None if the job names no folder."""
         if job.checkpoints is None:
             return None
@@ -78,7 +78,7 @@ class Checkpoint:
             "optimizer": optimizer.state_dict(),
         }
         private_folder(self.path.parent)
-        with replacing(self.path, mode=0o600) as file:
+        with atomic_write(self.path, mode=0o600) as file:
             torch.save(state, file)
 
     def restore(self, module: nn.Module, optimizer: Optimizer) -> Progress:
@@ -97,7 +97,7 @@ class Checkpoint:
 
     def discard(self) -> None:
         """Remove the file: the job is done."""
-        with storing(f"removing {self.path}"):
+        with storage_errors(f"removing {self.path}"):
             self.path.unlink(missing_ok=True)
 
     def _read(self) -> dict[str, Any] | None:
@@ -105,7 +105,7 @@ class Checkpoint:
             with zipfile.ZipFile(self.path) as archive:
                 if archive.testzip() is not None:  # checks every member's CRC-32, which torch.load does not
                     return None
-        except DAMAGED:
+        except READ_ERRORS:
             return None
         state = torch.load(self.path, map_location="cpu", weights_only=True)
         if not isinstance(state, dict) or state.get("job") != self.job:

@@ -27,7 +27,7 @@ from ...modelfile import Model
 HALF = frozenset({torch.float16, torch.bfloat16})
 
 
-def layout_of_module(module: nn.Module) -> Layout:
+def module_to_layout(module: nn.Module) -> Layout:
     """The module's tensors, named as in its ``state_dict``.
 
     Raises:
@@ -53,7 +53,7 @@ def load_model(module: nn.Module, model: Model) -> None:
                 tensor.copy_(raw.reshape(tensor.shape))
 
 
-def model_of_module(module: nn.Module, layout: Layout, received: Model | None = None) -> Model:
+def module_to_model(module: nn.Module, layout: Layout, received: Model | None = None) -> Model:
     """The module's values as a model, copied.
 
     float16 and bfloat16 parameters are trained in their own dtype from the rounded float32
@@ -73,11 +73,11 @@ def model_of_module(module: nn.Module, layout: Layout, received: Model | None = 
         elif role is Role.COUNTER:
             arrays[name] = value.to(torch.int64).numpy()
         else:
-            arrays[name] = returned_values(name, value, before.get(name) if role is Role.TRAINABLE else None)
+            arrays[name] = export_values(name, value, before.get(name) if role is Role.TRAINABLE else None)
     return Model.of(layout, arrays, frozen)
 
 
-def returned_values(name: str, trained: Tensor, before: npt.NDArray[np.float32] | None) -> npt.NDArray[np.float32]:
+def export_values(name: str, trained: Tensor, before: npt.NDArray[np.float32] | None) -> npt.NDArray[np.float32]:
     """Trained CPU values as float32, free of the rounding that ``model_of_module`` tells of.
 
     ``before``, of the same shape, is what was received; None where no difference is sent. The result may share

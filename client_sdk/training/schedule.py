@@ -73,7 +73,7 @@ def must_stop(job: TrainingJob, elapsed_seconds: float) -> bool:
     return job.should_stop() or (limit is not None and elapsed_seconds >= limit)
 
 
-def counting_steps(job: TrainingJob) -> tuple[TrainingJob, Callable[[], int]]:
+def track_steps(job: TrainingJob) -> tuple[TrainingJob, Callable[[], int]]:
     """The job with its reports overheard, and how many steps were reported last (1 if none were)."""
     reported = 1
 

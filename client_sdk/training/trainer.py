@@ -58,24 +58,24 @@ class Batches:
 
     def batch(self, indices: Sequence[int]) -> Any:
         """The examples with these indices as one batch."""
-        return on_device(self.collate([self.examples[index] for index in indices]), self.device)
+        return to_device(self.collate([self.examples[index] for index in indices]), self.device)
 
 
-def on_device(batch: Any, device: torch.device) -> Any:
+def to_device(batch: Any, device: torch.device) -> Any:
     """The batch with every tensor in it, through tuples, lists and mappings, on ``device``."""
     if isinstance(batch, Tensor):
         return batch.to(device)
     if isinstance(batch, Mapping):
-        return {key: on_device(value, device) for key, value in batch.items()}
+        return {key: to_device(value, device) for key, value in batch.items()}
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
-        return type(batch)(*(on_device(value, device) for value in batch))
+        return type(batch)(*(to_device(value, device) for value in batch))
     if isinstance(batch, (tuple, list)):
-        return type(batch)(on_device(value, device) for value in batch)
+        return type(batch)(to_device(value, device) for value in batch)
     return batch
 
 
 @contextmanager
-def mode(module: nn.Module, *, training: bool) -> Iterator[None]:
+def module_mode(module: nn.Module, *, training: bool) -> Iterator[None]:
     """Switch the module to training or evaluation, and every part back to what it was afterwards."""
     before = {part: part.training for part in module.modules()}
     module.train(training)
@@ -86,7 +86,7 @@ def mode(module: nn.Module, *, training: bool) -> Iterator[None]:
             part.training = was_training
 
 
-class Method(Protocol):
+class GradientMethod(Protocol):
     """How a step gets its examples and its gradient."""
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
@@ -103,7 +103,7 @@ class Method(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Descent:
+class MinibatchGradient:
     """Plain training: the gradient of the mean loss over batches that visit every example once an epoch."""
 
     module: nn.Module
@@ -136,7 +136,7 @@ class Descent:
 def train_module(
     module: nn.Module,
     job: TrainingJob,
-    method: Method,
+    method: GradientMethod,
     device: torch.device,
     checkpoint: Checkpoint | None,
     every_seconds: float,
@@ -159,7 +159,7 @@ def train_module(
     started = job.clock.monotonic() - progress.elapsed_seconds
     saved = job.clock.monotonic()
     last, steps = method.begin(progress)
-    with mode(module, training=True):
+    with module_mode(module, training=True):
         for step, indices in steps:
             if must_stop(job, job.clock.monotonic() - started):
                 break

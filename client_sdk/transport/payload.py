@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...privacy.secagg.client.state import Step
-from ...privacy.secagg.crypto.signing import Signed
-from ...privacy.secagg.protocol.share_messages import SumNamed
+from ...privacy.secagg.crypto.signing import SignedMessage
+from ...privacy.secagg.protocol.share_messages import SumDigest
 from ...protos.messages import Receipt, UploadHeader
 
 
 @dataclass(frozen=True, slots=True)
-class Parcel:
+class UploadPayload:
     """An update that is ready to be sent, or was sent: then ``receipt`` is the server's decision.
 
     Under masks ``words`` leave instead of the file.
@@ -25,7 +25,7 @@ class Parcel:
     receipt: Receipt | None = None
     words: memoryview | None = field(default=None, repr=False)
 
-    def masked(self, words: memoryview, message: bytes) -> Parcel:
+    def to_masked(self, words: memoryview, message: bytes) -> UploadPayload:
         """The same update as it leaves under masks; these are kept in memory alone, since they can be made again.
 
         Args:
@@ -33,16 +33,16 @@ class Parcel:
             message: what the site has signed about them: their SHA-256.
         """
         header = self._protected(message, words.nbytes)
-        return Parcel(header, self.path, self.seed, words=words)
+        return UploadPayload(header, self.path, self.seed, words=words)
 
-    def shared(self, path: Path, message: bytes) -> Parcel:
+    def to_shared(self, path: Path, message: bytes) -> UploadPayload:
         """The same update as it leaves in shares.
 
         Args:
             path: of the file with what is sealed for each site.
             message: what the site has signed about it: its SHA-256.
         """
-        return Parcel(self._protected(message, path.stat().st_size), path, self.seed)
+        return UploadPayload(self._protected(message, path.stat().st_size), path, self.seed)
 
     def _protected(self, message: bytes, num_bytes: int) -> UploadHeader:
         return UploadHeader(
@@ -51,14 +51,14 @@ class Parcel:
             model_sha256=self.header.model_sha256,
             layout_sha256=self.header.layout_sha256,
             num_bytes=num_bytes,
-            sha256=Signed.from_bytes(message).body.hex(),
+            sha256=SignedMessage.from_bytes(message).body.hex(),
             num_examples=0,
             num_steps=0,
             masked=message,
             allows_repeats=self.header.allows_repeats,
         )
 
-    def pieces(self, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes | memoryview]:
+    def read_chunks(self, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes | memoryview]:
         """What is to be sent from a byte on, in pieces of as many bytes as ``next_bytes`` says before each.
 
         Raises:
@@ -69,10 +69,10 @@ class Parcel:
                 yield piece
                 offset += len(piece)
             return
-        yield from pieces_of(self.path, offset, next_bytes)
+        yield from read_file_chunks(self.path, offset, next_bytes)
 
 
-def pieces_of(path: Path, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes]:
+def read_file_chunks(path: Path, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes]:
     """A file from a byte on, in pieces of as many bytes as ``next_bytes`` says before each."""
     with path.open("rb") as file:
         file.seek(offset)
@@ -80,7 +80,7 @@ def pieces_of(path: Path, offset: int, next_bytes: Callable[[], int]) -> Iterato
             yield data
 
 
-def sums_parcel(step: Step, path: Path) -> Parcel:
+def build_sum_shares_payload(step: Step, path: Path) -> UploadPayload:
     """A site's shares of sums on their way out.
 
     Args:
@@ -95,9 +95,9 @@ def sums_parcel(step: Step, path: Path) -> Parcel:
         model_sha256=session.model_digest.hex(),
         layout_sha256=session.layout_digest.hex(),
         num_bytes=path.stat().st_size,
-        sha256=SumNamed.from_bytes(Signed.from_bytes(step.reply).body).sha256.hex(),
+        sha256=SumDigest.from_bytes(SignedMessage.from_bytes(step.reply).body).sha256.hex(),
         num_examples=0,
         num_steps=0,
         masked=step.reply,
     )
-    return Parcel(header, path, seed=0)
+    return UploadPayload(header, path, seed=0)

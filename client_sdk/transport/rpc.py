@@ -13,7 +13,7 @@ from ...protos.status import from_rpc_error
 
 
 @contextmanager
-def calling() -> Iterator[None]:
+def translate_rpc_errors() -> Iterator[None]:
     """Around a call: what went wrong, as the server raised it, or as a failure of the connection.
 
     gRPC raises ``CancelledError`` where a call was broken off at this end: its channel was closed,

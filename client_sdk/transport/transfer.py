@@ -8,27 +8,27 @@ from pathlib import Path
 
 import grpc
 
-from ...core.files import hashed, sha256_file, storing
+from ...core.files import hash_file, sha256_file, storage_errors
 from ...errors import ConnectionFailed, CorruptTransfer, FoedusError, InvalidUpdate, PeerUntrusted, ProtocolError
-from ...protos.chunks import decode_chunk, encode_upload_chunk, upload_bytes
+from ...protos.chunks import decode_chunk, encode_upload_chunk, serialise_upload
 from ...protos.messages import Receipt
-from ...protos.pace import Pace
+from ...protos.pace import ChunkSizer
 from ...protos.v1 import peers_pb2, transfer_pb2
 from ...protos.wire import receipt_from_pb, upload_header_to_pb
-from .payload import Parcel
-from .rpc import calling
+from .payload import UploadPayload
+from .rpc import translate_rpc_errors
 
 MODELS_KEPT = 3
 DOWNLOAD = "/foedus.v1.Transfer/Download"
 UPLOAD = "/foedus.v1.Transfer/Upload"
 
 Connect = Callable[[], grpc.aio.Channel]
-Moved = Callable[[int], None]
-Pieces = Callable[[int, Callable[[], int]], Iterable[bytes | memoryview]]
+ProgressCallback = Callable[[int], None]
+ChunkReader = Callable[[int, Callable[[], int]], Iterable[bytes | memoryview]]
 
 
 async def download(
-    connect: Connect, folder: Path, sha256: str, num_bytes: int, moved: Moved, kept: int | None = MODELS_KEPT
+    connect: Connect, folder: Path, sha256: str, num_bytes: int, moved: ProgressCallback, kept: int | None = MODELS_KEPT
 ) -> Path:
     """The model file with this digest, fetched unless it is here; continues a broken download.
 
@@ -52,9 +52,9 @@ async def download(
     if path.is_file() and await asyncio.to_thread(sha256_file, path) == sha256:
         path.touch()
         return path
-    with storing(f"receiving model {sha256[:12]}…"), partial.open("ab") as file:
-        received, digest = await asyncio.to_thread(hashed, partial)
-        with calling():
+    with storage_errors(f"receiving model {sha256[:12]}…"), partial.open("ab") as file:
+        received, digest = await asyncio.to_thread(hash_file, partial)
+        with translate_rpc_errors():
             receive = connect().unary_stream(DOWNLOAD, transfer_pb2.DownloadRequest.SerializeToString, decode_chunk)
             async for chunk in receive(transfer_pb2.DownloadRequest(sha256=sha256, offset=received)):
                 if chunk.offset != received or received + len(chunk.data) > num_bytes:
@@ -66,14 +66,14 @@ async def download(
     if received != num_bytes or digest.hexdigest() != sha256:
         partial.unlink(missing_ok=True)
         raise CorruptTransfer(f"the model received does not have the digest {sha256[:12]}…")
-    with storing(f"keeping {path}"):  # its folder may have gone meanwhile, with the round for which it came
+    with storage_errors(f"keeping {path}"):  # its folder may have gone meanwhile, with the round for which it came
         partial.replace(path)
     if kept is not None:
         _forget_older(folder, kept)
     return path
 
 
-async def upload(connect: Connect, parcel: Parcel, moved: Moved) -> Receipt:
+async def upload(connect: Connect, parcel: UploadPayload, moved: ProgressCallback) -> Receipt:
     """Send an update from where the server has it; its receipt.
 
     Raises:
@@ -81,7 +81,7 @@ async def upload(connect: Connect, parcel: Parcel, moved: Moved) -> Receipt:
         FoedusError: what the server or the connection said; the parcel can be sent again.
     """
     header = transfer_pb2.UploadMessage(header=upload_header_to_pb(parcel.header))
-    return await send(connect, UPLOAD, header, parcel.header.num_bytes, parcel.pieces, moved)
+    return await send(connect, UPLOAD, header, parcel.header.num_bytes, parcel.read_chunks, moved)
 
 
 async def send(
@@ -89,8 +89,8 @@ async def send(
     method: str,
     header: transfer_pb2.UploadMessage | peers_pb2.ParcelMessage,
     num_bytes: int,
-    pieces: Pieces,
-    moved: Moved,
+    pieces: ChunkReader,
+    moved: ProgressCallback,
 ) -> Receipt:
     """Send a header, and then a file from where the other side has it; what that says of the whole.
 
@@ -112,7 +112,7 @@ async def send(
     async def messages() -> AsyncIterator[transfer_pb2.UploadMessage | peers_pb2.ParcelMessage | bytes]:
         nonlocal unreadable
         yield header
-        offset, pace = await resume, Pace()
+        offset, pace = await resume, ChunkSizer()
         try:
             for data in pieces(offset, pace.next_bytes):
                 yield encode_upload_chunk(offset, data)
@@ -123,9 +123,9 @@ async def send(
             unreadable = error
             raise
 
-    call = connect().stream_stream(method, upload_bytes, transfer_pb2.UploadReply.FromString)(messages())
+    call = connect().stream_stream(method, serialise_upload, transfer_pb2.UploadReply.FromString)(messages())
     try:
-        with calling():
+        with translate_rpc_errors():
             async for reply in call:
                 if reply.WhichOneof("body") == "receipt":
                     return receipt_from_pb(reply.receipt)
@@ -142,7 +142,7 @@ async def send(
         call.cancel()
 
 
-def worth_retrying(error: FoedusError) -> bool:
+def is_retryable(error: FoedusError) -> bool:
     """Whether the same call may succeed later.
 
     A peer that is not trusted counts: a proxy may answer with its own certificate while the server restarts.

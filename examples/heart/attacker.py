@@ -20,7 +20,7 @@ from ...simulations.attacks.ipm import sign_flip
 from ...simulations.attacks.knowledge import Attack, Knowledge, Reals
 from ...simulations.attacks.registry import FORMULAS
 from ...simulations.attacks.simple import CLAIMED_EXAMPLES
-from .data import HOSPITALS, Patients, together, training_and_test
+from .data import HOSPITALS, Patients, pool_patients, split_patients
 from .logistic import task_for as logistic_task_for
 from .task import heart_task
 
@@ -42,8 +42,8 @@ def task_for(*, attack: str, split: int = 0) -> Malicious:
     """
     if attack not in ATTACKS:
         raise ConfigError(f"there is no attack {attack!r}", hint=nearest(attack, ATTACKS))
-    hospitals = [training_and_test(hospital, split)[0] for hospital in HOSPITALS]
-    everyone = together(hospitals)
+    hospitals = [split_patients(hospital, split)[0] for hospital in HOSPITALS]
+    everyone = pool_patients(hospitals)
     honest, poisoned = heart_task(everyone, everyone), heart_task(_turned_around(everyone), everyone)
     match attack:
         case "label-flip":

@@ -12,14 +12,14 @@ from importlib import resources
 import numpy as np
 import torch
 
-from ...client_sdk.task import Task, TrainingJob, job_seed, trained
+from ...client_sdk.task import Task, TrainingJob, job_seed, train_model
 from ...client_sdk.training.conversion import load_model
 from ...core import configuration
 from ...modelfile import Model
 from ...plan import LocalTraining, Plan
-from .data import HOSPITALS, Patients, together, training_and_test
+from .data import HOSPITALS, Patients, pool_patients, split_patients
 from .model import HeartModel
-from .scaling import expected_scaling, scaling_of
+from .scaling import expected_scaling, fit_scaling
 from .scores import accuracy, auc
 from .task import heart_task, initial_model, task_for
 
@@ -49,15 +49,15 @@ def heart_plan(name: str = "plan") -> Plan:
         return configuration.load(Plan, path)
 
 
-def simulated(split: int, plan: Plan) -> Model:
+def train_federated(split: int, plan: Plan) -> Model:
     """What the four hospitals' own tasks make of a model in this process."""
     tasks = {hospital: task_for(hospital=hospital, split=split) for hospital in HOSPITALS}
-    everyone = together([training_and_test(hospital, split)[0] for hospital in HOSPITALS])
-    scaling = expected_scaling() if plan.example_privacy else scaling_of(everyone)
-    return averaged(tasks, initial_model(scaling, plan.seed), plan, plan.seed + split)
+    everyone = pool_patients([split_patients(hospital, split)[0] for hospital in HOSPITALS])
+    scaling = expected_scaling() if plan.example_privacy else fit_scaling(everyone)
+    return run_fedavg(tasks, initial_model(scaling, plan.seed), plan, plan.seed + split)
 
 
-def averaged(tasks: Mapping[str, Task], model: Model, plan: Plan, seed: int) -> Model:
+def run_fedavg(tasks: Mapping[str, Task], model: Model, plan: Plan, seed: int) -> Model:
     """Federated averaging in its plainest form, over sites by their names."""
     for number in range(1, plan.rounds + 1):
         results = []
@@ -71,32 +71,32 @@ def averaged(tasks: Mapping[str, Task], model: Model, plan: Plan, seed: int) -> 
                 privacy=plan.example_privacy,
                 rounds=plan.rounds,
             )
-            results.append(trained(task, model, job))
+            results.append(train_model(task, model, job))
         weights = [result.num_examples for result in results]
         trainable = np.average([result.model.trainable_D for result in results], axis=0, weights=weights)
         model = replace(model, trainable_D=trainable.astype(np.float32))
     return model
 
 
-def centralised(split: int, plan: Plan | None = None) -> Model:
+def train_centralised(split: int, plan: Plan | None = None) -> Model:
     """A model trained on the training patients of all hospitals in one place."""
-    groups = [training_and_test(hospital, split)[0] for hospital in HOSPITALS]
-    return _trained(together(groups), "centralised", split, plan or heart_plan())
+    groups = [split_patients(hospital, split)[0] for hospital in HOSPITALS]
+    return _trained(pool_patients(groups), "centralised", split, plan or heart_plan())
 
 
-def alone(hospital: str, split: int, plan: Plan | None = None) -> Model:
+def train_local(hospital: str, split: int, plan: Plan | None = None) -> Model:
     """A model trained on one hospital's training patients only, scaled by their statistics alone."""
-    return _trained(training_and_test(hospital, split)[0], hospital, split, plan or heart_plan())
+    return _trained(split_patients(hospital, split)[0], hospital, split, plan or heart_plan())
 
 
-def quality(model: Model, split: int) -> Quality:
+def evaluate_model(model: Model, split: int) -> Quality:
     """Measure a model of the heart task, from whichever source, on every hospital's test patients.
 
     Raises:
         LayoutMismatch: it is not a model of the heart task.
     """
-    tests = {hospital: training_and_test(hospital, split)[1] for hospital in HOSPITALS}
-    everyone = together(list(tests.values()))
+    tests = {hospital: split_patients(hospital, split)[1] for hospital in HOSPITALS}
+    everyone = pool_patients(list(tests.values()))
     model.layout.require(heart_task(everyone, everyone).layout(), "the heart task")
     module = HeartModel()
     load_model(module, model)
@@ -114,7 +114,7 @@ def quality(model: Model, split: int) -> Quality:
 
 
 def _trained(patients: Patients, name: str, split: int, plan: Plan) -> Model:
-    task = heart_task(patients, patients, scaling_of(patients))
+    task = heart_task(patients, patients, fit_scaling(patients))
     job = TrainingJob(
         run="baseline", round=1, site=name, training=_whole_run(plan), seed=job_seed(plan.seed + split, 1, name)
     )

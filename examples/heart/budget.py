@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...client_sdk.config import LedgerPlace
+from ...client_sdk.config import LedgerSettings
 from ...client_sdk.home import SiteHome
 from ...client_sdk.ledger.balance import compute_guarantee, list_uses
 from ...client_sdk.policy import Policy
-from ...client_sdk.rounds.budget import ledger_of
+from ...client_sdk.rounds.budget import open_ledger
 from ...core.configuration import load
 from ...plan import ExamplePrivacy
 from ...privacy.guarantee import Guarantee
 
 
-def policy_for(privacy: ExamplePrivacy | None) -> dict[str, Any]:
+def make_policy(privacy: ExamplePrivacy | None) -> dict[str, Any]:
     """What a hospital's policy says of its patients' data: one such run may use them, and nothing else."""
     if privacy is None:
         return {}
@@ -24,11 +24,11 @@ def policy_for(privacy: ExamplePrivacy | None) -> dict[str, Any]:
 
 def read_guarantee(home: SiteHome) -> Guarantee:
     """Return the guarantee that a hospital's ledger states for its patients."""
-    uses = list_uses(ledger_of(home, LedgerPlace()).chain.entries(), "heart")
+    uses = list_uses(open_ledger(home, LedgerSettings()).chain.entries(), "heart")
     return compute_guarantee(uses, load(Policy, home.policy).limits_of("heart"))
 
 
-def spent_by(home: SiteHome) -> float:
+def read_epsilon(home: SiteHome) -> float:
     """Return the largest ε of any of a hospital's patients; infinite after a release without noise."""
     guarantee = read_guarantee(home)
     return max(guarantee.training_epsilon, guarantee.held_out_epsilon or 0.0)

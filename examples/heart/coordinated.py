@@ -8,10 +8,10 @@ from ...aggregators.registry import aggregator_for
 from ...core.name_lookup import nearest
 from ...errors import ConfigError, TooFewUpdates
 from ...plan import AggregatorPlan, Buffer, Evaluation, Gossip, Plan
-from ...server.validation import require_coherent
+from ...server.validation import validate_plan
 
 
-def coordinated(plan: Plan, coordinator: str, num_sites: int) -> Plan:
+def switch_coordinator(plan: Plan, coordinator: str, num_sites: int) -> Plan:
     """The plan, so that each site trains about as often as in its synchronous rounds.
 
     Raises:
@@ -20,7 +20,7 @@ def coordinated(plan: Plan, coordinator: str, num_sites: int) -> Plan:
     if coordinator not in COORDINATORS:
         raise ConfigError(f"there is no coordinator {coordinator!r}", hint=nearest(coordinator, COORDINATORS))
     changed = COORDINATORS[coordinator](plan, num_sites)
-    require_coherent(changed)
+    validate_plan(changed)
     return changed
 
 

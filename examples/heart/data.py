@@ -54,7 +54,7 @@ class Patients:
         return Patients(self.features_NF[rows], self.disease_N[rows])
 
 
-def patients_of(hospital: str) -> Patients:
+def load_patients(hospital: str) -> Patients:
     """All patients of one hospital.
 
     Raises:
@@ -68,12 +68,12 @@ def patients_of(hospital: str) -> Patients:
     return Patients(np.array(features, np.float32), np.array([row["disease"] for row in rows], np.float32))
 
 
-def training_and_test(hospital: str, seed: int) -> tuple[Patients, Patients]:
+def split_patients(hospital: str, seed: int) -> tuple[Patients, Patients]:
     """Training patients (66 %) and test patients of a hospital, each with its share of the diseased.
 
     The same hospital and seed give the same split.
     """
-    patients = patients_of(hospital)
+    patients = load_patients(hospital)
     draw = np.random.default_rng([seed, HOSPITALS.index(hospital)])
     training, test = [], []
     for label in (0.0, 1.0):
@@ -86,11 +86,11 @@ def training_and_test(hospital: str, seed: int) -> tuple[Patients, Patients]:
 
 def flamby_split(hospital: str) -> tuple[Patients, Patients]:
     """Training and test patients of a hospital as the benchmark FLamby has them."""
-    patients, tested_N = patients_of(hospital), np.array([row["flamby_test"] == "1" for row in _rows(hospital)])
+    patients, tested_N = load_patients(hospital), np.array([row["flamby_test"] == "1" for row in _rows(hospital)])
     return patients.of(np.flatnonzero(~tested_N)), patients.of(np.flatnonzero(tested_N))
 
 
-def together(groups: Sequence[Patients]) -> Patients:
+def pool_patients(groups: Sequence[Patients]) -> Patients:
     """The patients of several groups as one."""
     return Patients(
         np.concatenate([group.features_NF for group in groups]), np.concatenate([group.disease_N for group in groups])

@@ -27,39 +27,39 @@ from ...modelfile import ModelFile, write_model
 from ...plan import AggregatorPlan, ExamplePrivacy, Plan
 from ...protos.v1 import common_pb2, operations_pb2
 from ...server.commands.report import render
-from ...server.commands.run_format import details
+from ...server.commands.run_format import describe_run
 from ...server.credentials import OperatorHome
 from ...server.operator import ask, operations, show
-from ...server.validation import require_coherent
+from ...server.validation import validate_plan
 from ...simulations.local import LocalFederation
-from ..display import Progress, homes, watch
+from ..display import RunDisplay, open_demo_folder, watch
 from .attacker import ATTACKS
-from .baseline import Quality, alone, centralised, heart_plan, quality, simulated
-from .budget import policy_for, read_guarantee, spent_by
-from .coordinated import coordinated, remove_masks
+from .baseline import Quality, evaluate_model, heart_plan, train_centralised, train_federated, train_local
+from .budget import make_policy, read_epsilon, read_guarantee
+from .coordinated import remove_masks, switch_coordinator
 from .data import FEATURES, HOSPITALS
-from .scaling import Scaling, expected_scaling, scaling_from, scaling_query
+from .scaling import Scaling, expected_scaling, parse_scaling, scaling_query
 from .task import initial_model
 
 ENTRY = "foedus.examples.heart.task:task_for"
 RECORDS_ENTRY = "foedus.examples.heart.records:records_for"
 ATTACKER_ENTRY = "foedus.examples.heart.attacker:task_for"
 ATTACKER = "attacker"
-PROTECTED = (
+SECAGG_NOTE = (
     "The server sees the sum of the hospitals' updates and their pooled metrics, but those of no single hospital. "
     "Two hospitals that compared their updates would be left with the sum of the other two."
 )
-UNPROTECTED = "This run has no secure aggregation: the server sees each hospital's updates and metrics."
-AMONG_THEMSELVES = (
+NO_SECAGG_NOTE = "This run has no secure aggregation: the server sees each hospital's updates and metrics."
+GOSSIP_NOTE = (
     "Each hospital sends its model to two others, sealed, and mixes it with theirs. The server leads the rounds and "
     "has no model but the untrained one."
 )
-PRIVATE = (
+PRIVACY_NOTE = (
     "Each hospital trains by DP-SGD: whoever sees all models of the run can hardly tell whether a patient was in it. "
     "Metrics on its test patients are noised too. Its own policy allows as much as this run costs, and no more."
 )
 CLIP = 0.5  # no hospital's update is longer than 0.3
-ON_THEIR_OWN = ("mean", "fltrust", "foolsgold")  # what these compare is not to be mixed
+RULES_WITHOUT_NNM = ("mean", "fltrust", "foolsgold")  # what these compare is not to be mixed
 NAMES = {
     "cleveland": "Cleveland",
     "hungary": "Hungary",
@@ -92,14 +92,14 @@ def run(
         RoundFailed: the run did not finish.
     """
     console, begun = Console(stderr=True), time.monotonic()
-    example = plan_for(rounds, attack, aggregator, private=private)
-    plan = coordinated(example, coordinator, example.cohort.minimum)
+    example = build_plan(rounds, attack, aggregator, private=private)
+    plan = switch_coordinator(example, coordinator, example.cohort.minimum)
     privacy = plan.example_privacy
-    policy = policy_for(privacy) | ({"peers": {"*": "any"}} if plan.gossip else {})
+    policy = make_policy(privacy) | ({"peers": {"*": "any"}} if plan.gossip else {})
     sites = {hospital: (ENTRY, {"hospital": hospital}) for hospital in HOSPITALS}
     if attack:
         sites[ATTACKER] = (ATTACKER_ENTRY, {"attack": attack})
-    with homes(keep, "foedus-heart-") as folder, LocalFederation(folder, name="hospitals") as federation:
+    with open_demo_folder(keep, "foedus-heart-") as folder, LocalFederation(folder, name="hospitals") as federation:
         with console.status("starting a server and four hospitals"):
             federation.start_server()
             for site, (entry, parameters) in sites.items():
@@ -110,29 +110,29 @@ def run(
                 federation.start_site(site)
             federation.sign_roster()
         scaling = expected_scaling() if privacy else _scaling(federation, console)
-        console.print(AMONG_THEMSELVES if plan.gossip else PROTECTED if plan.protection == "masks" else UNPROTECTED)
+        console.print(GOSSIP_NOTE if plan.gossip else SECAGG_NOTE if plan.protection == "masks" else NO_SECAGG_NOTE)
         if privacy:
-            console.print(PRIVATE)
+            console.print(PRIVACY_NOTE)
         id = federation.submit(plan, initial_model(scaling, plan.seed))
-        progress = Progress(plan.rounds, {site: NAMES[site] for site in sites}, "hospital")
+        progress = RunDisplay(plan.rounds, {site: NAMES[site] for site in sites}, "hospital")
         finished = asyncio.run(watch(federation.operator, id, progress, console))
         path = folder / "model.safetensors"
         if plan.gossip:
             sha256 = write_model(path, federation.own_model(HOSPITALS[0], id)).digest()
         else:
             sha256 = federation.fetch(id, "last", path)
-        federated = quality(ModelFile.open(path).read(), split)
+        federated = evaluate_model(ModelFile.open(path).read(), split)
         counted, left_out = asyncio.run(_judged(federation, id))
-        spent = {hospital: spent_by(SiteHome(folder / hospital)) for hospital in HOSPITALS} if privacy else {}
+        spent = {hospital: read_epsilon(SiteHome(folder / hospital)) for hospital in HOSPITALS} if privacy else {}
         ledgers = {hospital: read_guarantee(SiteHome(folder / hospital)) for hospital in spent}
-        shown = details(ask(federation.operator, lambda stub: show(stub, id)))
+        shown = describe_run(ask(federation.operator, lambda stub: show(stub, id)))
         if keep:
             write(folder / "report.html", render(shown))
     with console.status("training the models to compare with"):
         ordinary = example.model_copy(update={"privacy": None})
-        without_privacy = quality(simulated(split, ordinary), split) if privacy else None
-        pooled = quality(centralised(split, ordinary), split)
-        own = {hospital: quality(alone(hospital, split, ordinary), split) for hospital in HOSPITALS}
+        without_privacy = evaluate_model(train_federated(split, ordinary), split) if privacy else None
+        pooled = evaluate_model(train_centralised(split, ordinary), split)
+        own = {hospital: evaluate_model(train_local(hospital, split, ordinary), split) for hospital in HOSPITALS}
     seconds = time.monotonic() - begun
     print(_comparison(federated, without_privacy, pooled, own))
     if plan.buffer:
@@ -161,7 +161,7 @@ def run(
         write(json_file, json.dumps(result, indent=2) + "\n")
 
 
-def plan_for(rounds: int | None, attack: str | None, aggregator: str | None, *, private: bool = False) -> Plan:
+def build_plan(rounds: int | None, attack: str | None, aggregator: str | None, *, private: bool = False) -> Plan:
     """The example's plan, changed as asked: under attack, one of five sites lies, and all five are waited for.
 
     The hospitals are not alike: before a robust rule looks, each update is mixed with its nearest
@@ -182,13 +182,13 @@ def plan_for(rounds: int | None, attack: str | None, aggregator: str | None, *, 
         wanted = {
             "name": aggregator,
             "f": num_attackers,
-            "pre": () if aggregator in ON_THEIR_OWN else ("nnm",),
+            "pre": () if aggregator in RULES_WITHOUT_NNM else ("nnm",),
             "clip": CLIP if aggregator == "centered-clipping" else None,
             "reference": HOSPITALS[0] if aggregator == "fltrust" else None,
         }
         robust = configuration.validate(AggregatorPlan, wanted, "the aggregator")
         changed = remove_masks(changed).model_copy(update={"aggregator": robust})
-    require_coherent(changed)
+    validate_plan(changed)
     return changed
 
 
@@ -207,7 +207,7 @@ async def _judged(federation: LocalFederation, id: str) -> tuple[dict[str, int],
 
 def _scaling(federation: LocalFederation, console: Console) -> Scaling:
     with console.status("finding out in a secure sum how the features are scaled"):
-        return scaling_from(federation.ask(scaling_query(len(HOSPITALS))))
+        return parse_scaling(federation.ask(scaling_query(len(HOSPITALS))))
 
 
 def _comparison(

@@ -8,7 +8,7 @@ from torch import nn
 
 from ...client_sdk.tasks.torch_task import TorchTask
 from .data import HOSPITALS, NUM_FEATURES, Patients, flamby_split
-from .scaling import Scaling, scaling_of
+from .scaling import Scaling, fit_scaling
 from .task import heart_task
 
 
@@ -17,7 +17,7 @@ def hospitals() -> dict[str, TorchTask]:
     tasks = {}
     for hospital in HOSPITALS:
         training, test = flamby_split(hospital)
-        scaling = scaling_of(training)
+        scaling = fit_scaling(training)
         tasks[hospital] = replace(heart_task(_scaled(training, scaling), _scaled(test, scaling)), model=_logistic)
     return tasks
 

@@ -20,7 +20,7 @@ from ...client_sdk.task import TrainingJob
 from ...client_sdk.tasks.array_task import ArrayTask
 from ...errors import ConfigError
 from ...layout import Role
-from .data import NUM_FEATURES, Patients, training_and_test
+from .data import NUM_FEATURES, Patients, split_patients
 from .scaling import UNSCALED, Scaling
 from .scores import accuracy
 
@@ -35,16 +35,16 @@ def task_for(*, hospital: str, part: int, split: int = 0) -> ArrayTask:
     Raises:
         ConfigError: there is no such hospital, or no such part.
     """
-    return logistic_task(*part_of(hospital, part, split))
+    return logistic_task(*load_part(hospital, part, split))
 
 
-def part_of(hospital: str, part: int | None, split: int) -> tuple[Patients, Patients]:
+def load_part(hospital: str, part: int | None, split: int) -> tuple[Patients, Patients]:
     """Training patients of one part of a hospital, or of all, and its test patients.
 
     Raises:
         ConfigError: there is no such hospital, or no such part.
     """
-    training, test = training_and_test(hospital, split)
+    training, test = split_patients(hospital, split)
     if part is None:
         return training, test
     if part not in range(PARTS):

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from .data import FEATURES
-from .logistic import part_of
+from .logistic import load_part
 
 
 def records_for(*, hospital: str, split: int = 0, part: int | None = None) -> dict[str, npt.NDArray[np.float32]]:
@@ -20,5 +20,5 @@ def records_for(*, hospital: str, split: int = 0, part: int | None = None) -> di
     Raises:
         ConfigError: there is no such hospital, or no such part.
     """
-    training, _ = part_of(hospital, part, split)
+    training, _ = load_part(hospital, part, split)
     return dict(zip(FEATURES, training.features_NF.T, strict=True))

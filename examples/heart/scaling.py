@@ -70,7 +70,7 @@ def scaling_query(min_sites: int) -> Query:
     )
 
 
-def scaling_from(answers: Answers) -> Scaling:
+def parse_scaling(answers: Answers) -> Scaling:
     """What the answers to ``scaling_query`` say.
 
     Raises:
@@ -102,7 +102,7 @@ def expected_scaling() -> Scaling:
 UNSCALED = Scaling(np.zeros(NUM_FEATURES, np.float32), np.ones(NUM_FEATURES, np.float32))
 
 
-def scaling_of(patients: Patients) -> Scaling:
+def fit_scaling(patients: Patients) -> Scaling:
     """That of some patients whose features are at hand."""
     features_NF = patients.features_NF.astype(np.float64)
     return Scaling.of(features_NF.mean(0), features_NF.var(0))

@@ -23,7 +23,7 @@ with explain_imports():
 
 from ...client_sdk.tasks.torch_task import TorchTask
 from ...modelfile import Model
-from .data import NUM_FEATURES, Patients, training_and_test
+from .data import NUM_FEATURES, Patients, split_patients
 from .model import HeartModel
 from .scaling import UNSCALED, Scaling
 from .scores import accuracy, auc
@@ -35,7 +35,7 @@ def task_for(*, hospital: str, split: int = 0) -> TorchTask:
     Raises:
         ConfigError: there is no such hospital.
     """
-    return heart_task(*training_and_test(hospital, split))
+    return heart_task(*split_patients(hospital, split))
 
 
 def heart_task(training: Patients, test: Patients, scaling: Scaling = UNSCALED) -> TorchTask:

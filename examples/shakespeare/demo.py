@@ -17,8 +17,8 @@ from ...core.output import table
 from ...modelfile import ModelFile
 from ...plan import Plan
 from ...simulations.local import LocalFederation
-from ..display import Progress, homes, watch
-from .task import DROPPED, task_for
+from ..display import RunDisplay, open_demo_folder, watch
+from .task import DROPOUT, task_for
 from .text import ROLES
 
 ENTRY = "foedus.examples.shakespeare.task:task_for"
@@ -33,7 +33,7 @@ NAMES = {role: role.capitalize() for role in ROLES}
 MICRO_BATCH_SIZE = 4
 
 
-def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, dropped: float = DROPPED) -> None:
+def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, dropped: float = DROPOUT) -> None:
     """Train, measure, print; write the result as JSON if asked to. ``dropped``: the share of values that dropout drops.
 
     Raises:
@@ -43,7 +43,7 @@ def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, droppe
     console, begun = Console(stderr=True), time.monotonic()
     plan = shakespeare_plan(rounds)
     plan = plan.model_copy(update={"evaluation": plan.evaluation.model_copy(update={"protection": "masks"})})
-    with homes(keep, "foedus-shakespeare-") as folder, LocalFederation(folder, name="players") as federation:
+    with open_demo_folder(keep, "foedus-shakespeare-") as folder, LocalFederation(folder, name="players") as federation:
         with console.status("starting a server and four sites"):
             federation.start_server()
             for role in ROLES:
@@ -53,7 +53,7 @@ def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, droppe
                 federation.start_site(role)
             federation.sign_roster()
         id = federation.submit(plan, task_for(role=ROLES[0]).initial(plan.seed))
-        finished = asyncio.run(watch(federation.operator, id, Progress(plan.rounds, NAMES, "role"), console))
+        finished = asyncio.run(watch(federation.operator, id, RunDisplay(plan.rounds, NAMES, "role"), console))
         path = folder / "model.safetensors"
         sha256 = federation.fetch(id, "last", path)
         model = ModelFile.open(path).read()

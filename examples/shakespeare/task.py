@@ -23,31 +23,31 @@ with explain_imports():
 from ...client_sdk.tasks.torch_task import TorchTask
 from ...simulations.datasets.shakespeare import PACKAGE, speaking_roles
 from .model import CharacterGPT
-from .text import ALPHABET, characters_of, encoded, training_and_test
+from .text import ALPHABET, encode, load_role, split_windows
 
 LENGTH = 64
-DROPPED = 0.1
+DROPOUT = 0.1
 
 
-def task_for(*, role: str, width: int = 64, depth: int = 4, dropped: float = DROPPED) -> TorchTask:
+def task_for(*, role: str, width: int = 64, depth: int = 4, dropped: float = DROPOUT) -> TorchTask:
     """The next character of one role, by a GPT of this width and depth.
 
     Raises:
         ConfigError: there is no such role.
     """
-    return _task(characters_of(role), width, depth, dropped)
+    return _task(load_role(role), width, depth, dropped)
 
 
 def roles(
-    *, package: str = str(PACKAGE), minimum: int = 10_000, width: int = 64, depth: int = 4, dropped: float = DROPPED
+    *, package: str = str(PACKAGE), minimum: int = 10_000, width: int = 64, depth: int = 4, dropped: float = DROPOUT
 ) -> dict[str, TorchTask]:
     """The same for every role of every play that says so much, to simulate with; see ``speaking_roles``."""
     said = speaking_roles(Path(package), minimum)
-    return {role: _task(encoded(text), width, depth, dropped) for role, text in said.items()}
+    return {role: _task(encode(text), width, depth, dropped) for role, text in said.items()}
 
 
 def _task(characters_C: Tensor, width: int, depth: int, dropped: float) -> TorchTask:
-    training, test = training_and_test(characters_C, LENGTH)
+    training, test = split_windows(characters_C, LENGTH)
     return TorchTask(
         name="shakespeare",
         model=partial(CharacterGPT, len(ALPHABET), length=LENGTH, width=width, depth=depth, dropped=dropped),

@@ -36,13 +36,13 @@ class Windows:
         return window[:-1], window[1:]
 
 
-def training_and_test(characters_C: Tensor, length: int) -> tuple[Windows, Windows]:
+def split_windows(characters_C: Tensor, length: int) -> tuple[Windows, Windows]:
     """Windows of ``length`` characters, to train on and to test with."""
     cut = round((1 - TEST_SHARE) * len(characters_C))
     return Windows(characters_C[:cut], length), Windows(characters_C[cut:], length)
 
 
-def characters_of(role: str) -> Tensor:
+def load_role(role: str) -> Tensor:
     """Everything that a role says: each character's place in ``ALPHABET``, int64, shape (C,).
 
     Raises:
@@ -50,10 +50,10 @@ def characters_of(role: str) -> Tensor:
     """
     if role not in ROLES:
         raise ConfigError(f"there is no role {role!r}", hint=f"choose one of {', '.join(ROLES)}")
-    return encoded(resources.files(__package__).joinpath(f"{role}.txt").read_text(encoding="ascii"))
+    return encode(resources.files(__package__).joinpath(f"{role}.txt").read_text(encoding="ascii"))
 
 
-def encoded(text: str) -> Tensor:
+def encode(text: str) -> Tensor:
     """Each character's place in ``ALPHABET``, int64, shape (C,); what is not in it is left out."""
     place = {character: index for index, character in enumerate(ALPHABET)}
     return torch.tensor([place[character] for character in text if character in place])

@@ -8,21 +8,21 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias, get_args
 
 from ...errors import ConfigError
-from ..events import Adjacency, Event, FixedSizeGaussian, PoissonSampledGaussian, repeated
+from ..events import Adjacency, Event, FixedSizeGaussian, PoissonSampledGaussian, self_compose
 from .adjacency import require_one_adjacency
-from .pld import COARSE, FINE, installed, known, losses_epsilon
-from .prv import random_variables_epsilon
+from .pld import COARSE, FINE, has_dp_accounting, has_loss_distributions, pld_epsilon
+from .prv import prv_epsilon
 from .renyi import epsilon as renyi_epsilon
 
 Accountant: TypeAlias = Literal["pld", "rdp", "prv"]
 
-LARGE = 10.0  # an ε from which on its third decimal is not worth the time
-NO_LONGER_PRIVATE = 200.0  # an ε from which on nobody needs it exactly, and loss distributions outgrow memory
+MAX_FINE_EPSILON = 10.0  # an ε from which on its third decimal is not worth the time
+MAX_PLD_EPSILON = 200.0  # an ε from which on nobody needs it exactly, and loss distributions outgrow memory
 _NAMES = {"pld": "privacy loss distributions", "rdp": "Rényi divergences", "prv": "privacy loss random variables"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Price:
+class PrivacyLoss:
     """An ε, and what it rests on.
 
     Attributes:
@@ -45,7 +45,7 @@ class Price:
         )
 
 
-def price(events: Iterable[Event], delta: float, accountant: Accountant = "pld") -> Price:
+def compute_privacy_loss(events: Iterable[Event], delta: float, accountant: Accountant = "pld") -> PrivacyLoss:
     """What events cost together; in whichever order, and more with every event.
 
     Rényi divergences answer where loss distributions cannot (sums of several sites' discrete noise, batches of one
@@ -57,16 +57,16 @@ def price(events: Iterable[Event], delta: float, accountant: Accountant = "pld")
     _require_accountant(accountant)
     counted = Counter(events)
     # Equal ones together, in one order: the same to the last bit, whatever order they came in.
-    events = tuple(repeated(event, counted[event]) for event in sorted(counted, key=repr))
+    events = tuple(self_compose(event, counted[event]) for event in sorted(counted, key=repr))
     adjacency, sampling = require_one_adjacency(events), _sampling(events)
     bound = renyi_epsilon(events, delta)
     found = None
-    if known(events) and bound <= NO_LONGER_PRIVATE:
+    if has_loss_distributions(events) and bound <= MAX_PLD_EPSILON:
         if accountant == "prv":
-            found = random_variables_epsilon(events, delta)
-        elif accountant == "pld" and installed():
-            found = losses_epsilon(events, delta, FINE if bound <= LARGE else COARSE)
-    return Price(
+            found = prv_epsilon(events, delta)
+        elif accountant == "pld" and has_dp_accounting():
+            found = pld_epsilon(events, delta, FINE if bound <= MAX_FINE_EPSILON else COARSE)
+    return PrivacyLoss(
         epsilon=bound if found is None else found,
         delta=delta,
         accountant="rdp" if found is None else accountant,
@@ -81,7 +81,7 @@ def epsilon(events: Iterable[Event], delta: float, accountant: Accountant = "pld
     Raises:
         ConfigError: as ``price``.
     """
-    return price(events, delta, accountant).epsilon
+    return compute_privacy_loss(events, delta, accountant).epsilon
 
 
 def _sampling(events: Sequence[Event]) -> str:

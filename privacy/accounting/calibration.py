@@ -6,15 +6,18 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 from ...errors import ConfigError
-from ..events import Event, PoissonSampledGaussian, repeated
+from ..events import Event, PoissonSampledGaussian, self_compose
 from .accountant import Accountant, epsilon
 
-LEAST_NOISE, MOST_NOISE = 0.3, 2.0**20  # with less, who is drawn once is not protected, however rarely that happens
+MIN_NOISE_MULTIPLIER, MAX_NOISE_MULTIPLIER = (
+    0.3,
+    2.0**20,
+)  # with less, who is drawn once is not protected, however rarely that happens
 PRECISION = 1e-3  # relative, of a noise multiplier
-MOST_ROUNDS = 1_000_000  # a projection need not go further
+MAX_PROJECTED_ROUNDS = 1_000_000  # a projection need not go further
 
 
-def noise_multiplier_for(
+def find_noise_multiplier(
     target_epsilon: float, delta: float, sampling_probability: float, steps: int, before: Sequence[Event] = ()
 ) -> float:
     """A noise multiplier z with which so many steps of DP-SGD cost at most ``target_epsilon``, at ``delta``.
@@ -42,7 +45,7 @@ def rounds_left(before: Sequence[Event], round_events: Sequence[Event], budget_e
         raise ConfigError("a round without events costs nothing, so that no budget ends")
 
     def lasts(accountant: Accountant, rounds: int) -> bool:
-        after = (*before, *(repeated(event, rounds) for event in round_events))
+        after = (*before, *(self_compose(event, rounds) for event in round_events))
         return epsilon(after, delta, accountant) <= budget_epsilon
 
     # What the fast bound allows, the exact price allows.
@@ -60,20 +63,20 @@ def _least_noise(
         )
         return epsilon((*before, training), delta, accountant) <= target
 
-    if not meets(MOST_NOISE, "pld"):
+    if not meets(MAX_NOISE_MULTIPLIER, "pld"):
         raise ConfigError(
             f"target_epsilon {target:g} at δ = {delta:g} can be met by no noise: {epsilon(before, delta):.4g} is spent",
             hint="raise the target, or train on data of which nothing was released",
         )
-    enough = LEAST_NOISE
-    while not meets(enough, "rdp") and enough < MOST_NOISE:
+    enough = MIN_NOISE_MULTIPLIER
+    while not meets(enough, "rdp") and enough < MAX_NOISE_MULTIPLIER:
         enough *= 2
     # The fast bound comes close from above.
     enough = _bisected(enough / 2, enough, lambda z: meets(z, "rdp"))
     too_little = enough
-    while too_little > LEAST_NOISE and meets(too_little, "pld"):
+    while too_little > MIN_NOISE_MULTIPLIER and meets(too_little, "pld"):
         enough, too_little = too_little, 0.9 * too_little
-    return max(LEAST_NOISE, _bisected(too_little, enough, lambda z: meets(z, "pld")))
+    return max(MIN_NOISE_MULTIPLIER, _bisected(too_little, enough, lambda z: meets(z, "pld")))
 
 
 def _bisected(low: float, high: float, holds: Callable[[float], bool]) -> float:
@@ -87,9 +90,9 @@ def _bisected(low: float, high: float, holds: Callable[[float], bool]) -> float:
 def _last(holds: Callable[[int], bool], start: int) -> int:
     """The largest number up to ``MOST_ROUNDS`` for which it holds; it holds through ``start``."""
     low, step = start, 1
-    while low + step <= MOST_ROUNDS and holds(low + step):
+    while low + step <= MAX_PROJECTED_ROUNDS and holds(low + step):
         low, step = low + step, 2 * step
-    high = min(low + step, MOST_ROUNDS + 1)
+    high = min(low + step, MAX_PROJECTED_ROUNDS + 1)
     while high - low > 1:
         middle = (low + high) // 2
         low, high = (middle, high) if holds(middle) else (low, middle)

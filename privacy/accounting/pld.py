@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian
 
-HALVINGS = 60
+BISECTION_STEPS = 60
 
 
 def gaussian_epsilon(shift: float, delta: float) -> float:
@@ -31,7 +31,7 @@ def gaussian_epsilon(shift: float, delta: float) -> float:
     low, high = 0.0, shift**2 / 2 + shift * math.sqrt(-2 * math.log(delta))
     if _delta(0.0, shift) <= delta:
         return 0.0
-    for _ in range(HALVINGS):
+    for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
         low, high = (low, middle) if _delta(middle, shift) <= delta else (middle, high)
     return high
@@ -53,23 +53,23 @@ if TYPE_CHECKING:
 FINE, COARSE = 3e-4, 1e-3  # intervals of losses that are not told apart
 
 
-def known(events: Iterable[Event]) -> bool:
+def has_loss_distributions(events: Iterable[Event]) -> bool:
     """Whether all events are of those whose loss distribution the libraries know."""
     return all(isinstance(event, (Gaussian, PoissonSampledGaussian, MatrixGaussian)) for event in events)
 
 
-def installed() -> bool:
+def has_dp_accounting() -> bool:
     """Whether dp-accounting is."""
     return importlib.util.find_spec("dp_accounting") is not None
 
 
-def losses_epsilon(events: Iterable[Event], delta: float, interval: float) -> float:
+def pld_epsilon(events: Iterable[Event], delta: float, interval: float) -> float:
     """The ε of ``known`` events, for a δ within 0 and 1. Nothing happened: 0.
 
     Equal steps are counted, and each kind's distribution is remembered, so that another round costs one composition.
     """
     # In one order, whatever order they came in: rounding must not tell.
-    steps = sorted(counted(events).items())
+    steps = sorted(count_steps(events).items())
     if not steps:
         return 0.0
     if len(steps) == 1 and steps[0][0][1] == 1:
@@ -78,7 +78,7 @@ def losses_epsilon(events: Iterable[Event], delta: float, interval: float) -> fl
     return float(reduce(lambda left, right: left.compose(right), parts).get_epsilon_for_delta(delta))
 
 
-def counted(events: Iterable[Event]) -> Counter[tuple[float, float]]:
+def count_steps(events: Iterable[Event]) -> Counter[tuple[float, float]]:
     """How many steps were taken of each noise multiplier and sampling probability, for ``known`` events.
 
     All of those without sampling are one Gaussian mechanism, exactly.

@@ -8,12 +8,12 @@ from collections.abc import Iterable
 
 from ...errors import ConfigError
 from ..events import Event
-from .pld import counted
+from .pld import count_steps
 
 ERROR = 0.01  # of ε, which is added to it
 
 
-def random_variables_epsilon(events: Iterable[Event], delta: float) -> float | None:
+def prv_epsilon(events: Iterable[Event], delta: float) -> float | None:
     """The ε of ``losses.known`` events, at most 0.02 above the exact one; None where the numbers fail it.
 
     They do for tiny δ and large ε (microsoft/prv_accountant#17, meta-pytorch/opacus#601).
@@ -26,7 +26,7 @@ def random_variables_epsilon(events: Iterable[Event], delta: float) -> float | N
     from opacus.accountants import PRVAccountant
 
     accountant = PRVAccountant()
-    accountant.history = [(z, q, steps) for (z, q), steps in sorted(counted(events).items())]
+    accountant.history = [(z, q, steps) for (z, q), steps in sorted(count_steps(events).items())]
     if not accountant.history:
         return 0.0
     try:

@@ -32,7 +32,7 @@ from .subsampling import fixed_size_divergence, sampled_divergence
 # Fine where ε is large, and far out where it is small.
 ORDERS: Final = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 257), *(2**power for power in range(9, 17)))
 
-Costs = npt.NDArray[np.float64]
+RdpCurve = npt.NDArray[np.float64]
 
 
 def epsilon(events: Iterable[Event], delta: float) -> float:
@@ -49,7 +49,7 @@ def epsilon(events: Iterable[Event], delta: float) -> float:
     return to_epsilon(total_A, delta) if total_A.any() else 0.0
 
 
-def divergence(event: Event) -> Costs:
+def divergence(event: Event) -> RdpCurve:
     """The event's Rényi divergence at each of ``ORDERS``, both ways round."""
     match event:
         case NoiselessRelease():
@@ -57,7 +57,7 @@ def divergence(event: Event) -> Costs:
         case SkellamSum():
             return event.releases * _between_whole_orders(partial(skellam_divergence, event))
         case DiscreteGaussianSum():
-            return event.releases * 0.5 * concentrated(event) ** 2 * np.array(ORDERS, np.float64)
+            return event.releases * 0.5 * concentrated_epsilon(event) ** 2 * np.array(ORDERS, np.float64)
         case Gaussian():
             return event.releases / (2 * event.noise_multiplier**2) * np.array(ORDERS, np.float64)
         case MatrixGaussian():
@@ -74,7 +74,7 @@ def divergence(event: Event) -> Costs:
             assert_never(event)
 
 
-def to_epsilon(divergence_A: Costs, delta: float) -> float:
+def to_epsilon(divergence_A: RdpCurve, delta: float) -> float:
     """ε = min over α of D + ln((α - 1)/α) - (ln δ + ln α)/(α - 1) (Canonne et al. 2020, proposition 12).
 
     Raises:
@@ -98,7 +98,7 @@ def skellam_divergence(event: SkellamSum, order: int) -> float:
     return order * squared / (2 * mu) + extra
 
 
-def concentrated(event: DiscreteGaussianSum) -> float:
+def concentrated_epsilon(event: DiscreteGaussianSum) -> float:
     """ε of one release, which is ½ε²-concentrated (Kairouz, Liu and Steinke 2021, theorem 1).
 
     min(√(Δ₂²/nσ² + τd/2), Δ₂/(σ√n) + τ√d) with τ = 10 Σ_{k<n} e^(-2π²σ²k/(k+1)): τ is what a sum of discrete
@@ -110,7 +110,7 @@ def concentrated(event: DiscreteGaussianSum) -> float:
     return min(math.sqrt(shift**2 + tau * d / 2), shift + tau * math.sqrt(d))
 
 
-def _between_whole_orders(divergence_at: Callable[[int], float]) -> Costs:
+def _between_whole_orders(divergence_at: Callable[[int], float]) -> RdpCurve:
     """From a bound at whole orders one at ``ORDERS``: (α - 1) D_α, which is convex, lies below the chord.
 
     It is 0 at α = 1.

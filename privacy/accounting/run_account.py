@@ -6,12 +6,12 @@ import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 
-from ..events import Event, fields, from_fields
-from .accountant import price
+from ..events import Event, event_from_dict, event_to_dict
+from .accountant import compute_privacy_loss
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Account:
+class RunAccount:
     """What a run's models tell of any one site's part in them, up to a round.
 
     Attributes:
@@ -40,29 +40,29 @@ class Account:
             f"{self.adjacency} one site's updates; {self.sampling}"
         )
 
-    def written(self) -> str:
+    def to_json(self) -> str:
         """As JSON."""
-        return json.dumps(asdict(self) | {"events": [fields(event) for event in self.events]})
+        return json.dumps(asdict(self) | {"events": [event_to_dict(event) for event in self.events]})
 
 
-def read_account(text: str) -> Account:
+def read_account(text: str) -> RunAccount:
     """What ``Account.written`` wrote.
 
     Raises:
         Corrupt: it has an event of a newer foedus.
     """
     found = json.loads(text)
-    return Account(**(found | {"events": tuple(from_fields(event) for event in found["events"])}))
+    return RunAccount(**(found | {"events": tuple(event_from_dict(event) for event in found["events"])}))
 
 
-def account_after(before: Iterable[Account], events: tuple[Event, ...], delta: float) -> Account:
+def compose_round(before: Iterable[RunAccount], events: tuple[Event, ...], delta: float) -> RunAccount:
     """The account with the events of one more round in it.
 
     Raises:
         ConfigError: as ``price``.
     """
-    found = price((*(event for account in before for event in account.events), *events), delta)
-    return Account(
+    found = compute_privacy_loss((*(event for account in before for event in account.events), *events), delta)
+    return RunAccount(
         events=events,
         epsilon=found.epsilon,
         delta=delta,
@@ -72,6 +72,6 @@ def account_after(before: Iterable[Account], events: tuple[Event, ...], delta: f
     )
 
 
-def within_budget(account: Account, target_epsilon: float, rounds_left: int) -> Account:
+def attach_budget(account: RunAccount, target_epsilon: float, rounds_left: int) -> RunAccount:
     """The account with what is left of its budget."""
     return replace(account, target_epsilon=target_epsilon, rounds_left=rounds_left)

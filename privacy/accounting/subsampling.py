@@ -21,7 +21,7 @@ Floats = npt.NDArray[np.float64]
 LOG_TWO_PI = math.log(2 * math.pi)
 
 
-def log_sum(log_K: Floats) -> float:
+def log_sum_exp(log_K: Floats) -> float:
     """ln Σ e^x."""
     most = float(np.max(log_K))
     return most if math.isinf(most) else most + math.log(float(np.sum(np.exp(log_K - most))))
@@ -42,10 +42,10 @@ def log_gaussian_mean(deviation: float, power: float, log_base: Callable[[Floats
     step = min(deviation, deviation**2) / 4
     x_X = np.arange(-20 * deviation, power + 20 * deviation, step)
     log_density_X = -0.5 * (x_X / deviation) ** 2 - math.log(deviation) - 0.5 * LOG_TWO_PI
-    return log_sum(power * log_base(x_X) + log_density_X) + math.log(step)
+    return log_sum_exp(power * log_base(x_X) + log_density_X) + math.log(step)
 
 
-HARDLY_ANY_NOISE = 0.05  # below, the integral needs more points than memory holds, and nothing is private anyway
+MIN_INTEGRABLE_NOISE = 0.05  # below, the integral needs more points than memory holds, and nothing is private anyway
 
 
 @lru_cache(maxsize=256)
@@ -58,7 +58,7 @@ def sampled_divergence(
     there is hardly any noise, as if it were always drawn, which is no less.
     """
     z, q = noise_multiplier, sampling_probability
-    if q == 1 or z < HARDLY_ANY_NOISE:
+    if q == 1 or z < MIN_INTEGRABLE_NOISE:
         return tuple(order / (2 * z * z) for order in orders)
 
     def log_ratio(x_X: Floats) -> Floats:
@@ -74,10 +74,10 @@ def _log_moment(z: float, q: float, order: int) -> float:
     """ln Σ_k C(α, k) (1 - q)^(α - k) q^k e^(k(k - 1)/2z²)."""
     k_K = np.arange(order + 1, dtype=np.float64)
     log_drawn_K = (order - k_K) * math.log1p(-q) + k_K * math.log(q)
-    return log_sum(log_binomials(order) + log_drawn_K + k_K * (k_K - 1) / (2 * z * z))
+    return log_sum_exp(log_binomials(order) + log_drawn_K + k_K * (k_K - 1) / (2 * z * z))
 
 
-MOST_MOMENTS = 256  # above, only the bound that needs none
+MAX_MOMENTS = 256  # above, only the bound that needs none
 
 
 def fixed_size_divergence(noise_multiplier: float, rate: float, order: int) -> float:
@@ -91,11 +91,11 @@ def fixed_size_divergence(noise_multiplier: float, rate: float, order: int) -> f
         return order / (2 * z * z)
     j_K = np.arange(2, order + 1)
     log_term_K = math.log(2) + j_K * (j_K - 1.0) / (2 * z * z)
-    if order <= MOST_MOMENTS:
+    if order <= MAX_MOMENTS:
         log_chi_K = np.array([0.5 * (_log_chi(z, j // 2 * 2) + _log_chi(z, (j + 1) // 2 * 2)) for j in j_K.tolist()])
         log_term_K = np.minimum(log_term_K, math.log(4) + log_chi_K)
     log_summand_K = log_binomials(order)[2:] + j_K * math.log(rate) + log_term_K
-    return log_sum(np.append(log_summand_K, 0.0)) / (order - 1)
+    return log_sum_exp(np.append(log_summand_K, 0.0)) / (order - 1)
 
 
 @lru_cache(maxsize=1024)

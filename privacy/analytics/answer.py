@@ -98,11 +98,11 @@ def estimate(
     return Estimate(label, middle, low, high)
 
 
-def too_few(num_records: float, withhold_below: int) -> bool:
+def is_small_count(num_records: float, withhold_below: int) -> bool:
     """Whether there are records, but fewer than may be shown. That there are none is no secret of anybody."""
     return 0 < num_records < withhold_below
 
 
-def withheld(label: str) -> Estimate:
+def suppress_estimate(label: str) -> Estimate:
     """A number that rests on too few records to be shown."""
     return Estimate(label, None, None, None)

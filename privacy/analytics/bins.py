@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from .answer import TWO_SIDED_95_PERCENT, Estimate, Integers, estimate, too_few, withheld
+from .answer import TWO_SIDED_95_PERCENT, Estimate, Integers, estimate, is_small_count, suppress_estimate
 from .cells import match_categories
 from .query import Histogram, Top
 
@@ -58,12 +58,12 @@ def decode(question: Histogram | Top, counters_K: Integers, deviation: float, wi
     if isinstance(question, Top):
         order = [place for place in order if place < len(question.categories)][: question.k]
     shown = [place for place in order if counters_K[place] >= max(withhold_below, 1)]
-    while shown and too_few(num_records(counters_K) - num_records(counters_K[shown]), withhold_below):
+    while shown and is_small_count(num_records(counters_K) - num_records(counters_K[shown]), withhold_below):
         shown.pop()
 
     def bin_of(place: int) -> Estimate:
         if place in hidden:
-            return withheld(names[place])
+            return suppress_estimate(names[place])
         return estimate(names[place], float(counters_K[place]), deviation=deviation, least=0.0)
 
     if isinstance(question, Top):
@@ -83,6 +83,8 @@ def decode_unmatched(
     """
     count = float(counters_K[-1])
     rest = num_records(counters_K) - count - sum(one.value or 0.0 for one in shown)
-    if count > TWO_SIDED_95_PERCENT * deviation and (too_few(count, withhold_below) or too_few(rest, withhold_below)):
-        return withheld(OTHER)
+    if count > TWO_SIDED_95_PERCENT * deviation and (
+        is_small_count(count, withhold_below) or is_small_count(rest, withhold_below)
+    ):
+        return suppress_estimate(OTHER)
     return estimate(OTHER, count, deviation=deviation, least=0.0)

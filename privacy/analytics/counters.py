@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from ...errors import ConfigError, InvalidUpdate
 from . import bins, moments, tree
-from .answer import Answer, Integers, too_few
+from .answer import Answer, Integers, is_small_count
 from .cells import Values, find_column, find_present, normalise, parse_numbers, to_array
 from .query import Count, Histogram, Mean, Part, Quantile, Query, Question, Sum, Top, Variance
 
@@ -103,7 +103,7 @@ def _decoded(query: Query, part: Part, counters_K: Integers, deviation: float) -
         case _:
             assert_never(question)
     num = _num_records(question, own_K)
-    shown = None if too_few(num, least) else max(num, 0.0)
+    shown = None if is_small_count(num, least) else max(num, 0.0)
     unmatched = bins.decode_unmatched(own_K, estimates, deviation, least) if isinstance(question, Top) else None
     return Answer(question.kind, question.column, tuple(estimates), shown, unmatched)
 

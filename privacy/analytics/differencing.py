@@ -13,7 +13,7 @@ from fractions import Fraction
 Cohort = frozenset[bytes]
 
 
-def differencing_fault(cohort: Cohort, answered: Collection[Cohort], fewest: int = 3) -> str:
+def find_differencing_risk(cohort: Cohort, answered: Collection[Cohort], fewest: int = 3) -> str:
     """Why a sum over ``cohort`` must not be opened after sums over ``answered``; "" if it may.
 
     No two may differ by fewer than ``fewest`` sites (those of either that are not in the other), and no combination
@@ -33,12 +33,12 @@ def differencing_fault(cohort: Cohort, answered: Collection[Cohort], fewest: int
                 f"the {len(cohort)} sites differ by {count} from {len(before)} that were answered before, expected at "
                 f"least {fewest}: the difference of the answers would be theirs"
             )
-    if isolates([*answered, cohort]):
+    if can_isolate_sites([*answered, cohort]):
         return f"together with {len(answered)} answers before, one over these {len(cohort)} sites tells of one or two"
     return ""
 
 
-def isolates(cohorts: Collection[Cohort]) -> bool:
+def can_isolate_sites(cohorts: Collection[Cohort]) -> bool:
     """Whether some combination of the sums over these cohorts is one of fewer than three sites.
 
     Sites that were always asked together count as one, with a size. A vector is a combination of the rows of a matrix

@@ -13,7 +13,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from .answer import Estimate, Integers, estimate, too_few, withheld
+from .answer import Estimate, Integers, estimate, is_small_count, suppress_estimate
 from .query import Count, Mean, Sum, Variance
 
 
@@ -47,12 +47,12 @@ def decode(
         deviation: standard deviation of the noise in each counter, in steps.
     """
     num = num_records(question, counters_K)
-    if too_few(num, withhold_below):
-        return [withheld(question.kind)]
+    if is_small_count(num, withhold_below):
+        return [suppress_estimate(question.kind)]
     if isinstance(question, Count):
         return [estimate("count", num, deviation=deviation, least=0.0)]
     if counters_K[0] <= 2 * deviation:  # the deviation of the first counter, which counts the records
-        return [withheld(question.kind)]
+        return [suppress_estimate(question.kind)]
     return [_decoded(question, counters_K, num, deviation)]
 
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ...errors import SiteVeto
-from .query import KINDS, Quantile, Query, Question, shape_of
+from .query import KINDS, Quantile, Query, Question, compute_shape
 
-LEAST_NOISE = 1.0  # with less, what is asked of exact answers would be got around
+MIN_QUERY_NOISE = 1.0  # with less, what is asked of exact answers would be got around
 _COUNTER_LIMIT = re.compile(r"without noise there are \d+ counters of .*, this site expects at most (\d{1,9})$")
 
 
@@ -54,8 +54,8 @@ class QueryPolicy:
                 "raise it under [noise]",
             ),
             (
-                query.noise is None or z >= LEAST_NOISE,
-                f"the noise multiplier {z:g} hides nobody, this site expects at least {LEAST_NOISE:g}, or none",
+                query.noise is None or z >= MIN_QUERY_NOISE,
+                f"the noise multiplier {z:g} hides nobody, this site expects at least {MIN_QUERY_NOISE:g}, or none",
                 "raise it, or leave [noise] out and ask for an exact answer",
             ),
             (
@@ -69,7 +69,7 @@ class QueryPolicy:
                 raise SiteVeto(f"query {query.name!r}: {reason}", hint=mend)
 
     def _of_question(self, question: Question, noisy: bool) -> tuple[tuple[bool, str, str], ...]:
-        num_counters = shape_of(question).num_counters
+        num_counters = compute_shape(question).num_counters
         return (
             (
                 self.columns is None or question.column in self.columns,

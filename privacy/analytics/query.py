@@ -13,7 +13,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from ...core.configuration import Settings
 from ..mechanisms.discrete import MAX_DEVIATION
-from ..secagg.planning.session import HONEST_BESIDE_COLLUDERS
+from ..secagg.planning.session import MIN_HONEST
 
 MAX_COUNTERS = 1 << 17  # of 64 bits: a mebibyte, which is what one message holds
 MAX_QUESTIONS = 1000
@@ -281,7 +281,7 @@ class Query(Settings):
         if self.noise:
             # With stretching, a record adds at most `largest` to each counter that it touches.
             norm = self.records_per_person * math.sqrt(sum(map(_count_touched, self.questions)))
-            deviation = MAX_DEVIATION * math.sqrt(HONEST_BESIDE_COLLUDERS)  # so many sites at least share the noise
+            deviation = MAX_DEVIATION * math.sqrt(MIN_HONEST)  # so many sites at least share the noise
             largest = int(min(largest, deviation / (self.noise.multiplier * norm) * (1 - 1e-9)))
             linear = min(largest, MAX_NOISY_STEPS)
         self.__dict__["questions"] = tuple(
@@ -294,7 +294,7 @@ class Query(Settings):
     @property
     def parts(self) -> tuple[Part, ...]:
         """The questions with their counters, in order."""
-        shapes = [shape_of(question) for question in self.questions]
+        shapes = [compute_shape(question) for question in self.questions]
         largest, stop, parts = max(shape.largest for shape in shapes), 0, []
         for question, shape in zip(self.questions, shapes, strict=True):
             start, stop = stop, stop + shape.num_counters
@@ -304,7 +304,7 @@ class Query(Settings):
     @property
     def shape(self) -> Shape:
         """What one record can add, if it answers every question."""
-        parts = [(shape_of(part.question), part.stretch) for part in self.parts]
+        parts = [(compute_shape(part.question), part.stretch) for part in self.parts]
         return Shape(
             num_counters=sum(shape.num_counters for shape, _ in parts),
             largest=max(shape.largest * stretch for shape, stretch in parts),
@@ -338,7 +338,7 @@ class Query(Settings):
         return hashlib.sha256(b"fl-sa/v1/query" + self.model_dump_json().encode()).digest()
 
 
-def shape_of(question: Question) -> Shape:
+def compute_shape(question: Question) -> Shape:
     """What one record can add to a question's counters."""
     match question:
         case Count():
@@ -360,7 +360,7 @@ def _count_touched(question: Question) -> int:
     """Return how many counters one record adds to."""
     if isinstance(question, Quantile):
         return question.height + 1
-    return shape_of(question).num_counters if isinstance(question, _Numbers) else 1
+    return compute_shape(question).num_counters if isinstance(question, _Numbers) else 1
 
 
 def _num_estimates(question: Question) -> int:

@@ -9,17 +9,17 @@ from typing import Any
 from ..accounting.renyi import epsilon
 from ..evaluation import LAYOUT_DIGEST
 from ..events import Event
-from ..secagg.abort import AbortCode, Refusal, abort
-from ..secagg.client.dp_events import released
-from ..secagg.client.member import Local
+from ..secagg.abort import AbortCode, Rejection, abort
+from ..secagg.client.dp_events import make_sum_event
+from ..secagg.client.member import LocalContext
 from ..secagg.client.state import SiteState, Stage, Step
 from ..secagg.crypto.prg import Ring
-from ..secagg.parameters.descriptor import WHOLE_NUMBERS, Mode, Noise, SessionDescriptor
+from ..secagg.parameters.descriptor import INTEGER_SUM, Mode, Noise, SessionDescriptor
 from ..secagg.parameters.noise import site_variance
-from ..secagg.server.unmasking import SecureSum
+from ..secagg.server.unmasking import UnmaskedSum
 from .answer import Answers
 from .counters import decode
-from .differencing import Cohort, differencing_fault
+from .differencing import Cohort, find_differencing_risk
 from .query import Query
 
 DELTA = 1e-6  # with which an answer's ε is stated
@@ -43,16 +43,16 @@ def session_fields(query: Query) -> dict[str, Any]:
         "clip_norm": float(query.most_per_site),
         "scale": 1.0,
         "weighted": False,
-        "rule": WHOLE_NUMBERS,
+        "rule": INTEGER_SUM,
         "noise": _KINDS[query.noise.kind] if query.noise else Noise.NONE,
         "noise_multiplier": z,
     }
 
 
-def local(query: Query) -> Local:
+def describe_local_query(query: Query) -> LocalContext:
     """What a site that was given a query knows of its session by itself."""
     digest = query.digest
-    return Local(
+    return LocalContext(
         num_coordinates=query.shape.num_counters, layout_digest=digest, model_digest=digest, config_digest=digest
     )
 
@@ -72,25 +72,25 @@ def require_session(query: Query, session: SessionDescriptor) -> None:
         raise abort(AbortCode.POLICY, reason)
 
 
-def cost(query: Query, session: SessionDescriptor) -> Event:
+def build_query_event(query: Query, session: SessionDescriptor) -> Event:
     """What opening the sum is to each person, whose records at a site might not be there.
 
     Whoever is at two sites, is counted twice.
     """
-    return released(session, l2=query.l2_sensitivity, l1=query.l1_sensitivity)
+    return make_sum_event(session, l2=query.l2_sensitivity, l1=query.l1_sensitivity)
 
 
-def answers(query: Query, session: SessionDescriptor, opened: SecureSum) -> Answers:
+def decode_answers(query: Query, session: SessionDescriptor, opened: UnmaskedSum) -> Answers:
     """What the sum says, and what having said it is to each person."""
     num_sites = len(opened.survivors)
     if query.noise is None:
         return Answers(decode(query, opened.sum_D), num_sites)
     deviation = math.sqrt(site_variance(session) * num_sites)
     found = decode(query, opened.sum_D, deviation=deviation)
-    return Answers(found, num_sites, epsilon([cost(query, session)], DELTA), DELTA)
+    return Answers(found, num_sites, epsilon([build_query_event(query, session)], DELTA), DELTA)
 
 
-def guarded(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:
+def guard_against_differencing(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:
     """A site's step, unless it acknowledges a sum that must not follow those answered: then the end of its session.
 
     Pass every step of ``secagg.site.receive`` through it before the state is stored. Whose sum it is, a site learns
@@ -99,14 +99,14 @@ def guarded(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:
     state = step.state
     if state.stage is not Stage.ACKED or not _is_exact_query(state.descriptor):
         return step
-    fault = differencing_fault(frozenset(state.survivors), answered, fewest)
+    fault = find_differencing_risk(frozenset(state.survivors), answered, fewest)
     if not fault:
         return step
-    refusal = Refusal(AbortCode.POLICY, fault)
-    return Step(state.ended(refusal), refusal=refusal)
+    refusal = Rejection(AbortCode.POLICY, fault)
+    return Step(state.to_aborted(refusal), refusal=refusal)
 
 
-def may_be_answered(state: SiteState) -> Cohort | None:
+def find_exposed_cohort(state: SiteState) -> Cohort | None:
     """The cohort to remember with this state, once it has acknowledged a sum without noise: it may be opened."""
     exact = _is_exact_query(state.descriptor)
     return frozenset(state.survivors) if exact and state.stage in (Stage.ACKED, Stage.REVEALED) else None

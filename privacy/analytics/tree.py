@@ -12,7 +12,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from .answer import TWO_SIDED_95_PERCENT, Estimate, Integers, withheld
+from .answer import TWO_SIDED_95_PERCENT, Estimate, Integers, suppress_estimate
 from .query import Quantile
 
 
@@ -47,7 +47,7 @@ def decode(question: Quantile, counters_K: Integers, deviation: float, withhold_
     for share in question.at:
         label = f"quantile {share:g}"
         if min(share, 1 - share) * num < max(withhold_below, 1):
-            found.append(withheld(label))
+            found.append(suppress_estimate(label))
             continue
         rank = round(share * num, 6)  # 0.07 * 100 is slightly above 7 in floating point
         first, leaf, last = (_leaf(question.height, counters_K, rank + off) for off in (-reach, 0.0, reach))

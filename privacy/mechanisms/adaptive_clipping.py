@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 from ...errors import ConfigError
-from ...plan import LEAST_CLIP_NORM, MOST_CLIP_NORM
+from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM
 
 COUNT_NOISE = 1 / 20  # of how many are expected in a sum: the standard deviation of a count's noise (section 3)
 
@@ -36,10 +36,10 @@ def count_deviation(expected: float) -> float:
     return COUNT_NOISE * expected
 
 
-def moved(clip_norm: float, within: float, quantile: float, learning_rate: float) -> float:
+def adapt_clip_norm(clip_norm: float, within: float, quantile: float, learning_rate: float) -> float:
     """The next clip norm, where a noised fraction ``within`` of the norms was no longer than this one (eq. 2).
 
     It rises while fewer than ``quantile`` are within it, and falls while more are, but never past what a plan may say.
     """
     moved = math.log(clip_norm) - learning_rate * (within - quantile)
-    return math.exp(min(max(moved, math.log(LEAST_CLIP_NORM)), math.log(MOST_CLIP_NORM)))
+    return math.exp(min(max(moved, math.log(MIN_CLIP_NORM)), math.log(MAX_CLIP_NORM)))

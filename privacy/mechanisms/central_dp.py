@@ -12,14 +12,14 @@ from ...errors import ConfigError
 from ...layout import Layout
 from ...plan import Plan, SitePrivacy
 from ..accounting.accountant import epsilon
-from ..accounting.calibration import noise_multiplier_for, rounds_left
-from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian, repeated
+from ..accounting.calibration import find_noise_multiplier, rounds_left
+from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian, self_compose
 from .adaptive_clipping import sum_multiplier
 from .gaussian import deviation
-from .tree import nodes_through, noise_in, sensitivity
+from .tree import noise_increment, prefix_nodes, sensitivity
 
 
-def with_noise(plan: Plan) -> Plan:
+def calibrate_plan(plan: Plan) -> Plan:
     """The plan, with the noise multiplier that its target needs where it names none. Seconds if sites are sampled.
 
     Raises:
@@ -32,25 +32,26 @@ def with_noise(plan: Plan) -> Plan:
     target, delta = privacy.target_epsilon, privacy.delta
     if privacy.noise_multiplier is None and target is not None:
         if privacy.mechanism == "tree":
-            noise = _sensitivity(privacy, plan.rounds) * noise_multiplier_for(target, delta, 1.0, 1)
+            noise = _sensitivity(privacy, plan.rounds) * find_noise_multiplier(target, delta, 1.0, 1)
         else:
-            noise = noise_multiplier_for(target, delta, sampling_probability(plan), plan.rounds)
+            noise = find_noise_multiplier(target, delta, sampling_probability(plan), plan.rounds)
         privacy = privacy.model_copy(update={"noise_multiplier": noise})
         plan = plan.model_copy(update={"privacy": privacy})
     if privacy.clipping == "adaptive":
-        sum_multiplier(noise_of(privacy), expected_sites(plan))
+        sum_multiplier(get_noise_multiplier(privacy), expected_sites(plan))
     if target is not None and rounds_within_budget(plan) == 0:
-        spent = epsilon(events_of_round(plan, 1), delta)
+        spent = epsilon(build_round_events(plan, 1), delta)
         what = "the run" if privacy.mechanism == "tree" else "one round"
         raise ConfigError(
-            f"privacy.target_epsilon is {target:g}, and {what} with noise_multiplier {noise_of(privacy):g} costs "
+            f"privacy.target_epsilon is {target:g}, and {what} "
+            f"with noise_multiplier {get_noise_multiplier(privacy):g} costs "
             f"{spent:.4g}",
             hint="leave noise_multiplier out: the server takes as much noise as all rounds need",
         )
     return plan
 
 
-def noise_of(privacy: SitePrivacy) -> float:
+def get_noise_multiplier(privacy: SitePrivacy) -> float:
     """The noise multiplier of a plan that was submitted."""
     if privacy.noise_multiplier is None:
         raise ConfigError("the plan's noise was never worked out from its target_epsilon")
@@ -76,7 +77,7 @@ def deviation_of_mean(plan: Plan, clip_norm: float, num_coordinates: int) -> flo
     """The standard deviation of the noise in each coordinate of a sum over ``expected_sites``."""
     privacy, expected = plan.site_privacy, expected_sites(plan)
     assert privacy is not None  # noqa: S101  (who asks has seen to it)
-    noise_multiplier = noise_of(privacy)
+    noise_multiplier = get_noise_multiplier(privacy)
     if privacy.clipping == "adaptive":
         noise_multiplier = sum_multiplier(noise_multiplier, expected)
     return deviation(noise_multiplier, clip_norm / expected, num_coordinates)
@@ -84,15 +85,15 @@ def deviation_of_mean(plan: Plan, clip_norm: float, num_coordinates: int) -> flo
 
 def noise_in_round(privacy: SitePrivacy, round: int) -> Mapping[int, int]:
     """Which rounds' noise is in this one's sum: 1 is added, -1 taken away."""
-    return noise_in(round) if privacy.mechanism == "tree" else {round: 1}
+    return noise_increment(round) if privacy.mechanism == "tree" else {round: 1}
 
 
 def noise_needed_after(privacy: SitePrivacy, round: int) -> frozenset[int]:
     """The rounds whose noise is needed again in a later one."""
-    return nodes_through(round) if privacy.mechanism == "tree" else frozenset()
+    return prefix_nodes(round) if privacy.mechanism == "tree" else frozenset()
 
 
-def rest_between(plan: Plan) -> int:
+def count_rest_rounds(plan: Plan) -> int:
     """In how many rounds after one that it was in a site is in none."""
     privacy = plan.site_privacy
     if privacy is None or privacy.mechanism != "tree":
@@ -100,12 +101,12 @@ def rest_between(plan: Plan) -> int:
     return (privacy.separation or plan.rounds) - 1
 
 
-def events_of_round(plan: Plan, round: int) -> tuple[Event, ...]:
+def build_round_events(plan: Plan, round: int) -> tuple[Event, ...]:
     """What a round adds to the account: a tree's first round all that the run will have cost, its others nothing."""
     privacy = plan.site_privacy
     if privacy is None:
         return ()
-    noise = noise_of(privacy)
+    noise = get_noise_multiplier(privacy)
     if privacy.mechanism == "tree":
         whole = MatrixGaussian(noise_multiplier=noise, sensitivity=_sensitivity(privacy, plan.rounds))
         return (whole,) if round == 1 else ()
@@ -120,10 +121,10 @@ def rounds_within_budget(plan: Plan) -> int:
     if privacy is None or privacy.target_epsilon is None:
         return plan.rounds
     target, delta = privacy.target_epsilon, privacy.delta
-    (event,) = events_of_round(plan, 1)
+    (event,) = build_round_events(plan, 1)
     if privacy.mechanism == "tree":
         return plan.rounds if epsilon((event,), delta) <= target else 0
-    if epsilon((repeated(event, plan.rounds),), delta) <= target:
+    if epsilon((self_compose(event, plan.rounds),), delta) <= target:
         return plan.rounds
     return _rounds_within(event, target, delta)
 
@@ -137,7 +138,7 @@ def _sensitivity(privacy: SitePrivacy, rounds: int) -> float:
     return sensitivity(rounds, min(rounds, privacy.separation or rounds))
 
 
-def require_site_privacy(plan: Plan) -> None:
+def validate_central_dp(plan: Plan) -> None:
     """Refuse a plan under which one site's part in a sum is not bounded, or its noise not what was promised.
 
     Raises:
@@ -207,7 +208,7 @@ def _under_protection(plan: Plan, privacy: SitePrivacy) -> tuple[tuple[bool, str
     )
 
 
-def require_model_for_site_privacy(plan: Plan, layout: Layout) -> None:
+def validate_central_dp_model(plan: Plan, layout: Layout) -> None:
     """Refuse a model of which something would be released without noise.
 
     Raises:

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...plan import SitePrivacy
-from .adaptive_clipping import count_deviation, moved
+from .adaptive_clipping import adapt_clip_norm, count_deviation
 from .gaussian import Doubles, add_noise, from_grid, to_grid
 
 UPDATE, COUNT = "update", "updates within the bound"  # each has a stream of noise of its own
@@ -58,4 +58,4 @@ def next_clip_norm(privacy: SitePrivacy, norms_N: Doubles, clip_norm: float, exp
     add_noise(count, secret, COUNT)
     from_grid(count, spread)
     within = 0.5 + float(count[0]) / expected
-    return moved(clip_norm, within, privacy.quantile, privacy.clip_learning_rate)
+    return adapt_clip_norm(clip_norm, within, privacy.quantile, privacy.clip_learning_rate)

@@ -12,7 +12,7 @@ import math
 from collections.abc import Mapping
 
 
-def noise_in(round: int) -> Mapping[int, int]:
+def noise_increment(round: int) -> Mapping[int, int]:
     """Whose nodes' noise is in what is combined in a round, by the node's last round: 1 is added, -1 taken away.
 
     Its own node comes, and takes the place of those that it covers.
@@ -20,7 +20,7 @@ def noise_in(round: int) -> Mapping[int, int]:
     return {round: 1} | {round - (1 << level): -1 for level in range(_level(round))}
 
 
-def nodes_through(round: int) -> frozenset[int]:
+def prefix_nodes(round: int) -> frozenset[int]:
     """The nodes that make up all rounds through this one, by their last rounds: a later round may take them away."""
     found = set()
     while round:

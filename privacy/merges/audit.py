@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from ..secagg.crypto.signing import site_id
-from .entries import Adopted, Entry, Handed, Input, Merged, Receipt, Seal
+from .entries import AdoptAction, Entry, MergeAction, MergeInput, Receipt, Seal, SendAction
 from .ledger import Finding, Ledger
 
 
@@ -32,12 +32,12 @@ class Evidence:
 
     def receipts(self) -> Iterator[tuple[str, Receipt]]:
         """What sites have countersigned."""
-        return ((site, entry.deed.receipt) for site, entry in self.entries() if isinstance(entry.deed, Adopted))
+        return ((site, entry.deed.receipt) for site, entry in self.entries() if isinstance(entry.deed, AdoptAction))
 
-    def merges(self) -> Iterator[tuple[str, Merged, tuple[Input, ...]]]:
+    def merges(self) -> Iterator[tuple[str, MergeAction, tuple[MergeInput, ...]]]:
         """Merges and what is known of their inputs, by who merged: as he says, and as he has told others."""
         for site, entry in self.entries():
-            if isinstance(entry.deed, Merged):
+            if isinstance(entry.deed, MergeAction):
                 yield site, entry.deed, entry.inputs
         yield from ((receipt.seal.site, receipt.merged, (receipt.input,)) for _, receipt in self.receipts())
 
@@ -47,14 +47,14 @@ class Evidence:
         yield from ((holder, receipt.seal) for holder, receipt in self.receipts())
         yield from (("the server", seal) for seal in self.told)
 
-    def vouched(self, site: str) -> int:
+    def count_witnessed(self, site: str) -> int:
         """How many entries of a ledger can no longer be changed, since others hold a seal of them or of a later one."""
         entries = self.ledgers[site].entries if site in self.ledgers else ()
         held = (seal for _, seal in self.seals() if seal.site == site and seal.number <= len(entries))
-        return max((seal.number for seal in held if same(seal, entries[seal.number - 1].seal)), default=0)
+        return max((seal.number for seal in held if is_same_entry(seal, entries[seal.number - 1].seal)), default=0)
 
 
-def same(seal: Seal, other: Seal) -> bool:
+def is_same_entry(seal: Seal, other: Seal) -> bool:
     """Whether two seals are of the same entry, however they were signed."""
     return replace(seal, signature="") == replace(other, signature="")
 
@@ -73,7 +73,7 @@ def audit(
     believed: dict[str, Ledger] = {}
     for ledger in sorted(ledgers, key=lambda ledger: -len(ledger.entries)):
         longest = believed.get(ledger.site, ledger)
-        if fault := ledger.fault():
+        if fault := ledger.find_fault():
             found.append(fault)
         elif ledger.hashes != longest.hashes[: len(ledger.hashes)]:
             found.append(Finding("two-histories", ledger.site, f"{ledger.site} has shown two different ledgers"))
@@ -81,12 +81,18 @@ def audit(
             believed[ledger.site] = longest
     runs = {ledger.run for ledger in believed.values()}
     evidence = Evidence(believed, tuple(seal for seal in told if seal.genuine and (seal.federation, seal.run) in runs))
-    for check in (histories, partial(keys, key_ids=key_ids), swapped, not_countersigned, two_results):
+    for check in (
+        check_histories,
+        partial(check_keys, key_ids=key_ids),
+        check_inputs,
+        check_countersignatures,
+        check_results,
+    ):
         found += check(evidence)
     return evidence, tuple(found)
 
 
-def histories(evidence: Evidence) -> Iterator[Finding]:
+def check_histories(evidence: Evidence) -> Iterator[Finding]:
     """Seals that do not fit the ledger they are of, or one another; the first of each site."""
     seen: dict[tuple[str, str, int], tuple[str, Seal]] = {}
     found: dict[str, Finding] = {}
@@ -95,19 +101,19 @@ def histories(evidence: Evidence) -> Iterator[Finding]:
         other, first = seen.setdefault((site, seal.key, number), (holder, seal))
         ledger = evidence.ledgers.get(site)
         if ledger is None or ledger.entries[0].seal.key != seal.key:
-            if not same(seal, first):
+            if not is_same_entry(seal, first):
                 text = f"{other} and {holder} hold different seals of {site}'s entry {number}: it keeps two ledgers"
                 found.setdefault(site, Finding("two-histories", site, text))
         elif number > len(ledger.entries):
             text = f"{site}'s ledger ends with entry {len(ledger.entries)}, and {holder} holds a seal of entry {number}"
             found.setdefault(site, Finding("cut-off", site, f"{text}: the end is missing"))
-        elif not same(seal, ledger.entries[number - 1].seal):
+        elif not is_same_entry(seal, ledger.entries[number - 1].seal):
             text = f"entry {number} of {site}'s ledger is not the one of which {holder} holds a seal: it was rewritten"
             found.setdefault(site, Finding("rewritten", site, text))
     yield from found.values()
 
 
-def keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterator[Finding]:
+def check_keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterator[Finding]:
     """Sites that sign with several keys, or with one that the roster does not list for them."""
     used = defaultdict(set)
     for seal in (*(entry.seal for _, entry in evidence.entries()), *(seal for _, seal in evidence.seals())):
@@ -122,11 +128,11 @@ def keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterator[Find
             yield Finding("wrong-key", site, text)
 
 
-def swapped(evidence: Evidence) -> Iterator[Finding]:
+def check_inputs(evidence: Evidence) -> Iterator[Finding]:
     """Models in merges that are not those that their sites have handed over."""
     handed = defaultdict(set)
     for site, entry in evidence.entries():
-        if isinstance(entry.deed, Handed):
+        if isinstance(entry.deed, SendAction):
             for receiver, digest in entry.deed.parcels:
                 handed[site, receiver, entry.deed.round, entry.deed.attempt].add(digest)
     inputs = dict.fromkeys(
@@ -139,14 +145,14 @@ def swapped(evidence: Evidence) -> Iterator[Finding]:
             yield Finding("swapped", merger, f"in round {round} {merger} merged {what} handed over")
 
 
-def not_countersigned(evidence: Evidence) -> Iterator[Finding]:
+def check_countersignatures(evidence: Evidence) -> Iterator[Finding]:
     """Sites that have handed their model to a leader, and neither adopted the result nor gone on to another leader."""
     signed = {(site, receipt.seal) for site, receipt in evidence.receipts()}
     attempts: dict[tuple[str, int], int] = {}
     for site, entry in evidence.entries():
         attempts[site, entry.deed.round] = entry.deed.attempt  # they only grow
     for leader, entry in evidence.entries():
-        if not isinstance(entry.deed, Merged) or entry.deed.kind != "leader":
+        if not isinstance(entry.deed, MergeAction) or entry.deed.kind != "leader":
             continue
         round, attempt = entry.deed.round, entry.deed.attempt
         for site in (one.site for one in entry.inputs if one.site in evidence.ledgers and one.site != leader):
@@ -155,7 +161,7 @@ def not_countersigned(evidence: Evidence) -> Iterator[Finding]:
                 yield Finding("not-countersigned", site, f"{text}: it was gone, or got something else")
 
 
-def two_results(evidence: Evidence) -> Iterator[Finding]:
+def check_results(evidence: Evidence) -> Iterator[Finding]:
     """Merges for all, of which not all have the same model."""
     results: dict[tuple[int, int], str] = {}
     for leader, merged, _ in evidence.merges():

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from pydantic import Field, TypeAdapter, ValidationError
 
 from ...errors import Corrupt
-from .merkle import proof, proven, root
+from .merkle import proof, root, root_from_proof
 
 Sha256: TypeAlias = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
@@ -53,7 +53,7 @@ class Seal:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Input:
+class MergeInput:
     """A model that went into a merge: whose, the SHA-256 of the file that was sent, and what it weighed."""
 
     site: str
@@ -62,7 +62,7 @@ class Input:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Handed:
+class SendAction:
     """The site hands over its model, or what it makes of it for each: ``parcels`` are (receiver, SHA-256)."""
 
     round: int
@@ -72,7 +72,7 @@ class Handed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Merged:
+class MergeAction:
     """The site has made a model of its own and others'.
 
     Attributes:
@@ -104,8 +104,8 @@ class Receipt:
     """
 
     seal: Seal
-    merged: Merged
-    input: Input
+    merged: MergeAction
+    input: MergeInput
     place: int
     beside: tuple[Sha256, ...]
 
@@ -113,16 +113,16 @@ class Receipt:
     def genuine(self) -> bool:
         """Whether it proves what it says."""
         hashes = [bytes.fromhex(digest) for digest in self.beside]
-        found = proven(canonical(self.input), self.place, self.merged.num_inputs, hashes)
+        found = root_from_proof(to_canonical_json(self.input), self.place, self.merged.num_inputs, hashes)
         return (
             found == bytes.fromhex(self.merged.inputs_root)
-            and self.seal.deed_sha256 == sha256(self.merged)
+            and self.seal.deed_sha256 == hash_action(self.merged)
             and self.seal.genuine
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Adopted:
+class AdoptAction:
     """The site has taken over what another made of its model and others': its countersignature."""
 
     receipt: Receipt
@@ -139,7 +139,7 @@ class Adopted:
         return self.receipt.merged.attempt
 
 
-Deed: TypeAlias = Annotated[Handed | Merged | Adopted, Field(discriminator="deed")]
+LedgerAction: TypeAlias = Annotated[SendAction | MergeAction | AdoptAction, Field(discriminator="deed")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,13 +153,13 @@ class Entry:
     """
 
     seal: Seal
-    deed: Deed
-    inputs: tuple[Input, ...] = ()
+    deed: LedgerAction
+    inputs: tuple[MergeInput, ...] = ()
     heads: tuple[Seal, ...] = ()
 
     def receipt(self, site: str) -> Receipt:
         """For a site whose model is among the inputs of this merge."""
-        assert isinstance(self.deed, Merged)  # noqa: S101  (nothing else has inputs)
+        assert isinstance(self.deed, MergeAction)  # noqa: S101  (nothing else has inputs)
         place = [one.site for one in self.inputs].index(site)
         beside = proof([_leaf(one) for one in self.inputs], place)
         return Receipt(
@@ -171,7 +171,7 @@ class Entry:
         )
 
 
-def canonical(value: Seal | Input | Handed | Merged | Adopted | Receipt | Entry) -> bytes:
+def to_canonical_json(value: Seal | MergeInput | SendAction | MergeAction | AdoptAction | Receipt | Entry) -> bytes:
     """The one way to write a value: JSON with sorted keys, without blanks or line breaks."""
     return json.dumps(value, default=_as_dict, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
@@ -180,22 +180,22 @@ def _as_dict(value: Any) -> dict[str, Any]:
     return {field: getattr(value, field) for field in value.__slots__}
 
 
-def sha256(deed: Handed | Merged | Adopted) -> str:
+def hash_action(deed: SendAction | MergeAction | AdoptAction) -> str:
     """By which a seal names a deed."""
-    return hashlib.sha256(canonical(deed)).hexdigest()
+    return hashlib.sha256(to_canonical_json(deed)).hexdigest()
 
 
-def inputs_root(inputs: Iterable[Input]) -> str:
+def inputs_root(inputs: Iterable[MergeInput]) -> str:
     """The root of their Merkle tree, in hex."""
     return root([_leaf(one) for one in inputs]).hex()
 
 
 @lru_cache(maxsize=1024)
-def _leaf(one: Input) -> bytes:
-    return canonical(one)  # of as many receipts as there are inputs, each needs them all
+def _leaf(one: MergeInput) -> bytes:
+    return to_canonical_json(one)  # of as many receipts as there are inputs, each needs them all
 
 
-def sealed(key: Ed25519PrivateKey, seal: Seal) -> Seal:
+def sign_seal(key: Ed25519PrivateKey, seal: Seal) -> Seal:
     """The seal with its signature."""
     return replace(seal, signature=key.sign(_signed_bytes(seal)).hex())
 
@@ -236,7 +236,7 @@ _ENTRY, _SEAL, _RECEIPT = TypeAdapter(Entry), TypeAdapter(Seal), TypeAdapter(Rec
 def _read(kind: TypeAdapter[Any], text: bytes) -> Any:
     try:
         found = kind.validate_json(text)
-        if canonical(found) == text:
+        if to_canonical_json(found) == text:
             return found
     except (ValidationError, ValueError):
         pass
@@ -256,4 +256,4 @@ def _genuine(seal: Seal) -> bool:
 
 
 def _signed_bytes(seal: Seal) -> bytes:
-    return _SIGNED + canonical(replace(seal, signature=""))
+    return _SIGNED + to_canonical_json(replace(seal, signature=""))

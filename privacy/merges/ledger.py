@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
-from .entries import Adopted, Entry, Merged, inputs_root, sha256
+from .entries import AdoptAction, Entry, MergeAction, hash_action, inputs_root
 
 Fault: TypeAlias = Literal[
     "changed",  # a line of the file
@@ -58,7 +58,7 @@ class Ledger:
         """Federation and run."""
         return self.entries[0].seal.federation, self.entries[0].seal.run
 
-    def fault(self) -> Finding | None:
+    def find_fault(self) -> Finding | None:
         """Why it is not the ledger that its site has signed; None if it is."""
         first = self.entries[0].seal
         for place, entry in enumerate(self.entries):
@@ -66,7 +66,7 @@ class Ledger:
                 first,
                 number=place + 1,
                 previous=self.hashes[place - 1] if place else "0" * 64,
-                deed_sha256=sha256(entry.deed),
+                deed_sha256=hash_action(entry.deed),
                 unix_seconds=entry.seal.unix_seconds,
                 signature=entry.seal.signature,
             )
@@ -83,12 +83,12 @@ def _proves_itself(entry: Entry) -> bool:
     """Whether what an entry holds of others is theirs, and belongs to it."""
     deed, seal = entry.deed, entry.seal
     held = entry.heads
-    if isinstance(deed, Merged) and (len(entry.inputs), inputs_root(entry.inputs)) != (
+    if isinstance(deed, MergeAction) and (len(entry.inputs), inputs_root(entry.inputs)) != (
         deed.num_inputs,
         deed.inputs_root,
     ):
         return False
-    if isinstance(deed, Adopted):
+    if isinstance(deed, AdoptAction):
         held = (*held, deed.receipt.seal)
         if deed.receipt.input.site != seal.site or not deed.receipt.genuine:
             return False

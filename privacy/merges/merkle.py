@@ -32,7 +32,7 @@ def proof(entries: Sequence[bytes], place: int) -> tuple[bytes, ...]:
     return (*proof(entries[left:], place - left), root(entries[:left]))
 
 
-def proven(entry: bytes, place: int, count: int, beside: Sequence[bytes]) -> bytes | None:
+def root_from_proof(entry: bytes, place: int, count: int, beside: Sequence[bytes]) -> bytes | None:
     """The root that an entry's proof leads to, in a tree of ``count`` entries; None if it is no proof of that place."""
     if not 0 <= place < count:
         return None
@@ -42,9 +42,9 @@ def proven(entry: bytes, place: int, count: int, beside: Sequence[bytes]) -> byt
         return None
     left = _num_left(count)
     if place < left:
-        below = proven(entry, place, left, beside[:-1])
+        below = root_from_proof(entry, place, left, beside[:-1])
         return below and _node(below, beside[-1])
-    below = proven(entry, place - left, count - left, beside[:-1])
+    below = root_from_proof(entry, place - left, count - left, beside[:-1])
     return below and _node(beside[-1], below)
 
 

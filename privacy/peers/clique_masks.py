@@ -18,15 +18,15 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import InvalidUpdate
-from ..secagg.crypto.encoding import listed
-from ..secagg.crypto.keys import derive, loaded, pair_mask
-from ..secagg.crypto.prg import Ring, Words, fold
+from ..secagg.crypto.encoding import encode_list
+from ..secagg.crypto.keys import derive, derive_pairwise_seed, load_private_key
+from ..secagg.crypto.prg import Ring, Words, apply_masks
 from ..secagg.crypto.quantise import l2_norm, quantise
 from ..secrets import Secret
-from .envelopes import Exchange
-from .records import PeerCard
+from .envelopes import ExchangeId
+from .records import PeerRecord
 
-FEWEST_MEMBERS = 3  # of two, each would learn the other's model
+MIN_CLIQUE_SIZE = 3  # of two, each would learn the other's model
 
 _LABEL: Final = b"foedus/peers/v1/clique\0"
 _SCALE, _LARGEST_NORM = 2.0**30, 2.0**20  # what a double holds whole; sums of 8192 such models fit
@@ -47,7 +47,7 @@ class CliqueMasks:
     _plus: tuple[Secret, ...] = field(repr=False)
     _minus: tuple[Secret, ...] = field(repr=False)
 
-    def masked(self, values_D: npt.NDArray[np.float32]) -> Words:
+    def mask(self, values_D: npt.NDArray[np.float32]) -> Words:
         """The model as masked words, the same again of the same model.
 
         Each value is rounded at random to a multiple of 2^-30, without bias. The last word counts the model.
@@ -62,10 +62,10 @@ class CliqueMasks:
         if norm > _LARGEST_NORM:
             raise InvalidUpdate(f"the model's norm is {norm:.3g}, more than masks can hide ({_LARGEST_NORM:.0f})")
         words_W = quantise(values_D, scale=_SCALE, clip_norm=_LARGEST_NORM, ring=Ring.W64, seed=self._draw, weight=1)
-        fold(words_W, add=self._plus, subtract=self._minus)
+        apply_masks(words_W, add=self._plus, subtract=self._minus)
         return words_W
 
-    def opened(self, rows: Iterable[Words]) -> npt.NDArray[np.float32] | None:
+    def unmask_mean(self, rows: Iterable[Words]) -> npt.NDArray[np.float32] | None:
         """The mean of the members' models, the same bytes for everybody; None if their masks do not cancel.
 
         Args:
@@ -81,7 +81,9 @@ class CliqueMasks:
         return (sum_W[:-1] / (_SCALE * len(self.members))).astype(np.float32)
 
 
-def clique_masks(exchange: Exchange, me: PeerCard, private: Secret, members: Iterable[PeerCard]) -> CliqueMasks | None:
+def derive_clique_masks(
+    exchange: ExchangeId, me: PeerRecord, private: Secret, members: Iterable[PeerRecord]
+) -> CliqueMasks | None:
     """What ``me`` needs to take part in the sum of an exchange, or to read it without being in it.
 
     Args:
@@ -97,12 +99,12 @@ def clique_masks(exchange: Exchange, me: PeerCard, private: Secret, members: Ite
         SecureSumFailed: "bad-key": one's key is none.
     """
     cards = sorted(members, key=lambda card: card.id)
-    if len({card.id for card in cards}) < max(FEWEST_MEMBERS, len(cards)):
+    if len({card.id for card in cards}) < max(MIN_CLIQUE_SIZE, len(cards)):
         return None
-    session = hashlib.sha256(_LABEL + exchange.to_bytes() + listed(card.id + card.exchange_key for card in cards))
-    sid, key = session.digest(), loaded(private)
+    session = hashlib.sha256(_LABEL + exchange.to_bytes() + encode_list(card.id + card.exchange_key for card in cards))
+    sid, key = session.digest(), load_private_key(private)
     others = [card for card in cards if card.id != me.id] if me in cards else []
-    seeds = {card.id: pair_mask(sid, key, card.exchange_key, me.id, card.id) for card in others}
+    seeds = {card.id: derive_pairwise_seed(sid, key, card.exchange_key, me.id, card.id) for card in others}
     return CliqueMasks(
         frozenset(card.site for card in cards),
         derive(sid, private, "rounding"),

@@ -16,19 +16,26 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from ...errors import AccessDenied, CorruptTransfer, ProtocolError, SecureSumFailed
-from ..secagg.crypto.encoding import DIGEST_BYTES, Reader, number, text
-from ..secagg.crypto.keys import KEY_BYTES, agree, derive, fresh_secret, loaded, public_key
+from ..secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_text, encode_uint
+from ..secagg.crypto.keys import KEY_BYTES, agree, derive, generate_secret, load_private_key, public_key
 from ..secagg.crypto.signing import SIGNATURE_BYTES
-from ..secagg.crypto.stream_encryption import CHUNK_BYTES, Envelope, Opener, Sealer, chunks_of, sealed_bytes
+from ..secagg.crypto.stream_encryption import (
+    CHUNK_BYTES,
+    Envelope,
+    StreamDecryptor,
+    StreamEncryptor,
+    ciphertext_size,
+    count_chunks,
+)
 from ..secrets import Secret
-from .records import PeerCard
+from .records import PeerRecord
 
 _SIGNED: Final = b"foedus/peers/v1/parcel\0"
 _SEALED: Final = b"foedus/peers/v1/sealed\0"
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Exchange:
+class ExchangeId:
     """One attempt of one round of one run, in which a site sends another one parcel at most."""
 
     run: str
@@ -40,11 +47,11 @@ class Exchange:
 
     def to_bytes(self) -> bytes:
         """run ‖ round 4 ‖ attempt 4."""
-        return text(self.run) + number(self.round, 4) + number(self.attempt, 4)
+        return encode_text(self.run) + encode_uint(self.round, 4) + encode_uint(self.attempt, 4)
 
 
 @dataclass(frozen=True, slots=True)
-class Label:
+class MessageHeader:
     """What is written on a parcel.
 
     Attributes:
@@ -57,9 +64,9 @@ class Label:
         signature: the sender's, over "foedus/peers/v1/parcel" ‖ 0 ‖ all of that.
     """
 
-    exchange: Exchange
-    sender: PeerCard
-    receiver: PeerCard
+    exchange: ExchangeId
+    sender: PeerRecord
+    receiver: PeerRecord
     sealing_key: bytes
     num_bytes: int
     sha256: bytes
@@ -69,7 +76,7 @@ class Label:
     @property
     def num_sealed_bytes(self) -> int:
         """How long the sealed file is."""
-        return sealed_bytes(self.num_bytes)
+        return ciphertext_size(self.num_bytes)
 
     def require_signed(self) -> None:
         """Check that the site of the sender's card has signed this.
@@ -85,7 +92,7 @@ class Label:
 
     def _fields(self) -> bytes:
         cards = self.sender.to_bytes() + self.receiver.to_bytes()
-        sizes = self.sealing_key + number(self.num_bytes, 8)
+        sizes = self.sealing_key + encode_uint(self.num_bytes, 8)
         return self.exchange.to_bytes() + cards + sizes + self.sha256 + self.sealed_sha256
 
     def to_bytes(self) -> bytes:
@@ -93,7 +100,7 @@ class Label:
         return self._fields() + self.signature
 
     @staticmethod
-    def from_bytes(data: bytes) -> Label:
+    def from_bytes(data: bytes) -> MessageHeader:
         """Read what ``to_bytes`` wrote; no signature is checked yet.
 
         Raises:
@@ -101,10 +108,10 @@ class Label:
         """
         try:
             reader = Reader(data, "a parcel's label")
-            label = Label(
-                exchange=Exchange(reader.text(), reader.number(4), reader.number(4)),
-                sender=PeerCard.read(reader),
-                receiver=PeerCard.read(reader),
+            label = MessageHeader(
+                exchange=ExchangeId(reader.text(), reader.number(4), reader.number(4)),
+                sender=PeerRecord.read(reader),
+                receiver=PeerRecord.read(reader),
                 sealing_key=reader.take(KEY_BYTES),
                 num_bytes=reader.number(8),
                 sha256=reader.take(DIGEST_BYTES),
@@ -117,15 +124,15 @@ class Label:
         return label
 
 
-def sealed(
+def encrypt_file(
     file: BinaryIO,
     num_bytes: int,
     out: Callable[[bytes], object],
     *,
-    exchange: Exchange,
-    sender: PeerCard,
-    receiver: PeerCard,
-) -> Label:
+    exchange: ExchangeId,
+    sender: PeerRecord,
+    receiver: PeerRecord,
+) -> MessageHeader:
     """Seal a file for another site.
 
     Args:
@@ -142,15 +149,15 @@ def sealed(
         CorruptTransfer: the file ends too early.
         AccessDenied: the receiver's key is none.
     """
-    private = fresh_secret()
-    label = Label(exchange, sender, receiver, public_key(private), num_bytes, sha256=b"", sealed_sha256=b"")
+    private = generate_secret()
+    label = MessageHeader(exchange, sender, receiver, public_key(private), num_bytes, sha256=b"", sealed_sha256=b"")
     content, whole = hashlib.sha256(), hashlib.sha256()
 
     def hashed_out(chunk: bytes) -> None:
         whole.update(chunk)
         out(chunk)
 
-    sealer = Sealer(_envelope(label, private, receiver.exchange_key), hashed_out)
+    sealer = StreamEncryptor(_envelope(label, private, receiver.exchange_key), hashed_out)
     sealer.write(b"")  # of an empty file there is a chunk too
     left = num_bytes
     while left:
@@ -163,7 +170,7 @@ def sealed(
     return replace(label, sha256=content.digest(), sealed_sha256=whole.digest())
 
 
-def opened(label: Label, file: BinaryIO, private: Secret, out: Callable[[bytes], object]) -> None:
+def decrypt_file(label: MessageHeader, file: BinaryIO, private: Secret, out: Callable[[bytes], object]) -> None:
     """Open a sealed file, of which the label's signature has been checked.
 
     Args:
@@ -176,9 +183,9 @@ def opened(label: Label, file: BinaryIO, private: Secret, out: Callable[[bytes],
         CorruptTransfer: it is not what the label says, or sealed for somebody else.
     """
     content = hashlib.sha256()
-    opener = Opener(_envelope(label, private, label.sealing_key), file.read)
-    for number_of_chunk in range(chunks_of(label.num_bytes)):
-        chunk = opener.chunk()
+    opener = StreamDecryptor(_envelope(label, private, label.sealing_key), file.read)
+    for number_of_chunk in range(count_chunks(label.num_bytes)):
+        chunk = opener.read_chunk()
         if chunk is None:
             raise CorruptTransfer(f"chunk {number_of_chunk} of a parcel of {label.sender.site!r} does not open")
         content.update(chunk.reveal_bytes())
@@ -187,17 +194,17 @@ def opened(label: Label, file: BinaryIO, private: Secret, out: Callable[[bytes],
         raise CorruptTransfer(f"what {label.sender.site!r} has sent does not have the digest on its label")
 
 
-def signed_label(key: Ed25519PrivateKey, label: Label) -> Label:
+def sign_header(key: Ed25519PrivateKey, label: MessageHeader) -> MessageHeader:
     """The same label, signed with the sender's key."""
     return replace(label, signature=key.sign(_SIGNED + label._fields()))
 
 
-def _envelope(label: Label, private: Secret, public: bytes) -> Envelope:
+def _envelope(label: MessageHeader, private: Secret, public: bytes) -> Envelope:
     # Incarnations are bound by the signature alone, so that after a restart a parcel need not be sealed anew.
     sender, receiver = label.sender.id, label.receiver.id
     session = hashlib.sha256(_SEALED + label.exchange.to_bytes() + label.sealing_key).digest()
     try:
-        agreed = agree(loaded(private), public)
+        agreed = agree(load_private_key(private), public)
     except SecureSumFailed as error:
         raise AccessDenied(f"a parcel cannot be sealed: {error}") from None
     key = derive(session, agreed, "parcel", sender, receiver)

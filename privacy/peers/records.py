@@ -12,15 +12,15 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from ...errors import AccessDenied, ProtocolError, SecureSumFailed
 from ..pki.identity import is_name
 from ..secagg.abort import AbortCode, abort
-from ..secagg.crypto.encoding import Reader, number, text
-from ..secagg.crypto.keys import KEY_BYTES, agree, fresh_secret, loaded
+from ..secagg.crypto.encoding import Reader, encode_text, encode_uint
+from ..secagg.crypto.keys import KEY_BYTES, agree, generate_secret, load_private_key
 from ..secagg.crypto.signing import SIGNATURE_BYTES, site_id
 
 _LABEL: Final = b"foedus/peers/v1/card\0"
 
 
 @dataclass(frozen=True, slots=True)
-class PeerCard:
+class PeerRecord:
     """What other sites must know of a site to exchange models with it.
 
     The server hands cards on. It can neither make nor change one: the signing key is on the roster, which the operator
@@ -59,23 +59,23 @@ class PeerCard:
         except (InvalidSignature, ValueError):
             raise AccessDenied(f"the card of {self.site!r:.80} is not signed with the key on it") from None
         try:
-            agree(loaded(fresh_secret()), self.exchange_key)
+            agree(load_private_key(generate_secret()), self.exchange_key)
         except SecureSumFailed as error:
             raise AccessDenied(f"the card of {self.site!r:.80} has no key to seal to: {error}") from None
 
     def _fields(self) -> bytes:
-        named = text(self.site) + number(self.incarnation, 8) + text(self.address)
+        named = encode_text(self.site) + encode_uint(self.incarnation, 8) + encode_text(self.address)
         return named + self.signing_key + self.exchange_key
 
     def _signed_bytes(self, federation: str) -> bytes:
-        return _LABEL + text(federation) + self._fields()
+        return _LABEL + encode_text(federation) + self._fields()
 
     def to_bytes(self) -> bytes:
         """site ‖ incarnation 8 ‖ address ‖ signing key 32 ‖ exchange key 32 ‖ signature 64; a text after its length."""
         return self._fields() + self.signature
 
     @staticmethod
-    def read(reader: Reader) -> PeerCard:
+    def read(reader: Reader) -> PeerRecord:
         """Read one that others may follow.
 
         Raises:
@@ -84,7 +84,7 @@ class PeerCard:
         site = reader.text()
         if not is_name(site):
             raise abort(AbortCode.BAD_MESSAGE, f"a card names the site {site!r:.80}, which is no site's name")
-        return PeerCard(
+        return PeerRecord(
             site=site,
             incarnation=reader.number(8),
             address=reader.text(),
@@ -95,7 +95,7 @@ class PeerCard:
 
     @staticmethod
     @lru_cache(maxsize=1024)
-    def from_bytes(data: bytes) -> PeerCard:
+    def from_bytes(data: bytes) -> PeerRecord:
         """Read what ``to_bytes`` wrote; the signature is not checked yet. The same cards come in every round.
 
         Raises:
@@ -103,13 +103,13 @@ class PeerCard:
         """
         try:
             reader = Reader(data, "a site's card")
-            card = PeerCard.read(reader)
+            card = PeerRecord.read(reader)
             reader.end()
         except SecureSumFailed as error:
             raise ProtocolError(str(error)) from None
         return card
 
 
-def signed_card(key: Ed25519PrivateKey, federation: str, card: PeerCard) -> PeerCard:
+def sign_peer_record(key: Ed25519PrivateKey, federation: str, card: PeerRecord) -> PeerRecord:
     """The same card, signed with the key whose public half is on it."""
     return replace(card, signature=key.sign(card._signed_bytes(federation)))

@@ -17,7 +17,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from .certificates import issue, key_to_pem, new_key_pem, new_request, self_signed
+from .certificates import issue, key_to_pem, new_key_pem, new_request, self_sign
 from .identity import Identity
 
 _CONSTANT: Final = b"foedus/anonymous-authority/1: this key is public and proves nothing"
@@ -35,7 +35,7 @@ def _authority_key() -> ec.EllipticCurvePrivateKey:
 
 def anonymous_authority_pem() -> bytes:
     """The authority's certificate: same key, subject and validity everywhere; only the signature varies."""
-    return self_signed(_authority_key(), _NAME, _START, _END)
+    return self_sign(_authority_key(), _NAME, _START, _END)
 
 
 def anonymous_certificate(now: float) -> tuple[bytes, bytes]:

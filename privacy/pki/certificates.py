@@ -65,10 +65,10 @@ def new_authority(federation: str, now: float, lifetime_seconds: float) -> tuple
     """
     Identity(federation, "server", "authority")
     key = ec.generate_private_key(ec.SECP256R1())
-    return key_to_pem(key), self_signed(key, federation, now - BACKDATE_SECONDS, now + lifetime_seconds)
+    return key_to_pem(key), self_sign(key, federation, now - BACKDATE_SECONDS, now + lifetime_seconds)
 
 
-def self_signed(key: ec.EllipticCurvePrivateKey, federation: str, start: float, end: float) -> bytes:
+def self_sign(key: ec.EllipticCurvePrivateKey, federation: str, start: float, end: float) -> bytes:
     """An authority's certificate: it may sign certificates that sign nothing themselves."""
     name = x509.Name(
         [

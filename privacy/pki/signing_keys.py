@@ -40,7 +40,7 @@ def read_signing_key(pem: bytes, where: str) -> Ed25519PrivateKey:
     return key
 
 
-def public_key(text: str, where: str) -> bytes:
+def parse_public_key(text: str, where: str) -> bytes:
     """The 32 bytes of a public key in hex; ``where`` is for the message.
 
     Raises:

@@ -30,7 +30,7 @@ class AbortCode(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class Rejection:
     """What was refused and why, as a value.
 
     Attributes:
@@ -49,6 +49,6 @@ def abort(code: AbortCode, reason: str, blamed: Iterable[bytes] = ()) -> SecureS
     return SecureSumFailed(reason, reason=code.value, blamed=tuple(blamed))
 
 
-def refusal_of(error: SecureSumFailed) -> Refusal:
+def to_rejection(error: SecureSumFailed) -> Rejection:
     """The same as a value."""
-    return Refusal(AbortCode(error.reason), str(error), error.blamed)
+    return Rejection(AbortCode(error.reason), str(error), error.blamed)

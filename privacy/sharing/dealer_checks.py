@@ -13,13 +13,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from .decoding import wrong_by_column
+from .decoding import locate_errors_by_column
 from .field import Elements, Stream, add, inner_products, total, uniform
-from .packing import Packing, at_data_points
+from .packing import Packing, reconstruct_blocks
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class DealerCheck:
     """What a test says of the dealers.
 
     Attributes:
@@ -32,16 +32,16 @@ class Judgement:
     disputes: tuple[tuple[int, int], ...]
 
 
-def mask_answers(masks_NA: Elements, hiding_N: Elements, stream: Stream) -> Elements:
+def compute_mask_checks(masks_NA: Elements, hiding_N: Elements, stream: Stream) -> Elements:
     """What a holder answers for each dealer's masks: ⟨ρ, masks⟩ + hiding mask, ρ from the public ``stream``.
 
     Args:
         hiding_N: the holder's shares of one more of ``zero_sum_masks`` from each dealer.
     """
-    return add(combined(masks_NA, stream), hiding_N)
+    return add(combine_randomly(masks_NA, stream), hiding_N)
 
 
-def judge_degrees(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> Judgement:
+def check_degrees(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> DealerCheck:
     """Whether what each dealer dealt has the degree of a share.
 
     Raises:
@@ -50,7 +50,7 @@ def judge_degrees(packing: Packing, holders: Sequence[int], answers_HN: Elements
     return _judged(packing, holders, answers_HN, packing.degree, lambda values_KN: values_KN[:0])
 
 
-def judge_shortness(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> Judgement:
+def check_norms(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> DealerCheck:
     """Whether the polynomial of ``shortness_answers`` vanishes at the data points, for each dealer.
 
     Raises:
@@ -59,7 +59,7 @@ def judge_shortness(packing: Packing, holders: Sequence[int], answers_HN: Elemen
     return _judged(packing, holders, answers_HN, packing.product_degree, lambda values_KN: values_KN)
 
 
-def judge_masks(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> Judgement:
+def check_masks(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> DealerCheck:
     """Whether each dealer's masks add up to 0 over the data points.
 
     Raises:
@@ -68,7 +68,7 @@ def judge_masks(packing: Packing, holders: Sequence[int], answers_HN: Elements) 
     return _judged(packing, holders, answers_HN, packing.product_degree, lambda values_KN: total(values_KN)[None])
 
 
-def combined(rows_NC: Elements, stream: Stream) -> Elements:
+def combine_randomly(rows_NC: Elements, stream: Stream) -> Elements:
     """Of each row the combination by the next elements of the stream. A long row may come in parts: they are added."""
     return inner_products(rows_NC, uniform(stream, 1, rows_NC.shape[1])).reshape(-1)
 
@@ -79,10 +79,10 @@ def _judged(
     answers_HN: Elements,
     degree: int,
     zero: Callable[[Elements], Elements],
-) -> Judgement:
+) -> DealerCheck:
     """Bad are dealers whose answers are undecodable, or for whom what ``zero`` makes of the K x N values is not 0."""
     packing.require_answers(len(holders))
-    decoded = wrong_by_column(packing.holder_points(holders), answers_HN, degree, packing.liars)
+    decoded = locate_errors_by_column(packing.holder_points(holders), answers_HN, degree, packing.max_faulty)
     bad = {dealer for dealer, wrong in enumerate(decoded) if wrong is None}
     disputes = [(dealer, holders[i]) for dealer, wrong in enumerate(decoded) for i in wrong or ()]
     for wrong in set(decoded):
@@ -90,6 +90,8 @@ def _judged(
             continue
         dealers = [dealer for dealer, its_wrong in enumerate(decoded) if its_wrong == wrong]
         agreed = [i for i in range(len(holders)) if i not in wrong]
-        values_KN = at_data_points(packing, [holders[i] for i in agreed], answers_HN[np.ix_(agreed, dealers)], degree)
+        values_KN = reconstruct_blocks(
+            packing, [holders[i] for i in agreed], answers_HN[np.ix_(agreed, dealers)], degree
+        )
         bad.update(np.array(dealers)[zero(values_KN).any(axis=0)].tolist())
-    return Judgement(tuple(sorted(bad)), tuple(disputes))
+    return DealerCheck(tuple(sorted(bad)), tuple(disputes))

@@ -14,10 +14,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from .field import Elements, P, Stream, inner_products, interpolation, matrix_product, uniform
-from .packing import Packing, at_data_points
+from .packing import Packing, reconstruct_blocks
 
 
-def wrong_positions(points: Sequence[int], values: Sequence[int], degree: int, errors: int) -> tuple[int, ...] | None:
+def locate_errors(points: Sequence[int], values: Sequence[int], degree: int, errors: int) -> tuple[int, ...] | None:
     """Where values differ from the one polynomial of this degree that all but ``errors`` of them lie on.
 
     None if there is no such polynomial, or too few values to be sure of it: degree + 1 + 2 * errors.
@@ -43,7 +43,7 @@ def wrong_positions(points: Sequence[int], values: Sequence[int], degree: int, e
     return wrong if len(wrong) <= errors else None
 
 
-def wrong_rows(
+def locate_faulty_rows(
     points: Sequence[int], answers_HA: Elements, degree: int, errors: int, stream: Stream
 ) -> tuple[int, ...] | None:
     """The rows in which any of the A columns, each of values of a polynomial, is wrong; None if undecodable.
@@ -52,10 +52,10 @@ def wrong_rows(
     those who answer must not know. A wrong row is then missed with probability 2^-61.
     """
     weights = uniform(stream, 1, answers_HA.shape[1])
-    return wrong_positions(points, inner_products(answers_HA, weights)[:, 0].tolist(), degree, errors)
+    return locate_errors(points, inner_products(answers_HA, weights)[:, 0].tolist(), degree, errors)
 
 
-def wrong_by_column(
+def locate_errors_by_column(
     points: Sequence[int], answers_HA: Elements, degree: int, errors: int
 ) -> list[tuple[int, ...] | None]:
     """For each column what ``wrong_positions`` says of it."""
@@ -67,7 +67,7 @@ def wrong_by_column(
         expected = matrix_product(interpolation(known, others), answers_HA[: degree + 1])
         off = (expected != answers_HA[degree + 1 :]).any(axis=0)
     columns = zip(answers_HA.T, off.tolist(), strict=True)
-    return [wrong_positions(points, column.tolist(), degree, errors) if is_off else () for column, is_off in columns]
+    return [locate_errors(points, column.tolist(), degree, errors) if is_off else () for column, is_off in columns]
 
 
 # Polynomials are lists of coefficients, the constant first, without zeros at the end; 0 is the empty list.
@@ -126,7 +126,7 @@ def _value(polynomial: list[int], point: int) -> int:
     return value
 
 
-def agreed_values(
+def decode_values(
     packing: Packing, holders: Sequence[int], answers_HA: Elements, degree: int, stream: Stream
 ) -> tuple[Elements, tuple[int, ...]] | None:
     """The values at the data points, K x A, of the polynomials that all but E answers lie on, and whose lie elsewhere.
@@ -144,9 +144,9 @@ def agreed_values(
         QuorumNotMet: too few holders answered.
     """
     packing.require_answers(len(holders))
-    wrong = wrong_rows(packing.holder_points(holders), answers_HA, degree, packing.liars, stream)
+    wrong = locate_faulty_rows(packing.holder_points(holders), answers_HA, degree, packing.max_faulty, stream)
     if wrong is None:
         return None
     agreed = [position for position in range(len(holders)) if position not in wrong]
-    values_KA = at_data_points(packing, [holders[i] for i in agreed], answers_HA[agreed], degree)
+    values_KA = reconstruct_blocks(packing, [holders[i] for i in agreed], answers_HA[agreed], degree)
     return values_KA, tuple(holders[i] for i in wrong)

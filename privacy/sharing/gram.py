@@ -14,13 +14,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from .decoding import agreed_values
+from .decoding import decode_values
 from .field import Elements, Integers, Stream, add, to_integers, total
 from .packing import Packing
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Products:
+class DecodedGram:
     """The inner products of the dealers' vectors.
 
     Attributes:
@@ -29,7 +29,7 @@ class Products:
     """
 
     gram_NN: Integers
-    liars: tuple[int, ...]
+    faulty: tuple[int, ...]
 
 
 def pair_count(dealers: int) -> int:
@@ -37,7 +37,7 @@ def pair_count(dealers: int) -> int:
     return dealers * (dealers + 1) // 2
 
 
-def masked_products(gram_NN: Elements, masks_ZA: Elements) -> Elements:
+def mask_products(gram_NN: Elements, masks_ZA: Elements) -> Elements:
     """What a holder answers: the masked products of its shares of each two vectors, ordered as ``np.triu_indices``.
 
     Args:
@@ -46,9 +46,9 @@ def masked_products(gram_NN: Elements, masks_ZA: Elements) -> Elements:
     return add(gram_NN[np.triu_indices(len(gram_NN))], total(masks_ZA))
 
 
-def assembled(
+def decode_gram(
     packing: Packing, dealers: int, holders: Sequence[int], answers_HA: Elements, stream: Stream
-) -> Products | None:
+) -> DecodedGram | None:
     """The Gram matrix of N dealers, from the answers of H holders; None if more than E of them are wrong.
 
     Args:
@@ -57,10 +57,10 @@ def assembled(
     Raises:
         QuorumNotMet: too few holders answered.
     """
-    agreed = agreed_values(packing, holders, answers_HA, packing.product_degree, stream)
+    agreed = decode_values(packing, holders, answers_HA, packing.product_degree, stream)
     if agreed is None:
         return None
     values_KA, liars = agreed
     gram_NN = np.zeros((dealers, dealers), np.int64)
     gram_NN[np.triu_indices(dealers)] = to_integers(total(values_KA))
-    return Products(gram_NN + np.triu(gram_NN, 1).T, liars)
+    return DecodedGram(gram_NN + np.triu(gram_NN, 1).T, liars)

@@ -28,7 +28,7 @@ _PER_BYTE: Final = 4
 _ENTRIES: Final = np.array([0.0, 1.0, -1.0, 0.0])[(np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3]
 
 
-def width_for(bound: int, length: int) -> int:
+def choose_width(bound: int, length: int) -> int:
     """w, so that every projection of an honest update of norm <= bound lies within ±2^w: ⌈log2 8B⌉.
 
     Honest updates miss that with probability at most 2e^-64.
@@ -45,7 +45,7 @@ def width_for(bound: int, length: int) -> int:
     return width
 
 
-def projections(rows_VL: Elements, stream: Stream) -> Elements:
+def project_rows(rows_VL: Elements, stream: Stream) -> Elements:
     """The V x R projections of vectors by the public ternary matrix of ``stream``.
 
     Its entries are 0 with probability 1/2, else ±1. The stream gives them for 1,024 columns at a time, row by row,
@@ -54,7 +54,7 @@ def projections(rows_VL: Elements, stream: Stream) -> Elements:
     return ternary_product(rows_VL, _matrix(rows_VL.shape[1], stream))
 
 
-def bits_of(projections_KR: Elements, width: int) -> Elements:
+def decompose_bits(projections_KR: Elements, width: int) -> Elements:
     """The K x B bits, the lowest first, of the dealer's own projections plus 2^w.
 
     Raises:
@@ -67,7 +67,7 @@ def bits_of(projections_KR: Elements, width: int) -> Elements:
     return bits_KRW.astype(np.uint64).reshape(len(shifted_KR), -1)
 
 
-def shortness_answers(
+def compute_norm_checks(
     projections_NR: Elements, bits_NB: Elements, masks_N: Elements, width: int, stream: Stream
 ) -> Elements:
     """What a holder answers for each of N dealers: shares of a polynomial that is 0 at the data points if all is well.

@@ -38,16 +38,16 @@ class Packing:
     blocks: int
     colluders: int
     dropouts: int = 0
-    liars: int = 0
+    max_faulty: int = 0
 
     def __post_init__(self) -> None:
-        for name, least in (("holders", 1), ("blocks", 1), ("colluders", 1), ("dropouts", 0), ("liars", 0)):
+        for name, least in (("holders", 1), ("blocks", 1), ("colluders", 1), ("dropouts", 0), ("max_faulty", 0)):
             if getattr(self, name) < least:
                 raise ConfigError(f"{name} is {getattr(self, name)}, expected at least {least}")
         if self.holders < self.answers_needed + self.dropouts:
             raise ConfigError(
                 f"{self.holders} holders are too few for {self.blocks} blocks, {self.colluders} colluders, "
-                f"{self.dropouts} drop-outs and {self.liars} liars",
+                f"{self.dropouts} drop-outs and {self.max_faulty} liars",
                 hint=f"n >= 2(T + K - 1) + 1 + D + 2E asks for {self.answers_needed + self.dropouts}",
             )
 
@@ -64,7 +64,7 @@ class Packing:
     @property
     def answers_needed(self) -> int:
         """How many holders must answer for E liars among them to be found."""
-        return self.product_degree + 1 + 2 * self.liars
+        return self.product_degree + 1 + 2 * self.max_faulty
 
     @property
     def data_points(self) -> list[int]:
@@ -90,7 +90,7 @@ class Packing:
         return -(-length // self.blocks)
 
 
-def hidden(packing: Packing, blocks_KL: Elements, stream: Stream) -> Elements:
+def append_random_rows(packing: Packing, blocks_KL: Elements, stream: Stream) -> Elements:
     """K blocks and T uniform rows below them: (K + T) x L."""
     return np.vstack([blocks_KL, uniform(stream, packing.colluders, blocks_KL.shape[1])])
 
@@ -100,19 +100,19 @@ def deal(packing: Packing, rows: Elements) -> Elements:
     return _evaluated(packing, rows)
 
 
-def degree_masks(packing: Packing, count: int, stream: Stream) -> Elements:
+def deal_degree_masks(packing: Packing, count: int, stream: Stream) -> Elements:
     """Shares, N x count, of uniform polynomials of a share's degree: what hides a degree test."""
     return _evaluated(packing, uniform(stream, packing.degree + 1, count))
 
 
-def vanishing_masks(packing: Packing, count: int, stream: Stream) -> Elements:
+def deal_vanishing_masks(packing: Packing, count: int, stream: Stream) -> Elements:
     """Shares, N x count, of polynomials of a product's degree that are 0 at every data point and uniform otherwise."""
     values = uniform(stream, packing.product_degree + 1, count)
     values[: packing.blocks] = 0
     return _evaluated(packing, values)
 
 
-def zero_sum_masks(packing: Packing, count: int, stream: Stream) -> Elements:
+def deal_zero_sum_masks(packing: Packing, count: int, stream: Stream) -> Elements:
     """Shares, N x count, of polynomials of a product's degree whose values at the data points add up to 0.
 
     Added to products of shares they leave the sum over the blocks and hide the summands.
@@ -122,7 +122,7 @@ def zero_sum_masks(packing: Packing, count: int, stream: Stream) -> Elements:
     return _evaluated(packing, values)
 
 
-def at_data_points(packing: Packing, holders: Sequence[int], shares_HA: Elements, degree: int) -> Elements:
+def reconstruct_blocks(packing: Packing, holders: Sequence[int], shares_HA: Elements, degree: int) -> Elements:
     """The values, K x A, at the data points of the polynomials that the shares of these holders lie on.
 
     The first degree + 1 holders decide; whether the others agree is ``wrong_rows``'s to say.

@@ -16,7 +16,7 @@ from .field import Integers
 WEIGHT_BITS: Final = 10
 
 
-def implausible(gram_NN: Integers, limit: int, others: int) -> tuple[int, ...]:
+def find_implausible(gram_NN: Integers, limit: int, others: int) -> tuple[int, ...]:
     """The dealers whose inner products are none of short vectors with squared norms up to ``limit``.
 
     A dealer's own square must lie within 0 and the limit, and its products with at least ``others`` of the others
@@ -64,7 +64,7 @@ def integer_weights(weights_N: npt.NDArray[np.float64]) -> Integers:
     return np.asarray(whole_N // np.gcd.reduce(whole_N))
 
 
-def hides_enough(weights_N: Integers, least: int) -> bool:
+def has_effective_size(weights_N: Integers, least: int) -> bool:
     """Whether weights lie within 0 and 2^10 and mix as much as ``least`` equal ones would: (Σw)² >= least · Σw²."""
     weights = weights_N.tolist()
     in_range = all(0 <= weight <= 1 << WEIGHT_BITS for weight in weights)

@@ -26,7 +26,7 @@ _CHUNK: Final = 1 << 16
 _SIGN_BITS: Final = BUCKETS.bit_length() - 1  # from bit b to the bit above a bucket's, by way of >> b
 
 # What a coarse sketch of an update within its bound has at most as square: (1.3 · 2^18)².
-PLAUSIBLE: Final = 169 * (1 << 2 * NORM_BITS) // 100
+MAX_SQUARED_NORM: Final = 169 * (1 << 2 * NORM_BITS) // 100
 
 
 def sketch(update_D: npt.NDArray[np.signedinteger[Any]], stream: Stream) -> Integers:
@@ -48,17 +48,17 @@ def sketch(update_D: npt.NDArray[np.signedinteger[Any]], stream: Stream) -> Inte
     return sketched.reshape(-1)
 
 
-def shift_for(bound: int) -> int:
+def choose_shift(bound: int) -> int:
     """r, the low bits that a sketch loses so that its norm is about 2^18: the least with 8 bound² <= 2^(36 + 2r)."""
     return max(0, -(-((TABLES * bound**2 - 1).bit_length() - 2 * NORM_BITS) // 2))
 
 
-def coarse(sketch_S: Integers, shift: int) -> Integers:
+def round_sketch(sketch_S: Integers, shift: int) -> Integers:
     """The sketch over 2^r, rounded to the nearest, up where it is half-way."""
     return (sketch_S + (1 << shift >> 1)) >> shift
 
 
-def agree(sketch_of_sum_S: Integers, sum_of_coarse_S: Integers, shift: int, count: int) -> bool:
+def is_consistent(sketch_of_sum_S: Integers, sum_of_coarse_S: Integers, shift: int, count: int) -> bool:
     """Whether the sum of ``count`` updates has this sketch, as far as rounding can tell: off by 2^(r - 1) for each.
 
     Exactly, where nothing was rounded.
@@ -67,12 +67,12 @@ def agree(sketch_of_sum_S: Integers, sum_of_coarse_S: Integers, shift: int, coun
     return bool((off_S <= count * (1 << shift >> 1)).all())
 
 
-def unit_of(shift: int) -> float:
+def squared_unit(shift: int) -> float:
     """What one unit of a coarse sketch's square stands for in squared norm of the update: 2^(2r) / 8."""
     return float(1 << 2 * shift) / TABLES
 
 
-def too_long(gram_NN: Integers, shift: int, bound: int) -> tuple[int, ...]:
+def find_over_norm(gram_NN: Integers, shift: int, bound: int) -> tuple[int, ...]:
     """The dealers whose sketch says that their update's squared norm exceeds 1.2 bound²."""
-    squares_N = gram_NN.diagonal() * unit_of(shift)
+    squares_N = gram_NN.diagonal() * squared_unit(shift)
     return tuple(np.flatnonzero(squares_N > 1.2 * bound**2).tolist())

@@ -13,14 +13,14 @@ from typing import Final, TypeAlias
 import numpy as np
 
 from ...errors import InvalidUpdate
-from .decoding import wrong_positions
+from .decoding import locate_errors
 from .field import Elements, Integers, Stream, add, inner_products, matrix_product, to_integers, uniform
-from .packing import Packing, at_data_points
+from .packing import Packing, reconstruct_blocks
 
 PART: Final = 1 << 17  # columns that are decoded at a time
 
 # The elements of a holder's answer from one place to before another.
-Columns: TypeAlias = Callable[[int, int], Elements]
+ColumnReader: TypeAlias = Callable[[int, int], Elements]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -33,25 +33,25 @@ class WeightedSums:
     """
 
     sums_GD: Integers
-    liars: tuple[int, ...]
+    faulty: tuple[int, ...]
 
 
-def sum_answers(shares_NL: Elements, weights_N: Integers) -> Elements:
+def sum_shares(shares_NL: Elements, weights_N: Integers) -> Elements:
     """What a holder answers, L elements: Σ w_i f_i over its shares, for integer weights from 0 on."""
     return np.asarray(matrix_product(weights_N.astype(np.uint64)[None, :], shares_NL)[0])
 
 
-def columns_of(elements: Elements) -> Columns:
+def make_column_reader(elements: Elements) -> ColumnReader:
     """Reads elements that are in memory."""
     return lambda start, stop: elements[start:stop]
 
 
-def summed_read(
+def decode_sums(
     packing: Packing,
     length: int,
     bounds: Sequence[int],
     holders: Sequence[int],
-    answers: Sequence[Columns],
+    answers: Sequence[ColumnReader],
     stream: Stream,
 ) -> WeightedSums | None:
     """The sums of vectors of this length, from the answers of H holders; None if more than E of them are wrong.
@@ -75,7 +75,7 @@ def summed_read(
     for start, stop in _parts(columns * len(bounds)):
         part_HC = np.stack([read(start, stop) for read in answers])
         mixed_H = add(mixed_H, inner_products(part_HC, uniform(stream, 1, stop - start))[:, 0])
-    wrong = wrong_positions(packing.holder_points(holders), mixed_H.tolist(), packing.degree, packing.liars)
+    wrong = locate_errors(packing.holder_points(holders), mixed_H.tolist(), packing.degree, packing.max_faulty)
     if wrong is None:
         return None
     agreed = [place for place in range(len(holders)) if place not in wrong][: packing.degree + 1]
@@ -84,7 +84,7 @@ def summed_read(
         for start, stop in _parts(columns):
             first = group * columns
             part_HC = np.stack([answers[place](first + start, first + stop) for place in agreed])
-            values_KC = at_data_points(packing, [holders[place] for place in agreed], part_HC, packing.degree)
+            values_KC = reconstruct_blocks(packing, [holders[place] for place in agreed], part_HC, packing.degree)
             for block, row_C in enumerate(to_integers(values_KC)):
                 into_C = sum_D[block * columns + start : min(block * columns + stop, length)]
                 into_C[:] = row_C[: len(into_C)]

@@ -9,13 +9,13 @@ from ...privacy.analytics.sessions import session_fields
 from ...privacy.secagg.crypto.prg import Suite
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
-from ...privacy.secagg.planning.session import HONEST_BESIDE_COLLUDERS, masked_terms, usual_colluders
+from ...privacy.secagg.planning.session import MIN_HONEST, choose_masking_parameters, default_colluders
 from ...protos.messages import Work
 
 
-def fewest_sites(query: Query, num_sites: int) -> int:
+def count_required_sites(query: Query, num_sites: int) -> int:
     """How many of the sites asked must be in the answer."""
-    return max(query.min_sites, _colluders(query, num_sites) + HONEST_BESIDE_COLLUDERS, math.ceil(num_sites / 2))
+    return max(query.min_sites, _colluders(query, num_sites) + MIN_HONEST, math.ceil(num_sites / 2))
 
 
 def describe_query(
@@ -35,7 +35,7 @@ def describe_query(
     """
     n = len(participants)
     colluders = _colluders(query, n)
-    terms = masked_terms(n, colluders, query.min_sites)
+    terms = choose_masking_parameters(n, colluders, query.min_sites)
     return SessionDescriptor(
         suite=Suite.AES_256_CTR,
         federation=roster.federation,
@@ -48,7 +48,7 @@ def describe_query(
         threshold=terms.threshold,
         dropouts=terms.dropouts,
         colluders=colluders,
-        min_sites=max(query.min_sites, colluders + HONEST_BESIDE_COLLUDERS),
+        min_sites=max(query.min_sites, colluders + MIN_HONEST),
         min_survivors=terms.min_survivors,
         deadlines_seconds=(math.ceil(query.deadline_seconds),) * 5,
         **session_fields(query),
@@ -56,4 +56,4 @@ def describe_query(
 
 
 def _colluders(query: Query, num_sites: int) -> int:
-    return usual_colluders(num_sites) if query.colluders is None else query.colluders
+    return default_colluders(num_sites) if query.colluders is None else query.colluders

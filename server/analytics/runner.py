@@ -13,7 +13,7 @@ from ...privacy.analytics.query import Query
 from ...protos.bounds import MAX_QUERY_BYTES
 from ...protos.messages import Outcome, Refusal, Release
 from ..federation import Federation
-from ..rounds.assignments import query_work
+from ..rounds.assignments import make_query_work
 from ..storage.queries import StoredQuery
 from ..storage.records import Verdict
 from .assignments import RECENT_QUERIES
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 MAX_WAIT_SECONDS = 60.0
 
 
-class Queries:
+class QueryRunner:
     """Takes queries and sees them through. What a query has reached is in the records alone."""
 
     def __init__(self, fed: Federation) -> None:
@@ -35,8 +35,8 @@ class Queries:
         """Take up every query that was under way when the server ended."""
         for stored in self._fed.queries.recent(RECENT_QUERIES):
             if stored.state.terminal:  # what a crash may have left of it
-                self._fed.sums.forget(stored.id, 1)
-        for stored in self._fed.queries.under_way():
+                self._fed.secagg.forget(stored.id, 1)
+        for stored in self._fed.queries.list_unfinished():
             self._drive(stored.id)
 
     def submit(self, query_json: str) -> StoredQuery:
@@ -58,7 +58,7 @@ class Queries:
         self._drive(stored.id)
         return stored
 
-    async def ended(self, id: str, seconds: float) -> StoredQuery:
+    async def wait(self, id: str, seconds: float) -> StoredQuery:
         """A query once it has ended, or as it stands after so long.
 
         Raises:
@@ -73,7 +73,7 @@ class Queries:
                 await asyncio.sleep(wait)
         return self._fed.queries.find(stored.id)
 
-    def refused(self, site: str, refusal: Refusal) -> None:
+    def record_refusal(self, site: str, refusal: Refusal) -> None:
         """A site will not answer; the others may go on without it."""
         fed, work = self._fed, refusal.work
         fed.queries.settle(work.run, site, Verdict.REFUSED, code=refusal.code, reason=refusal.reason)
@@ -123,5 +123,5 @@ class Queries:
             return
         outcome = Outcome.COUNTED if stored.answers else Outcome.CANCELLED
         for asked in self._fed.queries.asked(id):
-            self._fed.sessions.send(asked.site, Release(query_work(id), outcome, stored.reason))
-        self._fed.sums.forget(id, 1)
+            self._fed.sessions.send(asked.site, Release(make_query_work(id), outcome, stored.reason))
+        self._fed.secagg.forget(id, 1)

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ...core.output import echo, emit, escape, json_option, moment, table
+from ...core.output import echo, emit, escape, format_time, json_option, table
 from ..monitoring.refusals import group_sites
 from .server import ask_server, operator_option
 
@@ -35,7 +35,7 @@ def run(query: Path, operator: Path, as_json: bool) -> None:
     from ...core.configuration import load
     from ...privacy.analytics.policy import fit_quantiles
     from ...privacy.analytics.query import Query
-    from ..operator import answers_of, run_query
+    from ..operator import read_answers, run_query
 
     asked = load(Query, query)
     shown = ask_server(operator, lambda stub: run_query(stub, asked))
@@ -43,7 +43,7 @@ def run(query: Path, operator: Path, as_json: bool) -> None:
     if shown.state == "failed" and coarser.digest != asked.digest:
         echo("warning: the sites' max_counters allows only coarser quantiles without [noise]; asking again", err=True)
         shown = ask_server(operator, lambda stub: run_query(stub, coarser))
-    answers_of(shown)
+    read_answers(shown)
     _emit(shown, as_json)
 
 
@@ -55,7 +55,7 @@ def ls(operator: Path, as_json: bool) -> None:
     from ...protos.v1 import operations_pb2
 
     reply = ask_server(operator, lambda stub: stub.ListQueries(operations_pb2.ListQueriesRequest()))
-    rows = [(q.id, q.name, q.state, moment(q.created_unix_seconds), q.reason) for q in reply.queries]
+    rows = [(q.id, q.name, q.state, format_time(q.created_unix_seconds), q.reason) for q in reply.queries]
     text = table(("ID", "NAME", "STATE", "CREATED", "REASON"), rows)
     emit([_summary(q) for q in reply.queries], text, as_json=as_json)
 

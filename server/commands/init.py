@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ...core.clock import Clock
 from ...core.configuration import load, validate
-from ...core.files import private_folder, storing, write, write_private
+from ...core.files import private_folder, storage_errors, write, write_private
 from ...core.inputs import read_pem
 from ...errors import ConfigError
 from ...privacy.pki.certificates import certificate_key_sha256, expires, issue, new_authority, new_key_pem, new_request
@@ -39,7 +39,7 @@ def initialise(folder: Path, *, federation: str, address: str, listen: str | Non
     config = validate(
         ServerConfig, {"federation": federation, "address": address, "listen": listen}, "foedus server init"
     )
-    with storing(f"creating {folder}"):
+    with storage_errors(f"creating {folder}"):
         for part in (home.folder, home.database.parent, home.blobs, home.inbox):
             private_folder(part)
     now = clock.now()

@@ -14,9 +14,9 @@ from typing import Any
 import jinja2
 
 from ... import __version__
-from ...core.output import moment
+from ...core.output import format_time
 from ..monitoring.refusals import group_sites
-from ..storage.records import LEFT_OUT
+from ..storage.records import EXCLUDED
 from .run_format import format_notice
 
 FULL_SHADE = 100.0  # times the round's median score
@@ -29,8 +29,8 @@ class Cell:
 
     place: int
     shade: float
-    left_out: bool
-    told: str
+    excluded: bool
+    tooltip: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Row:
     """One site: how often it was left out, its median score (None without scores), and its cells."""
 
     site: str
-    num_left_out: int
+    num_excluded: int
     median_score: float | None
     cells: tuple[Cell, ...]
 
@@ -60,12 +60,12 @@ def score_map(rounds: Sequence[Mapping[str, Any]]) -> list[Row]:
                 told += f", score {score:.3g}"
                 scores.setdefault(part["site"], []).append(score)
             cells.setdefault(part["site"], []).append(Cell(place, _shade(score, all_scores), left_out, told))
-    if not scores and not any(cell.left_out for row in cells.values() for cell in row):
+    if not scores and not any(cell.excluded for row in cells.values() for cell in row):
         return []
     return [
         Row(
             site=site,
-            num_left_out=sum(cell.left_out for cell in row),
+            num_excluded=sum(cell.excluded for cell in row),
             median_score=statistics.median(scores[site]) if site in scores else None,
             cells=tuple(row),
         )
@@ -74,7 +74,7 @@ def score_map(rounds: Sequence[Mapping[str, Any]]) -> list[Row]:
 
 
 def _judged(part: Mapping[str, Any]) -> bool:
-    return part["verdict"] == "accepted" or part["score"] is not None or part["code"] == LEFT_OUT
+    return part["verdict"] == "accepted" or part["score"] is not None or part["code"] == EXCLUDED
 
 
 def _shade(score: float | None, all_scores: Sequence[float]) -> float:
@@ -98,7 +98,7 @@ def render(run: Mapping[str, Any]) -> str:
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("foedus.server.commands", "."), autoescape=True, undefined=jinja2.StrictUndefined
     )
-    environment.filters["moment"] = moment
+    environment.filters["moment"] = format_time
     environment.filters["format_notice"] = format_notice
     rounds = [r for r in run["rounds"] if r["evaluation_metrics"]]
     names = sorted({name for r in rounds for name in r["evaluation_metrics"]})

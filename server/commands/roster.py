@@ -102,16 +102,16 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
     from ...privacy.secagg.crypto.signing import site_id
     from ...protos.v1 import operations_pb2
     from ..credentials import OperatorHome
-    from .roster_signing import claimed, public_roster_key, show, signed_by
+    from .roster_signing import is_signed_by, parse_claims, public_roster_key, show
 
     found = ask_server(operator, show)
     if found is None:
         raise NotFound("no roster was published yet", hint="'foedus roster sign' makes the first one")
     sites = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
     federation = read_identity(OperatorHome(operator).read_certificate()).federation
-    members = {claim.public_key: (claim.name, claim.state.value) for claim in claimed(federation, sites)}
+    members = {claim.public_key: (claim.name, claim.state.value) for claim in parse_claims(federation, sites)}
     own = public_roster_key(file, OperatorHome(operator))
-    signed = signed_by(found, own, federation) if own else None
+    signed = is_signed_by(found, own, federation) if own else None
     rows = [(*members.get(public, ("?", "unknown")), site_id(public).hex()) for public in found.public_keys]
     verdict = {
         True: "signed by your key",

@@ -23,7 +23,7 @@ from ...privacy.pki.certificates import read_identity
 from ...privacy.pki.identity import Identity
 from ...privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from ...privacy.secagg.crypto.keys import KEY_BYTES
-from ...privacy.secagg.crypto.roster import Roster, signed_roster
+from ...privacy.secagg.crypto.roster import Roster, create_roster
 from ...privacy.secagg.crypto.signing import site_id
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ..config import ServerHome
@@ -44,7 +44,7 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class DraftEntry:
     """A key, the site that the server says has it, and how it stands to the roster in force."""
 
     name: str
@@ -70,7 +70,7 @@ class Draft:
 
     federation: str
     version: int
-    listed: tuple[Listed, ...]
+    listed: tuple[DraftEntry, ...]
     without_key: tuple[str, ...]
     in_force: bool
 
@@ -117,7 +117,7 @@ async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: E
         RunStateError: the members, or the roster, have changed meanwhile.
         ProtocolError: the server answers with another roster.
     """
-    roster = signed_roster(key, drawn.federation, drawn.version, drawn.public_keys)
+    roster = create_roster(key, drawn.federation, drawn.version, drawn.public_keys)
     signed = roster.to_bytes()
     reply = await stub.PublishRoster(operations_pb2.Roster(version=roster.version, signed=signed))
     if reply.signed != signed:
@@ -137,20 +137,20 @@ def compare(
     version = published.version + 1 if published else 1
     if version > MAX_VERSION:
         raise ProtocolError(f"the server shows a roster of version {version - 1}, expected less than 2^62")
-    in_force = published is not None and signed_by(published, operator_key, federation)
+    in_force = published is not None and is_signed_by(published, operator_key, federation)
     before = set(published.public_keys) if published and in_force else set()
-    members = claimed(federation, sites)
+    members = parse_claims(federation, sites)
     active = [member for member in members if member.state is MemberState.ACTIVE]
     now = [member.public_key for member in active if member.public_key]
     if len(set(now)) < len(now):
         raise ProtocolError("the server lists one key for two sites, expected each site's own")
-    listed = [Listed(m.name, m.public_key, "" if m.public_key in before else "new") for m in active if m.public_key]
+    listed = [DraftEntry(m.name, m.public_key, "" if m.public_key in before else "new") for m in active if m.public_key]
     names = {member.public_key: member.name for member in members}
-    listed += [Listed(names.get(key, "?"), key, "gone") for key in sorted(before - set(now), key=site_id)]
+    listed += [DraftEntry(names.get(key, "?"), key, "gone") for key in sorted(before - set(now), key=site_id)]
     return Draft(federation, version, tuple(listed), tuple(m.name for m in active if not m.public_key), in_force)
 
 
-def claimed(federation: str, sites: Iterable[operations_pb2.Site]) -> list[Claim]:
+def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[Claim]:
     """The sites among the members that the server lists, by name.
 
     Raises:
@@ -168,7 +168,7 @@ def claimed(federation: str, sites: Iterable[operations_pb2.Site]) -> list[Claim
     return sorted(found, key=lambda claim: claim.name)
 
 
-def signed_by(roster: Roster, operator_key: bytes, federation: str) -> bool:
+def is_signed_by(roster: Roster, operator_key: bytes, federation: str) -> bool:
     """Whether an operator's key has signed a roster of this federation."""
     try:
         roster.verify(operator_key, federation=federation, at_least=0)

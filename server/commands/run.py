@@ -9,10 +9,18 @@ from typing import Any
 
 import click
 
-from ...core.output import echo, emit, json_option, moment, table
+from ...core.output import echo, emit, format_time, json_option, table
 from ...errors import ConnectionFailed, RoundFailed
 from ..monitoring.refusals import RefusalFilter
-from .run_format import describe_notices, details, event_details, event_line, format_notice, in_words, summary
+from .run_format import (
+    describe_event,
+    describe_notices,
+    describe_run,
+    format_event,
+    format_notice,
+    format_run,
+    summarise_run,
+)
 from .server import ask_server, operator_option
 
 
@@ -47,7 +55,7 @@ def submit(plan: Path, model: Path | None, watching: bool, operator: Path, as_js
     created = ask_server(operator, lambda stub: send(stub, checked, initial))
     if not watching:
         text = f"run {created.id} ({created.name}) is {created.state}"
-        _emit_with_notices(summary(created), text, created.notices, as_json)
+        _emit_with_notices(summarise_run(created), text, created.notices, as_json)
         return
     echo(f"run {created.id} ({created.name})", err=True)
     _follow(operator, created.id, as_json)
@@ -61,9 +69,9 @@ def ls(operator: Path, as_json: bool) -> None:
     from ...protos.v1 import operations_pb2
 
     reply = ask_server(operator, lambda stub: stub.ListRuns(operations_pb2.ListRunsRequest()))
-    rows = [(r.id, r.name, r.state, r.round, moment(r.created_unix_seconds), r.reason) for r in reply.runs]
+    rows = [(r.id, r.name, r.state, r.round, format_time(r.created_unix_seconds), r.reason) for r in reply.runs]
     emit(
-        [summary(r) for r in reply.runs],
+        [summarise_run(r) for r in reply.runs],
         table(("ID", "NAME", "STATE", "ROUNDS", "CREATED", "REASON"), rows),
         as_json=as_json,
     )
@@ -76,7 +84,7 @@ def ls(operator: Path, as_json: bool) -> None:
 def show(id: str, operator: Path, as_json: bool) -> None:
     """One run with its rounds: who took part, what was refused and why."""
     found = _show(operator, id)
-    emit(details(found), in_words(found), as_json=as_json)
+    emit(describe_run(found), format_run(found), as_json=as_json)
 
 
 @run.command()
@@ -101,7 +109,7 @@ def _change(action: str, text: str) -> None:
             click.confirm(f"run {id} will end for good, keeping its last model. Stop it?", abort=True, err=True)
         request = operations_pb2.ChangeRunRequest(run=id, action=action)
         changed = ask_server(operator, lambda stub: stub.ChangeRun(request))
-        emit(summary(changed), f"run {changed.id} is {changed.state}", as_json=as_json)
+        emit(summarise_run(changed), f"run {changed.id} is {changed.state}", as_json=as_json)
 
 
 _change("pause", "Advance no further; work in progress at the sites is still accepted.")
@@ -137,7 +145,7 @@ def report(id: str, path: Path, operator: Path) -> None:
     from ...core.files import write
     from .report import render
 
-    write(path, render(details(_show(operator, id))))
+    write(path, render(describe_run(_show(operator, id))))
     echo(str(path))
 
 
@@ -167,12 +175,12 @@ def _follow(operator: Path, id: str, as_json: bool) -> None:
             notices = describe_notices(notice for notice in last.notices if notice.code not in shown)
             shown.update(notice.code for notice in last.notices)
             if as_json:
-                echo(json.dumps(event_details(event) | {"notices": notices}))
+                echo(json.dumps(describe_event(event) | {"notices": notices}))
                 continue
             detail = refusals.shorten(event.name, event.site, event.detail)
             if event.name != "notice_recorded" and detail is not None:
                 event.detail = detail
-                echo(event_line(event))
+                echo(format_event(event))
             for notice in notices:
                 echo(format_notice(notice))
         return last

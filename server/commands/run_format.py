@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from ...core.output import escape, moment, numbers, table
+from ...core.output import escape, format_metrics, format_time, table
 from ...privacy.accounting.run_account import read_account
 from ...privacy.guarantee import Guarantee, find_weakest
 from ..monitoring.refusals import REPEATED, group_sites
@@ -49,7 +49,7 @@ def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
     return dict(sorted(guarantees.items()))
 
 
-def privacy_told(
+def describe_privacy(
     plan: Mapping[str, Any], accounts: Sequence[str], guarantees: Mapping[str, Guarantee | None] | None = None
 ) -> str:
     """Return the statement, or "" if the run uses no differential privacy.
@@ -113,9 +113,9 @@ def _describe_targets(plan: Mapping[str, Any]) -> str:
     return f"planned: {', and '.join(targets)}; no site has reported its ledger ('foedus ledger show' at the site)"
 
 
-def in_words(found: Any) -> str:
+def format_run(found: Any) -> str:
     """A run with its rounds, as ``foedus run show`` prints it."""
-    shown = details(found)
+    shown = describe_run(found)
     gossip = shown["plan"]["gossip"] is not None
     printed: set[str] = set()
     lines = [
@@ -140,8 +140,8 @@ def in_words(found: Any) -> str:
                     r.state,
                     sum(p.phase == 1 and p.verdict == "accepted" for p in r.participations),
                     *((r.num_deliveries, r.num_models) if gossip else ()),
-                    numbers(dict(r.training_metrics)),
-                    numbers(dict(r.evaluation_metrics)),
+                    format_metrics(dict(r.training_metrics)),
+                    format_metrics(dict(r.evaluation_metrics)),
                     _not_counted(r, found.reason, printed),
                 )
                 for r in found.rounds
@@ -200,14 +200,14 @@ def _not_counted(round: Any, run_reason: str, printed: set[str]) -> str:
     return "; ".join(told)
 
 
-def event_line(event: Any) -> str:
+def format_event(event: Any) -> str:
     """What has happened in a run, on one line."""
     parts = [
-        moment(event.unix_seconds),
+        format_time(event.unix_seconds),
         event.name.replace("_", " "),
         f"round {event.round}" if event.round else "",
         event.site,
-        numbers(dict(event.metrics)),
+        format_metrics(dict(event.metrics)),
         event.detail,
     ]
     if event.name == "watch_began":
@@ -217,7 +217,7 @@ def event_line(event: Any) -> str:
     return "  ".join(escape(part) for part in parts if part)
 
 
-def summary(found: Any) -> dict[str, Any]:
+def summarise_run(found: Any) -> dict[str, Any]:
     """A run without its rounds, as ``--json`` prints it."""
     return {
         "id": found.id,
@@ -232,14 +232,14 @@ def summary(found: Any) -> dict[str, Any]:
     }
 
 
-def details(found: Any) -> dict[str, Any]:
+def describe_run(found: Any) -> dict[str, Any]:
     """A run with its rounds, as ``--json`` prints it."""
     plan = json.loads(found.plan_json)
     gossip = plan["gossip"] is not None
     guarantees = read_guarantees(found)
-    return summary(found) | {
+    return summarise_run(found) | {
         "plan": plan,
-        "privacy": privacy_told(plan, [r.account_json for r in found.rounds], guarantees),
+        "privacy": describe_privacy(plan, [r.account_json for r in found.rounds], guarantees),
         "privacy_by_site": {site: one and one.to_json() for site, one in guarantees.items()},
         "notices": describe_notices(found.notices),
         "rounds": [
@@ -282,7 +282,7 @@ def _phase(number: int) -> str:
     return common_pb2.Phase.Name(number).removeprefix("PHASE_").lower()
 
 
-def event_details(event: Any) -> dict[str, Any]:
+def describe_event(event: Any) -> dict[str, Any]:
     """What has happened in a run, as ``--json`` prints it."""
     return {
         "time": event.unix_seconds,
@@ -291,5 +291,5 @@ def event_details(event: Any) -> dict[str, Any]:
         "site": event.site,
         "detail": event.detail,
         "metrics": dict(event.metrics),
-        "run": summary(event.run),
+        "run": summarise_run(event.run),
     }

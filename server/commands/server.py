@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from ...core.clock import SystemClock
-from ...core.output import echo, emit, json_option, moment, table
+from ...core.output import echo, emit, format_time, json_option, table
 from ...errors import ConfigError
 
 UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
@@ -140,7 +140,7 @@ def invite(
     data = {"name": name, "invitation": invitation.encode(), "expires": ends, "roster_key": public.hex()}
     emit(data, invitation.encode(), as_json=as_json)
     command = "foedus site join INVITATION" + (" --home OPERATOR" if as_operator else " --task FILE.py:TASK")
-    echo(f"valid once, until {moment(ends)}; {name} runs: {command}", err=True)
+    echo(f"valid once, until {format_time(ends)}; {name} runs: {command}", err=True)
     if not as_operator and not public:
         echo(
             f"there is no roster key, so {name} cannot verify rosters until it pins one: see 'foedus roster key'",
@@ -169,7 +169,7 @@ def audit(home: Path, noted: str | None, as_json: bool) -> None:
     since then shows.
     """
     from ..config import ServerHome
-    from ..storage.audit_log import GENESIS, verify_journal
+    from ..storage.audit_log import GENESIS, verify_audit_log
     from ..storage.database import Store
 
     database = ServerHome(home).database
@@ -177,7 +177,7 @@ def audit(home: Path, noted: str | None, as_json: bool) -> None:
         raise ConfigError(f"there is no server's database {database}", hint="name the server's home folder")
     store = Store(database, read_only=True)
     try:
-        count, head = verify_journal(store, noted or GENESIS)
+        count, head = verify_audit_log(store, noted or GENESIS)
     finally:
         store.close()
     emit(
@@ -208,8 +208,8 @@ def sites_ls(operator: Path, as_json: bool) -> None:
             s.state,
             "yes" if s.connected else "no",
             s.key_sha256[:16],
-            moment(s.last_seen_unix_seconds),
-            moment(s.certificate_expires_unix_seconds),
+            format_time(s.last_seen_unix_seconds),
+            format_time(s.certificate_expires_unix_seconds),
             ", ".join(s.tasks),
             s.working_on,
             f"{s.rejection_rate:.2f} of {s.rounds_judged}" if s.rounds_judged else "",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 
-def may_begin(
+def select_startable(
     idle: Collection[str], busy: Collection[str], clocks: Mapping[str, int], max_lead: int | None
 ) -> dict[str, int]:
     """The idle sites that may begin now, each with its clock.

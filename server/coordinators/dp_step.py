@@ -18,11 +18,11 @@ from ...aggregators.decision import WeightedSum
 from ...modelfile import ModelFile
 from ...plan import Plan, SitePrivacy
 from ...privacy.accounting.renyi import epsilon
-from ...privacy.accounting.run_account import account_after, read_account, within_budget
+from ...privacy.accounting.run_account import attach_budget, compose_round, read_account
 from ...privacy.analytics.sessions import DELTA
 from ...privacy.mechanisms.central_dp import (
+    build_round_events,
     deviation_of_mean,
-    events_of_round,
     expected_sites,
     noise_in_round,
     noise_needed_after,
@@ -30,19 +30,19 @@ from ...privacy.mechanisms.central_dp import (
 )
 from ...privacy.mechanisms.clipped_mean import MeanNoise, clipped_weights, next_clip_norm
 from ...privacy.mechanisms.gaussian import fresh_secret
-from ...privacy.secagg.client.dp_events import release
+from ...privacy.secagg.client.dp_events import make_site_event
 from ...privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
-from ...privacy.secagg.parameters.groups import group_sessions
+from ...privacy.secagg.parameters.groups import derive_group_sessions
 from ..federation import Federation
-from ..model_update.combine import Step, step_model, trainable_rows
+from ..model_update.combine import StepFiles, map_trainable_rows, step_model
 from ..model_update.update_file import UpdateFile
-from ..optimizers import optimizer_for
-from ..storage.noise import accounts, noise_secrets
-from ..storage.records import Judgement, NoisedRelease, Participation, Round, Run
+from ..optimizers import build_optimizer
+from ..storage.noise import load_accounts, load_noise_secrets
+from ..storage.records import NoisedRelease, Participation, Round, Run, UpdateScore
 
 
 @dataclass(frozen=True, slots=True)
-class Protected:
+class CentralDpRound:
     """A round of a plan that protects each site, with what the records say of it: the same after every restart.
 
     Attributes:
@@ -69,11 +69,11 @@ class Protected:
     def release(self, clip_norm: float) -> NoisedRelease:
         """What is recorded with the round's model; ``clip_norm`` is the next round's. May take seconds."""
         before, privacy = map(read_account, self.accounts), self.privacy
-        account = account_after(before, events_of_round(self.plan, self.round), privacy.delta)
+        account = compose_round(before, build_round_events(self.plan, self.round), privacy.delta)
         left = rounds_within_budget(self.plan) - len(self.accounts) - 1
         if privacy.target_epsilon is not None:
-            account = within_budget(account, privacy.target_epsilon, left)
-        return NoisedRelease(account.written(), clip_norm, noise_needed_after(privacy, self.round), last=left == 0)
+            account = attach_budget(account, privacy.target_epsilon, left)
+        return NoisedRelease(account.to_json(), clip_norm, noise_needed_after(privacy, self.round), last=left == 0)
 
 
 def new_noise_secret(run: Run) -> bytes | None:
@@ -81,21 +81,26 @@ def new_noise_secret(run: Run) -> bytes | None:
     return fresh_secret() if run.plan.site_privacy else None
 
 
-def protected(fed: Federation, run: Run, round: Round) -> Protected | None:
+def load_central_dp_round(fed: Federation, run: Run, round: Round) -> CentralDpRound | None:
     """A closed round whose sum the server is to noise; None for any other."""
     privacy, store = run.plan.site_privacy, fed.rounds.store
     if privacy is None:
         return None
     before = fed.rounds.find(run.id, round.number - 1)
     clip_norm = (before and before.next_clip_norm) or privacy.clip_norm
-    return Protected(
-        run.plan, privacy, round.number, clip_norm, noise_secrets(store, run.id), tuple(accounts(store, run.id))
+    return CentralDpRound(
+        run.plan,
+        privacy,
+        round.number,
+        clip_norm,
+        load_noise_secrets(store, run.id),
+        tuple(load_accounts(store, run.id)),
     )
 
 
 def step_with_noise(
-    fed: Federation, run: Run, round: Round, parts: list[tuple[int, Participation]], given: Protected
-) -> tuple[dict[str, Judgement], Step, NoisedRelease]:
+    fed: Federation, run: Run, round: Round, parts: list[tuple[int, Participation]], given: CentralDpRound
+) -> tuple[dict[str, UpdateScore], StepFiles, NoisedRelease]:
     """Combine the updates, of which there may be none; to be called in a thread.
 
     Buffers and counters stay as they are. Called again with what is recorded, it writes the same model.
@@ -105,13 +110,13 @@ def step_with_noise(
     """
     model, expected = ModelFile.open(fed.blobs.path(round.base_sha256)), expected_sites(run.plan)
     updates = [UpdateFile.open(fed.inbox.update(run.id, number, p.site), model.layout) for number, p in parts]
-    norms_N = np.sqrt(squared_norms(trainable_rows(updates, model.layout), workers=fed.workers))
+    norms_N = np.sqrt(squared_norms(map_trainable_rows(updates, model.layout), workers=fed.workers))
     attempt = secrets.token_hex(4)  # an interrupted attempt's thread may still be writing
     step = step_model(
         model,
         updates,
         WeightedSum(clipped_weights(norms_N, given.clip_norm, expected)),
-        optimizer_for(run.plan.server_optimizer),
+        build_optimizer(run.plan.server_optimizer),
         fed.blobs.path(round.base_optimizer_sha256) if round.base_optimizer_sha256 else None,
         out=fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-model"),
         state_out=fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-state"),
@@ -121,17 +126,17 @@ def step_with_noise(
         workers=fed.workers,
     )
     moved = next_clip_norm(given.privacy, norms_N, given.clip_norm, expected, given.secrets[round.number])
-    return {p.site: Judgement(number, 1 / expected, None) for number, p in parts}, step, given.release(moved)
+    return {p.site: UpdateScore(number, 1 / expected, None) for number, p in parts}, step, given.release(moved)
 
 
-def release_of_sum(fed: Federation, session: SessionDescriptor) -> NoisedRelease | None:
+def account_secagg_release(fed: Federation, session: SessionDescriptor) -> NoisedRelease | None:
     """What is recorded with a round whose sum was opened, or may have been; None where its updates have no noise.
 
     Of groups that of the site which it costs the most.
     """
     if session.noise is Noise.NONE:
         return None
-    sums = group_sessions(session) if session.mode is Mode.GROUPS else (session,)
-    costliest = max({release(one) for one in sums}, key=lambda event: epsilon([event], DELTA))
-    before = map(read_account, accounts(fed.rounds.store, session.run))
-    return NoisedRelease(account_after(before, (costliest,), DELTA).written())
+    sums = derive_group_sessions(session) if session.mode is Mode.GROUPS else (session,)
+    costliest = max({make_site_event(one) for one in sums}, key=lambda event: epsilon([event], DELTA))
+    before = map(read_account, load_accounts(fed.rounds.store, session.run))
+    return NoisedRelease(compose_round(before, (costliest,), DELTA).to_json())

@@ -9,24 +9,24 @@ from pathlib import Path
 from ...aggregators.registry import aggregator_for
 from ...modelfile import ModelFile
 from ..federation import Federation
-from ..model_update.combine import Step
-from ..model_update.fedasync import towards
-from ..model_update.selection import draw_seed, judgements
+from ..model_update.combine import StepFiles
+from ..model_update.fedasync import write_fedasync_update
+from ..model_update.selection import draw_seed, list_site_decisions
 from ..model_update.staleness import discount
-from ..model_update.step import States, judged_step
+from ..model_update.step import PreviousStates, run_aggregation_step
 from ..model_update.update_file import UpdateFile
-from ..optimizers import optimizer_for
-from ..storage.records import Judgement, Participation, Round, Run
+from ..optimizers import build_optimizer
+from ..storage.records import Participation, Round, Run, UpdateScore
 
 
-def plain_step(
+def run_plain_step(
     fed: Federation,
     run: Run,
     round: Round,
     parts: Sequence[tuple[int, Participation]],
     num_worthless: int,
     bases: Mapping[int, str],
-) -> tuple[dict[str, Judgement], Step]:
+) -> tuple[dict[str, UpdateScore], StepFiles]:
     """What the rule makes of each site's update, and the files of the next model.
 
     Args:
@@ -57,14 +57,16 @@ def plain_step(
     try:
         for number, p in parts if buffer is not None and buffer.algorithm == "fedasync" else ():
             base = ModelFile.open(fed.blobs.path(bases[number]))
-            mixed[p.site] = towards(updates[p.site], base, model, discounts[p.site], scratch(f"from-{p.site}"))
-        made = judged_step(
+            mixed[p.site] = write_fedasync_update(
+                updates[p.site], base, model, discounts[p.site], scratch(f"from-{p.site}")
+            )
+        made = run_aggregation_step(
             model,
             mixed or updates,
             {p.site: p.num_examples for _, p in parts},
             aggregator,
-            optimizer_for(run.plan.server_optimizer),
-            States(blob(round.base_optimizer_sha256), blob(round.base_aggregator_sha256)),
+            build_optimizer(run.plan.server_optimizer),
+            PreviousStates(blob(round.base_optimizer_sha256), blob(round.base_aggregator_sha256)),
             scratch,
             seed=draw_seed(run.id, round.number, [p.sha256 or "" for _, p in parts]),
             num_worthless=num_worthless,
@@ -76,4 +78,4 @@ def plain_step(
     finally:
         for update in mixed.values():
             update.path.unlink(missing_ok=True)
-    return judgements(aggregator, parts, made.hearing, made.decision), made.step
+    return list_site_decisions(aggregator, parts, made.hearing, made.decision), made.step

@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from ..federation import Federation
-from ..gossip.coordinator import exchange_models, mix_models, unite_models
-from ..rounds.evaluation import evaluate_model, measured_beside
-from ..storage.records import Round, RoundState, Run, under
+from ..gossip.coordinator import exchange_models, merge_models, mix_models
+from ..rounds.evaluation import evaluate_model, evaluates_in_background
+from ..storage.records import Round, RoundState, Run, with_protection
 from .asynchronous import evaluate_last, fill_buffer
-from .secure import collect_sum
-from .secure_async import sum_ready
-from .secure_unmasking import open_round, reopen_round
+from .opening import open_round, reopen_round
+from .secure import collect_masked_updates
+from .secure_async import aggregate_ready_sites
 from .synchronous import collect_updates, commit_model
 
 Step: TypeAlias = Callable[[Federation, Run, Round], Awaitable[Round]]
@@ -38,19 +38,19 @@ class Coordinator:
 
 
 SYNCHRONOUS = Coordinator(collect_updates, commit_model, evaluate_model)
-PROTECTED = Coordinator(collect_sum, commit_model, evaluate_model)
+SECURE = Coordinator(collect_masked_updates, commit_model, evaluate_model)
 ASYNCHRONOUS = Coordinator(fill_buffer, commit_model, evaluate_last)
-READY = Coordinator(sum_ready, commit_model, evaluate_last)
-GOSSIP = Coordinator(exchange_models, mix_models, unite_models)
+SECURE_ASYNCHRONOUS = Coordinator(aggregate_ready_sites, commit_model, evaluate_last)
+GOSSIP = Coordinator(exchange_models, mix_models, merge_models)
 
 
-def coordinator_of(run: Run) -> Coordinator:
+def select_coordinator(run: Run) -> Coordinator:
     """Whoever leads the rounds of a run."""
     match run.plan.coordinator:
         case "synchronous":
-            return SYNCHRONOUS if run.plan.protection == "none" else PROTECTED
+            return SYNCHRONOUS if run.plan.protection == "none" else SECURE
         case "asynchronous":
-            return ASYNCHRONOUS if run.plan.protection == "none" else READY
+            return ASYNCHRONOUS if run.plan.protection == "none" else SECURE_ASYNCHRONOUS
         case "gossip":
             return GOSSIP
 
@@ -65,12 +65,12 @@ async def run_round(fed: Federation, run: Run) -> Round:
         RoundFailed: no model came of it; the run's model stands and the round may be tried again.
     """
     round = fed.rounds.last(run.id)
-    if round is None or round.state in (RoundState.EVALUATED, RoundState.SPENT) or measured_beside(run, round):
+    if round is None or round.state in (RoundState.EVALUATED, RoundState.SPENT) or evaluates_in_background(run, round):
         round = await open_round(fed, run, round)
     elif round.state is RoundState.COLLECTING and round.reason:
         round = await reopen_round(fed, run, round)
-    run = under(run, round.protection)
-    coordinator = coordinator_of(run)
+    run = with_protection(run, round.protection)
+    coordinator = select_coordinator(run)
     for state, phase, step in (
         (RoundState.COLLECTING, "collect", coordinator.collect),
         (RoundState.CLOSED, "aggregate", coordinator.combine),
@@ -79,5 +79,5 @@ async def run_round(fed: Federation, run: Run) -> Round:
         if round.state is state:
             begun = fed.clock.monotonic()
             round = await step(fed, run, round)
-            fed.metrics.phase_ended(phase, fed.clock.monotonic() - begun)
+            fed.metrics.record_phase(phase, fed.clock.monotonic() - begun)
     return round

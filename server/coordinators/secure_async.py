@@ -10,13 +10,13 @@ from __future__ import annotations
 from ...errors import QuorumNotMet, SecureSumFailed
 from ...protos.messages import Phase, Work
 from ..federation import Federation
-from ..rounds.buffer import Part, order_in, waiting, why_too_old
+from ..rounds.buffer import BufferEntry, check_staleness, list_buffered, make_training_work
 from ..storage.records import Participation, Round, Run, Verdict
-from .asynchronous import gather, give_up
-from .secure import able, collect_sum
+from .asynchronous import cancel_training, gather_updates
+from .secure import collect_masked_updates, list_available
 
 
-async def sum_ready(fed: Federation, run: Run, round: Round) -> Round:
+async def aggregate_ready_sites(fed: Federation, run: Run, round: Round) -> Round:
     """Wait until enough sites are ready, and lead exactly those through the secure sum of their updates.
 
     Returns:
@@ -28,9 +28,9 @@ async def sum_ready(fed: Federation, run: Run, round: Round) -> Round:
     """
     if not fed.participations.in_phase(run.id, round.number, Phase.TRAIN):
         ready = await _ready(fed, run, round)
-        fed.rounds.enter(run.id, round.number, [(number, part.site) for number, part in ready])
+        fed.rounds.ask_prepared(run.id, round.number, [(number, part.site) for number, part in ready])
     try:
-        return await collect_sum(fed, run, round)
+        return await collect_masked_updates(fed, run, round)
     except QuorumNotMet:
         _let_go_of_the_lost(fed, run, round)
         raise
@@ -38,7 +38,7 @@ async def sum_ready(fed: Federation, run: Run, round: Round) -> Round:
 
 def _let_go_of_the_lost(fed: Federation, run: Run, round: Round) -> None:
     """Whoever was silent in an attempt, or will not sum its update, begins anew; the others keep theirs."""
-    session = fed.sums.find(Work(run.id, round.number, Phase.TRAIN))
+    session = fed.secagg.find(Work(run.id, round.number, Phase.TRAIN))
     silent = session.waiting if session else frozenset[str]()
 
     def is_lost(part: Participation) -> bool:
@@ -51,23 +51,23 @@ def _let_go_of_the_lost(fed: Federation, run: Run, round: Round) -> None:
                 return verdict is Verdict.ABSENT
 
     lost = {part.site for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN) if is_lost(part)}
-    parts = [(number, part) for number, part in waiting(fed, run) if part.site in lost]
-    give_up(fed, run, parts, f"the site has left the secure sum of round {round.number}")
+    parts = [(number, part) for number, part in list_buffered(fed, run) if part.site in lost]
+    cancel_training(fed, run, parts, f"the site has left the secure sum of round {round.number}")
 
 
-async def _ready(fed: Federation, run: Run, round: Round) -> list[Part]:
+async def _ready(fed: Federation, run: Run, round: Round) -> list[BufferEntry]:
     """Those that are ready and there, from the oldest model on; no more than fill the buffer."""
     assert run.plan.buffer is not None  # noqa: S101  (the plan of an asynchronous run)
     while True:
-        there, asked = set(fed.available(run.plan.task)), set(able(fed, run, round.number))
-        for number, part in waiting(fed, run):
+        there, asked = set(fed.available(run.plan.task)), set(list_available(fed, run, round.number))
+        for number, part in list_buffered(fed, run):
             if part.site not in there:  # it says so again once it is back
-                fed.rounds.ask_again(order_in(run, number), part.site)
-            elif reason := why_too_old(run.plan.buffer, round.number - number):
-                give_up(fed, run, [(number, part)], reason)
+                fed.rounds.ask_again(make_training_work(run, number), part.site)
+            elif reason := check_staleness(run.plan.buffer, round.number - number):
+                cancel_training(fed, run, [(number, part)], reason)
             elif part.site not in asked:
-                give_up(fed, run, [(number, part)], "the site is left out of this secure sum")
-        await gather(fed, run, round)
-        ready = waiting(fed, run)
-        if {part.site for _, part in ready} <= {*able(fed, run, round.number)}:
+                cancel_training(fed, run, [(number, part)], "the site is left out of this secure sum")
+        await gather_updates(fed, run, round)
+        ready = list_buffered(fed, run)
+        if {part.site for _, part in ready} <= {*list_available(fed, run, round.number)}:
             return ready[: round.target]

@@ -9,18 +9,18 @@ from dataclasses import dataclass
 from ...errors import SecureSumFailed
 from ...plan import Plan, Protection
 from ...privacy.secagg.abort import AbortCode
-from ...privacy.secagg.planning.fallback import for_fewer, num_resting
-from ...privacy.secagg.planning.validation import require_protectable_model
+from ...privacy.secagg.planning.fallback import count_held_out, shrink_plan
+from ...privacy.secagg.planning.validation import validate_secagg_model
 from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
-from ..validation import require_coherent
+from ..validation import validate_plan
 
-GO_ON = "begin another run with a model that nobody has trained from"
+RESTART_HINT = "begin another run with a model that nobody has trained from"
 
 
 @dataclass(frozen=True, slots=True)
-class SittingOut:
+class Exclusions:
     """The sites that are left out of a round.
 
     Attributes:
@@ -37,48 +37,48 @@ class SittingOut:
         return self.spoilers | self.resting
 
 
-def sitting_out(fed: Federation, run: Run, number: int) -> SittingOut:
+def find_exclusions(fed: Federation, run: Run, number: int) -> Exclusions:
     """Who is left out of a round; the same from the same records.
 
     Of each sum that was spent on the model as many sites as may collude, and three more, are in no later one: the
     spoilers, and others by lot. In an asynchronous run all rest who were asked for what they had trained from that
     model, and the others go on.
     """
-    spoilers, resting = set(fed.sums.blamed(Work(run.id, number, Phase.TRAIN))), set[str]()
+    spoilers, resting = set(fed.secagg.list_blamed(Work(run.id, number, Phase.TRAIN))), set[str]()
     asked_later: set[str] = set()
-    for spent in fed.rounds.spent_before(run.id, number):
+    for spent in fed.rounds.list_aborted_before(run.id, number):
         parts = fed.participations.in_phase(run.id, spent.number, Phase.TRAIN)
-        blamed = spoilers_among(parts)
+        blamed = find_faulty_sites(parts)
         spoilers |= blamed
         if run.plan.buffer is not None:
             prepared = fed.participations.in_phase(run.id, spent.number, Phase.PREPARE)
             resting |= {part.site for part in prepared if part.combined_in is not None}
             continue
         summed = {part.site for part in parts if part.summed} - asked_later
-        wanted = num_resting(run.plan, len(parts)) - len(summed & blamed)
+        wanted = count_held_out(run.plan, len(parts)) - len(summed & blamed)
         resting |= set(_shuffled(spent, summed - blamed)[: max(0, wanted)])
         asked_later |= {part.site for part in parts}
-    return SittingOut(frozenset(spoilers), frozenset(resting - spoilers))
+    return Exclusions(frozenset(spoilers), frozenset(resting - spoilers))
 
 
-def spoilers_among(parts: Iterable[Participation]) -> set[str]:
+def find_faulty_sites(parts: Iterable[Participation]) -> set[str]:
     """Those in a spent round that are known to have spoilt it."""
     return {part.site for part in parts if (part.verdict, part.code) == (Verdict.REJECTED, AbortCode.BAD_DEALER)}
 
 
-def plan_for_the_others(fed: Federation, run: Run, base_sha256: str, out: SittingOut) -> Plan:
+def reduce_plan(fed: Federation, run: Run, base_sha256: str, out: Exclusions) -> Plan:
     """What the plan asks of those that are left.
 
     Raises:
         ConfigError: they are too few for its rule, or for the policies that sites usually have.
     """
-    plan = for_fewer(run.plan, spoilers=len(out.spoilers), resting=len(out.resting))
-    require_coherent(plan)
-    require_protectable_model(plan, fed.layout(base_sha256))
+    plan = shrink_plan(run.plan, spoilers=len(out.spoilers), resting=len(out.resting))
+    validate_plan(plan)
+    validate_secagg_model(plan, fed.layout(base_sha256))
     return plan
 
 
-def protection_after(fed: Federation, run: Run, previous: Round | None) -> Protection:
+def select_next_mode(fed: Federation, run: Run, previous: Round | None) -> Protection:
     """What protects the next round; after one that is spent, it hangs on what that was protected by.
 
     Raises:
@@ -87,20 +87,20 @@ def protection_after(fed: Federation, run: Run, previous: Round | None) -> Prote
     plan = run.plan
     if previous is None or previous.state is not RoundState.SPENT:
         return plan.protection
-    in_a_row = len(fed.rounds.spent_before(run.id, previous.number + 1))
+    in_a_row = len(fed.rounds.list_aborted_before(run.id, previous.number + 1))
     if in_a_row > plan.max_failed_rounds:
         told = f"max_failed_rounds is {plan.max_failed_rounds}, and {in_a_row} in a row are spent"
-        raise SecureSumFailed(f"{previous.reason}; {told}: {GO_ON}")
+        raise SecureSumFailed(f"{previous.reason}; {told}: {RESTART_HINT}")
     if previous.protection == "sketch" and plan.buffer is not None:
         return previous.protection
     if previous.protection == "sketch":
         if plan.secure.fallback == "none":
-            raise SecureSumFailed(f"{previous.reason}; the plan has no fallback: {GO_ON}")
+            raise SecureSumFailed(f"{previous.reason}; the plan has no fallback: {RESTART_HINT}")
         return plan.secure.fallback or "shares"
     if previous.protection == "groups":
-        raise SecureSumFailed(f"{previous.reason}; every group was summed, and none can rest: {GO_ON}")
-    if not spoilers_among(fed.participations.in_phase(run.id, previous.number, Phase.TRAIN)):
-        raise SecureSumFailed(f"{previous.reason}; nobody knows who has spoilt it: {GO_ON}")
+        raise SecureSumFailed(f"{previous.reason}; every group was summed, and none can rest: {RESTART_HINT}")
+    if not find_faulty_sites(fed.participations.in_phase(run.id, previous.number, Phase.TRAIN)):
+        raise SecureSumFailed(f"{previous.reason}; nobody knows who has spoilt it: {RESTART_HINT}")
     return previous.protection
 
 

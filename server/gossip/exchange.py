@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 
 from ...aggregators.gossip.topology import Graph
 from ...protos.messages import Delivery, Evaluation
-from ..collection import Decision, GossipCollection, State, note_life, silence
+from ..collection import CollectionDecision, CollectionState, GossipCollection, find_silent, record_activity
 
 
 @dataclass(slots=True)
-class Exchange(GossipCollection):
+class ExchangeCollection(GossipCollection):
     """Waits until everybody has trained and every planned delivery has been made, or nothing moves that could make it.
 
     Progress is life, as in a ``Collection``. Who falls silent before it has trained will send nothing. After that a
@@ -47,12 +47,12 @@ class Exchange(GossipCollection):
     def ask(self, sites: Iterable[str], now: float) -> None:
         """Sites have been asked to take part."""
         for site in sites:
-            note_life(self._last_life, site, now)
+            record_activity(self._last_life, site, now)
 
-    def alive(self, site: str, now: float) -> None:
+    def keep_alive(self, site: str, now: float) -> None:
         """Something of a site has moved."""
         if site in self._last_life:
-            note_life(self._last_life, site, now)
+            record_activity(self._last_life, site, now)
 
     def settle(self, site: str, *, accepted: bool) -> None:
         """A site is out of this round, unless what it did was ``accepted``."""
@@ -60,7 +60,7 @@ class Exchange(GossipCollection):
             self._last_life.pop(site, None)
             self.trained.pop(site, None)
 
-    def hear(self, site: str, said: Evaluation | Delivery, now: float) -> bool:
+    def record_report(self, site: str, said: Evaluation | Delivery, now: float) -> bool:
         """A site has trained, or says what became of a parcel from or to it. Both may be said again.
 
         Returns:
@@ -68,7 +68,7 @@ class Exchange(GossipCollection):
         """
         if site not in self._last_life or said.attempt != self.attempt:
             return False
-        self.alive(site, now)
+        self.keep_alive(site, now)
         if isinstance(said, Evaluation):
             known = site in self.trained
             self.trained[site] = said
@@ -100,12 +100,14 @@ class Exchange(GossipCollection):
             if sha256 and sender in self.trained and receiver in staying
         }
 
-    def decide(self, now: float) -> Decision:
+    def decide(self, now: float) -> CollectionDecision:
         """Whether the exchange is over at time ``now``."""
-        silent, wait_until = silence(self._last_life, self.deadline_seconds, self.ends, now)
+        silent, wait_until = find_silent(self._last_life, self.deadline_seconds, self.ends, now)
         if self.open_sites <= silent and not any(self._awaited(link, silent) for link in self._missing):
-            return Decision(State.MET if len(self.trained) >= self.quorum else State.MISSED, silent)
-        return Decision(State.OPEN, silent, wait_until)
+            return CollectionDecision(
+                CollectionState.MET if len(self.trained) >= self.quorum else CollectionState.MISSED, silent
+            )
+        return CollectionDecision(CollectionState.OPEN, silent, wait_until)
 
     def _awaited(self, link: tuple[str, str], silent: frozenset[str]) -> bool:
         sender, receiver = link

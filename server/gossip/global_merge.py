@@ -11,15 +11,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from ...aggregators.gossip.topology import leader
+from ...aggregators.gossip.topology import elect_leader
 from ...protos.messages import Delivery, Evaluation
-from ..collection import Decision, GossipCollection, State
+from ..collection import CollectionDecision, CollectionState, GossipCollection
 
 TIMES_AGAIN: Final = 3  # a model that was lost is sent, before its site counts as one whose models do not get through
 
 
 @dataclass(slots=True)
-class Uniting(GossipCollection):
+class MergeCollection(GossipCollection):
     """Waits until every member has the same model, or the attempt cannot lead to that any more.
 
     Progress is life, as in a ``Collection``. A member may go once the leader has its model: the others need it no more.
@@ -55,7 +55,7 @@ class Uniting(GossipCollection):
     _last_life: dict[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.leader = leader(self.able, self.seed, self.round, self.attempt)
+        self.leader = elect_leader(self.able, self.seed, self.round, self.attempt)
 
     @property
     def agreed(self) -> dict[str, Evaluation]:
@@ -69,7 +69,7 @@ class Uniting(GossipCollection):
         """Members have been called."""
         self._last_life |= dict.fromkeys(sites, now)
 
-    def alive(self, site: str, now: float) -> None:
+    def keep_alive(self, site: str, now: float) -> None:
         """Something of a site has moved."""
         if site in self._last_life:
             self._last_life[site] = now
@@ -79,7 +79,7 @@ class Uniting(GossipCollection):
         if site in self.members and not accepted:
             self.refused.add(site)
 
-    def hear(self, site: str, said: Evaluation | Delivery, now: float) -> bool:
+    def record_report(self, site: str, said: Evaluation | Delivery, now: float) -> bool:
         """A member has the merged model, or the leader a member's. Both may be said again.
 
         Returns:
@@ -88,7 +88,7 @@ class Uniting(GossipCollection):
         if site not in self.members or said.attempt != self.attempt:
             return False
         new = isinstance(said, Evaluation) and site not in self.adopted
-        self.alive(site, now)
+        self.keep_alive(site, now)
         if isinstance(said, Evaluation):
             self.adopted[site] = said
             if site == self.leader:
@@ -106,26 +106,26 @@ class Uniting(GossipCollection):
         if self.leader not in self.connected or now >= self.ends:
             return []
         if self._lacking():
-            self.alive(self.leader, now)
+            self.keep_alive(self.leader, now)
         _, silent = self._waiting(now)
         lost, merged = [], self.leader in self.adopted
         for site in sorted(silent & self.connected - {self.leader}):
             link = (self.leader, site) if merged else (site, self.leader)
             if self._times_again[link] < TIMES_AGAIN:
                 self._times_again[link] += 1
-                self.alive(site, now)
+                self.keep_alive(site, now)
                 lost.append(link)
         return lost
 
-    def decide(self, now: float) -> Decision:
+    def decide(self, now: float) -> CollectionDecision:
         """Whether the attempt is over at time ``now``: met if all who are left have the same model."""
         waiting, silent = self._waiting(now)
         if self._to_blame(now):
-            return Decision(State.MISSED, silent)
+            return CollectionDecision(CollectionState.MISSED, silent)
         if not waiting:
-            return Decision(State.MET, silent)
+            return CollectionDecision(CollectionState.MET, silent)
         oldest = min(self._last_life[site] for site in waiting & self._expected())
-        return Decision(State.OPEN, silent, min(oldest + self.deadline_seconds, self.ends))
+        return CollectionDecision(CollectionState.OPEN, silent, min(oldest + self.deadline_seconds, self.ends))
 
     def remaining(self, now: float) -> frozenset[str]:
         """The members of the attempt after one that was missed; nobody if none of them could lead it."""

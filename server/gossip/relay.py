@@ -13,11 +13,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from ...core.files import storing, sync_file, sync_folder, write
+from ...core.files import storage_errors, sync_file, sync_folder, write
 from ...errors import AccessDenied, DiskFull, MessageTooLarge, RateLimited, StaleRound
-from ...privacy.peers.envelopes import Label
-from ...protos.chunks import Piece
-from ...protos.incoming import IncomingFiles, Unfinished, label_of
+from ...privacy.peers.envelopes import MessageHeader
+from ...protos.chunks import ChunkView
+from ...protos.incoming import IncomingFiles, PartialFiles, read_label
 from ...protos.messages import Delivery, ParcelTaken, ParcelWaits, Phase, Receipt, Work
 from ...protos.v1 import peers_pb2, transfer_pb2
 from ...protos.wire import receipt_to_pb
@@ -37,14 +37,14 @@ class Relay:
 
     def __init__(self, fed: Federation) -> None:
         self._fed = fed
-        self._incoming, self._unfinished = IncomingFiles(), Unfinished()
-        self._lying: dict[str, Label] = {}
+        self._incoming, self._unfinished = IncomingFiles(), PartialFiles()
+        self._lying: dict[str, MessageHeader] = {}
         for path in fed.inbox.folder.glob("*/*/~parcels/*.label"):
             if path.with_suffix("").exists():
-                self._lying[path.stem] = Label.from_bytes(path.read_bytes())
+                self._lying[path.stem] = MessageHeader.from_bytes(path.read_bytes())
 
-    async def take(
-        self, site: str, messages: AsyncIterator[Piece | peers_pb2.ParcelMessage]
+    async def receive(
+        self, site: str, messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage]
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
         """A site leaves a parcel for another; the replies to it. Once the receipt is given, it is on the disk.
 
@@ -54,7 +54,7 @@ class Relay:
             MessageTooLarge, RateLimited, DiskFull: it is too long, one too many, or there is no room.
             CorruptTransfer: the bytes are not the ones announced.
         """
-        label = Label.from_bytes(await label_of(messages))
+        label = MessageHeader.from_bytes(await read_label(messages))
         self._require(site, label)
         path, digest = self._path(label), label.sealed_sha256.hex()
         if not path.with_suffix(TAKEN).exists():
@@ -63,31 +63,31 @@ class Relay:
                 async for reply in self._incoming.receive(messages, partial, label.num_sealed_bytes, digest):
                     yield reply
                 self._require(site, label)  # its round may be over by now
-                self._fed.metrics.bytes_moved("up", label.num_sealed_bytes)
+                self._fed.metrics.count_bytes("up", label.num_sealed_bytes)
             await asyncio.to_thread(_keep, path, label.to_bytes())
             self._replace(label)
             if label in self._lying_for(label.receiver.site)[:TOLD_AT_ONCE]:
                 self._fed.sessions.send(label.receiver.site, ParcelWaits(label.to_bytes()))
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
 
-    def waiting(self, site: str) -> list[ParcelWaits]:
+    def list_waiting(self, site: str) -> list[ParcelWaits]:
         """What a site is told when it connects: of the first parcels for it, and of another whenever one is gone."""
         return [ParcelWaits(label.to_bytes()) for label in self._lying_for(site)[:TOLD_AT_ONCE]]
 
-    def file_for(self, site: str, sealed_sha256: str) -> Path | None:
+    def find_file(self, site: str, sealed_sha256: str) -> Path | None:
         """A parcel that is addressed to a site; None if there is none of this digest, or it has gone with its round."""
         label = self._lying.get(sealed_sha256)
         if label is None or label.receiver.site != site or not self._path(label).exists():
             return None
         return self._path(label)
 
-    def taken(self, site: str, message: ParcelTaken) -> None:
+    def acknowledge(self, site: str, message: ParcelTaken) -> None:
         """A site has fetched a parcel, or will not: it goes."""
-        if self.file_for(site, message.sealed_sha256) is None:
+        if self.find_file(site, message.sealed_sha256) is None:
             return
         label = self._lying[message.sealed_sha256]
         if not message.code:
-            with storing("noting that a parcel has arrived"):
+            with storage_errors("noting that a parcel has arrived"):
                 self._path(label).with_suffix(TAKEN).touch()
         self._remove(label)
         for next_one in self._lying_for(site)[TOLD_AT_ONCE - 1 : TOLD_AT_ONCE]:
@@ -100,13 +100,13 @@ class Relay:
                 "parcel_refused", run=label.exchange.run, round=label.exchange.round, site=site, detail=detail
             )
 
-    def _give_up(self, label: Label) -> None:
+    def _give_up(self, label: MessageHeader) -> None:
         """Let nobody wait for what its receiver has refused."""
         exchange, sender, receiver = label.exchange, label.sender.site, label.receiver.site
         work = Work(exchange.run, exchange.round, Phase.TRAIN)
-        self._fed.collector.hear(receiver, Delivery(work, exchange.attempt, sender, receiver, ""))
+        self._fed.collector.record_report(receiver, Delivery(work, exchange.attempt, sender, receiver, ""))
 
-    def _require(self, site: str, label: Label) -> None:
+    def _require(self, site: str, label: MessageHeader) -> None:
         fed, exchange, receiver = self._fed, label.exchange, label.receiver.site
         if label.sender.site != site or label.sender.signing_key != fed.registry.signing_keys().get(site):
             raise AccessDenied(f"{site} leaves a parcel that is not signed in its own name and with its own key")
@@ -125,7 +125,7 @@ class Relay:
         if label.sealed_sha256.hex() not in self._lying:
             self._require_room(site, label)
 
-    def _require_room(self, site: str, label: Label) -> None:
+    def _require_room(self, site: str, label: MessageHeader) -> None:
         self._prune()
         most = self._fed.config.limits.relayed_parcels
         others = [lying for lying in self._lying.values() if lying.sender.site == site and not _follows(label, lying)]
@@ -135,19 +135,19 @@ class Relay:
         if free < label.num_sealed_bytes + DISK_RESERVE_BYTES:
             raise DiskFull(f"a parcel of {label.num_sealed_bytes} bytes does not fit into the {free} bytes left here")
 
-    def _replace(self, label: Label) -> None:
+    def _replace(self, label: MessageHeader) -> None:
         """Take a parcel in the place of the one before it, or its label in the place of an older one."""
         self._lying[label.sealed_sha256.hex()] = label
         for older in [lying for lying in self._lying.values() if _follows(label, lying)]:
             self._remove(older)
 
-    def _remove(self, label: Label) -> None:
+    def _remove(self, label: MessageHeader) -> None:
         path = self._path(label)
         for file in (path, path.with_suffix(".label")):
             file.unlink(missing_ok=True)
         self._lying.pop(label.sealed_sha256.hex(), None)
 
-    def _lying_for(self, site: str) -> list[Label]:
+    def _lying_for(self, site: str) -> list[MessageHeader]:
         self._prune()
         return [label for label in self._lying.values() if label.receiver.site == site]
 
@@ -160,24 +160,24 @@ class Relay:
                 digest: label for digest, label in self._lying.items() if self._path(label).parent not in gone
             }
 
-    def _path(self, label: Label) -> Path:
+    def _path(self, label: MessageHeader) -> Path:
         exchange = label.exchange
-        return self._fed.inbox.parcels(exchange.run, exchange.round) / label.sealed_sha256.hex()
+        return self._fed.inbox.relay_folder(exchange.run, exchange.round) / label.sealed_sha256.hex()
 
 
-def _follows(label: Label, earlier: Label) -> bool:
+def _follows(label: MessageHeader, earlier: MessageHeader) -> bool:
     """Whether a parcel takes an earlier one's place."""
     another = label.sealed_sha256 != earlier.sealed_sha256
     return another and _link(label) == _link(earlier) and label.exchange.attempt >= earlier.exchange.attempt
 
 
-def _link(label: Label) -> tuple[str, int, str, str]:
+def _link(label: MessageHeader) -> tuple[str, int, str, str]:
     return label.exchange.run, label.exchange.round, label.sender.site, label.receiver.site
 
 
 def _keep(path: Path, label: bytes) -> None:
     """Name what has come, if it has come just now, and write down its label."""
-    with storing("keeping a parcel"):
+    with storage_errors("keeping a parcel"):
         write(path.with_suffix(".label"), label)
         if (partial := path.with_suffix(".part")).exists():
             sync_file(partial)

@@ -14,10 +14,10 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from ...aggregators.buffers import as_mean, counted
+from ...aggregators.buffers import merge_counters, normalise_combination
 from ...aggregators.compute.engine import block_columns, combine, combine_then
 from ...aggregators.compute.ray_workers import RayWorkers
-from ...aggregators.compute.rows import FLOAT_BYTES, MappedRows, Rows, Window, stacked
+from ...aggregators.compute.rows import FLOAT_BYTES, MappedRows, Rows, Window, stack_rows
 from ...aggregators.compute.workers import Threads, Workers
 from ...aggregators.decision import Combination, WeightedSum
 from ...core.files import read_exactly
@@ -28,14 +28,14 @@ from ..config import Aggregation
 from ..optimizers import Block, ServerOptimizer, States
 from ..storage.blobs import WrittenFile, hashed_file
 from .aggregator_state import LAST_AGGREGATE, rows_header
-from .optimizer_state import FreshState, StoredState, interleaved, state_header
+from .optimizer_state import FreshState, StoredState, interleave_states, state_header
 from .update_file import UpdateFile, float_tensor_at
 
 COUNTER_BYTES = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class StepFiles:
     """What one round left behind: the new model, and the states of what keeps one.
 
     ``aggregator_state`` is what the rule carries on, such as the combined update.
@@ -46,12 +46,12 @@ class Step:
     aggregator_state: WrittenFile | None = None
 
 
-def workers_for(config: Aggregation) -> Workers:
+def make_workers(config: Aggregation) -> Workers:
     """Who computes the blocks, by the server's settings."""
     return RayWorkers(config.ray_address) if config.engine == "ray" else Threads(config.threads)
 
 
-def trainable_rows(updates: Sequence[UpdateFile], layout: Layout | None = None) -> MappedRows:
+def map_trainable_rows(updates: Sequence[UpdateFile], layout: Layout | None = None) -> MappedRows:
     """The differences of N updates as rows; of no update too, given a layout."""
     columns = (layout or updates[0].layout).num_trainable
     return MappedRows(tuple(Window(update.path) for update in updates), columns)
@@ -73,7 +73,7 @@ def step_model(
     noise: Callable[[int, Block], Block] | None = None,
     block: int | None = None,
     workers: Workers | None = None,
-) -> Step:
+) -> StepFiles:
     """Write the model of the next version; the one given stays as it is.
 
     The trainable values go through the optimizer. Floating buffers never do: they are combined
@@ -117,13 +117,13 @@ def step_model(
         if state_file:
             state_file.write(state_header(optimizer, model.layout))
         before = StoredState.open(state, optimizer, model.layout) if state else FreshState(optimizer.initial_states)
-        rows: Rows = trainable_rows(updates, model.layout)
+        rows: Rows = map_trainable_rows(updates, model.layout)
         if isinstance(combination, WeightedSum) and combination.weights_N.size > len(updates) and reference is not None:
-            rows = stacked(rows, reference)
+            rows = stack_rows(rows, reference)
         for block_C in _trainable(model, rows, combination, optimizer, before, noise, columns, workers):
             model_file.write(block_C.params_C.data)
             if state_file:
-                state_file.write(interleaved(block_C.states).data)
+                state_file.write(interleave_states(block_C.states).data)
             if aggregate_file:
                 aggregate_file.write(block_C.aggregate_C.data)
         for buffers_C in _buffers(model, updates, beside if buffers == "average" else None, columns, workers):
@@ -132,7 +132,7 @@ def step_model(
             model_file.write(counters_C.data)
         for raw in model.frozen_bytes():
             model_file.write(raw)
-    return Step(
+    return StepFiles(
         model_file.written,
         state_file.written if state_file else None,
         aggregate_file.written if aggregate_file else None,
@@ -183,7 +183,7 @@ def _buffers(
     workers: Workers,
 ) -> Iterator[Block]:
     layout = model.layout
-    mean = combination and as_mean(combination, len(updates))
+    mean = combination and normalise_combination(combination, len(updates))
     if mean is None:
         offset, _ = model.window(Role.BUFFER)
         windows, mean = [Window(model.path, offset)], WeightedSum(np.ones(1))
@@ -207,7 +207,7 @@ def _counters(
             read_exactly(
                 updates[index].path, updates[index].counters_offset + COUNTER_BYTES * start, values_C.data.cast("B")
             )
-        yield counted(counters_C, values_UC, combination)
+        yield merge_counters(counters_C, values_UC, combination)
 
 
 def _require_finite(values_C: npt.NDArray[np.float32], layout: Layout, start: int, what: str) -> None:

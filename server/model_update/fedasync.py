@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from ...core.files import read_exactly, replacing
+from ...core.files import atomic_write, read_exactly
 from ...layout import Role
 from ...modelfile import ModelFile
 from .update_file import FLOAT_BYTES, UpdateFile
@@ -19,7 +19,9 @@ BLOCK_VALUES = 1 << 18
 COUNTER_BYTES = 8
 
 
-def towards(update: UpdateFile, base: ModelFile, newest: ModelFile, share: float, out: Path) -> UpdateFile:
+def write_fedasync_update(
+    update: UpdateFile, base: ModelFile, newest: ModelFile, share: float, out: Path
+) -> UpdateFile:
     """The update that, scaled by α_t = ``share``, makes w ← (1 − α_t) w + α_t w_k (Xie et al. 2019, algorithm 1).
 
     No optimizer scales floating buffers, so that they are mixed here. Counters are as they came.
@@ -36,7 +38,7 @@ def towards(update: UpdateFile, base: ModelFile, newest: ModelFile, share: float
         StoreError: one could not be read or written.
     """
     layout = update.layout
-    with replacing(out, durable=False) as file:
+    with atomic_write(out, durable=False) as file:
         for start in range(0, layout.num_trainable, BLOCK_VALUES):
             size = min(BLOCK_VALUES, layout.num_trainable - start)
             trained_C = _floats(base, Role.TRAINABLE, start, size) + _read(update.path, 0, start, size)

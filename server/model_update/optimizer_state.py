@@ -36,7 +36,7 @@ def state_header(optimizer: ServerOptimizer, layout: Layout) -> bytes:
     return struct.pack("<Q", len(text)) + text
 
 
-def interleaved(states: States) -> npt.NDArray[np.float32]:
+def interleave_states(states: States) -> npt.NDArray[np.float32]:
     """The states of one block as they lie in the file: C x S."""
     return np.ascontiguousarray(np.stack(states, axis=1))
 

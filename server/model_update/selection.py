@@ -13,16 +13,16 @@ from ...aggregators.compute.rows import Rows
 from ...aggregators.compute.workers import Workers
 from ...aggregators.decision import Decision
 from ..storage.blobs import WrittenFile
-from ..storage.records import Judgement, Participation
+from ..storage.records import Participation, UpdateScore
 from .aggregator_state import LAST_AGGREGATE, StoredRows, add_to_histories
-from .combine import trainable_rows
+from .combine import map_trainable_rows
 from .update_file import UpdateFile
 
 LARGEST_SCORE = 1e300  # an infinite score is written as this
 
 
 @dataclass(frozen=True, slots=True)
-class Hearing:
+class RoundInput:
     """What a rule is shown of a round.
 
     Attributes:
@@ -36,13 +36,13 @@ class Hearing:
     state: WrittenFile | None
 
 
-def hear(
+def gather_rule_input(
     aggregator: Aggregator,
     updates: Mapping[str, UpdateFile],
     reference_site: str | None,
     before: Path | None,
     out: Path,
-) -> Hearing:
+) -> RoundInput:
     """Gather what the rule is shown.
 
     Args:
@@ -60,21 +60,21 @@ def hear(
     layout = next(iter(updates.values())).layout
     match aggregator.rule.reference:
         case "none":
-            return Hearing(others, None, None)
+            return RoundInput(others, None, None)
         case "required":
             assert reference_site is not None  # noqa: S101  (the plan was checked, the round waited for it)
-            return Hearing(others, trainable_rows([updates[reference_site]]), None)
+            return RoundInput(others, map_trainable_rows([updates[reference_site]]), None)
         case "optional":
             last = StoredRows.open(before, layout).rows([LAST_AGGREGATE], layout) if before else None
-            return Hearing(others, last, None)
+            return RoundInput(others, last, None)
         case "history":
             state = add_to_histories(before, others, layout, out)
-            return Hearing(others, StoredRows.open(out, layout).rows(others, layout), state)
+            return RoundInput(others, StoredRows.open(out, layout).rows(others, layout), state)
 
 
-def judge(
+def apply_rule(
     aggregator: Aggregator,
-    hearing: Hearing,
+    hearing: RoundInput,
     num_examples: Sequence[int],
     num_refused: int,
     seed: int,
@@ -89,7 +89,7 @@ def judge(
     Raises:
         FoedusError: as ``Aggregator.decide``.
     """
-    rows = trainable_rows(list(hearing.updates.values()))
+    rows = map_trainable_rows(list(hearing.updates.values()))
     if aggregator.rule.f != 0:  # a rule that withstands nobody goes on without those that were refused
         aggregator = aggregator.without(num_refused, rows.num_rows + num_refused)
     discounts_N = 1.0 if discounts is None else [discounts[site] for site in hearing.updates]
@@ -104,9 +104,9 @@ def draw_seed(run: str, round: int, update_digests: Iterable[str]) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
 
-def judgements(
-    aggregator: Aggregator, parts: Sequence[tuple[int, Participation]], hearing: Hearing, decision: Decision
-) -> dict[str, Judgement]:
+def list_site_decisions(
+    aggregator: Aggregator, parts: Sequence[tuple[int, Participation]], hearing: RoundInput, decision: Decision
+) -> dict[str, UpdateScore]:
     """What became of each update, by site.
 
     One that rests on no example weighs nothing under a rule that knows shares, and that is not held against its
@@ -117,28 +117,28 @@ def judgements(
     for number, part in parts:
         index = places.get(part.site)
         if index is None:
-            found[part.site] = Judgement(number, weight=None, score=None)
+            found[part.site] = UpdateScore(number, weight=None, score=None)
             continue
         reason = ""
         judged = part.num_examples or not aggregator.rule.weighable or index in decision.refused
         if judged and index not in decision.selected:
-            reason = why_left_out(aggregator.name, decision, index)
+            reason = explain_exclusion(aggregator.name, decision, index)
         weights_N = decision.weights_N
-        found[part.site] = Judgement(
+        found[part.site] = UpdateScore(
             number,
             weight=None if weights_N is None else float(weights_N[index]),
-            score=score_of(decision, index),
+            score=get_score(decision, index),
             reason=reason,
         )
     return found
 
 
-def why_left_out(rule: str, decision: Decision, index: int) -> str:
+def explain_exclusion(rule: str, decision: Decision, index: int) -> str:
     """Why an update that is not selected takes no part."""
     return decision.refused.get(index, f"{rule} left it out")
 
 
-def score_of(decision: Decision, index: int) -> float | None:
+def get_score(decision: Decision, index: int) -> float | None:
     """An update's score as it is recorded; None where the rule has given it none."""
     if decision.scores_N is None or math.isnan(decision.scores_N[index]):
         return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ...plan import Buffer
-from ...privacy.secagg.parameters.descriptor import FRESH
+from ...privacy.secagg.parameters.descriptor import FRESH_WEIGHT
 
 
 def staleness_weight(buffer: Buffer, delay: int) -> float:
@@ -28,6 +28,6 @@ def discount(buffer: Buffer | None, delay: int) -> float:
     return staleness_weight(buffer, delay) * (buffer.mixing if buffer.algorithm == "fedasync" else 1.0)
 
 
-def weights_by_age(buffer: Buffer) -> tuple[int, ...]:
+def tabulate_staleness_weights(buffer: Buffer) -> tuple[int, ...]:
     """What an update weighs in a secure sum whose model is 0, 1, 2 … models old, in 1024ths."""
-    return tuple(round(FRESH * discount(buffer, age)) for age in range(buffer.max_staleness + 1))
+    return tuple(round(FRESH_WEIGHT * discount(buffer, age)) for age in range(buffer.max_staleness + 1))

@@ -8,18 +8,18 @@ from pathlib import Path
 from typing import Literal
 
 from ...aggregators.aggregator import Aggregator
-from ...aggregators.buffers import beside
+from ...aggregators.buffers import choose_buffer_combination
 from ...aggregators.compute.workers import Workers
 from ...aggregators.decision import Decision
 from ...modelfile import ModelFile
 from ..optimizers import ServerOptimizer
-from .combine import Step, step_model
-from .selection import Hearing, hear, judge
+from .combine import StepFiles, step_model
+from .selection import RoundInput, apply_rule, gather_rule_input
 from .update_file import UpdateFile
 
 
 @dataclass(frozen=True, slots=True)
-class States:
+class PreviousStates:
     """What the last round has left: the server optimizer's state and the aggregator's, where they keep one."""
 
     optimizer: Path | None = None
@@ -27,21 +27,21 @@ class States:
 
 
 @dataclass(frozen=True, slots=True)
-class JudgedStep:
+class StepResult:
     """What the rule was shown, what it decided, and the files that came of it."""
 
-    hearing: Hearing
+    hearing: RoundInput
     decision: Decision
-    step: Step
+    step: StepFiles
 
 
-def judged_step(
+def run_aggregation_step(
     model: ModelFile,
     updates: Mapping[str, UpdateFile],
     num_examples: Mapping[str, int],
     aggregator: Aggregator,
     optimizer: ServerOptimizer,
-    before: States,
+    before: PreviousStates,
     scratch: Callable[[str], Path],
     *,
     seed: int,
@@ -50,7 +50,7 @@ def judged_step(
     buffers: Literal["average", "local"] = "average",
     discounts: Mapping[str, float] | None = None,
     workers: Workers | None = None,
-) -> JudgedStep:
+) -> StepResult:
     """Judge the updates, combine them and write the next model.
 
     Args:
@@ -71,10 +71,10 @@ def judged_step(
     Raises:
         FoedusError: as ``Aggregator.decide`` and ``step_model``; no file is left.
     """
-    hearing = hear(aggregator, updates, reference_site, before.aggregator, scratch("aggregator"))
+    hearing = gather_rule_input(aggregator, updates, reference_site, before.aggregator, scratch("aggregator"))
     heard = hearing.updates
     counts = [num_examples[site] for site in heard]
-    decision = judge(aggregator, hearing, counts, num_worthless, seed, workers, discounts=discounts)
+    decision = apply_rule(aggregator, hearing, counts, num_worthless, seed, workers, discounts=discounts)
     step = step_model(
         model,
         list(heard.values()),
@@ -85,10 +85,10 @@ def judged_step(
         state_out=scratch("state"),
         reference=hearing.reference,
         aggregate_out=scratch("aggregator") if aggregator.rule.reference == "optional" else None,
-        beside=beside(aggregator, decision, len(heard)),
+        beside=choose_buffer_combination(aggregator, decision, len(heard)),
         buffers=buffers,
         workers=workers,
     )
     if hearing.state is not None:
         step = replace(step, aggregator_state=hearing.state)
-    return JudgedStep(hearing, decision, step)
+    return StepResult(hearing, decision, step)

@@ -12,14 +12,14 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from ...core.files import read_exactly, storing
+from ...core.files import read_exactly, storage_errors
 from ...errors import InvalidUpdate, LayoutMismatch
 from ...layout import Layout, Role, TensorSpec
 
 FLOAT_BYTES = 4
 SCAN_VALUES = 1 << 18
 # Its square still fits float32, so that one site cannot overflow an optimizer's second moments.
-LARGEST = 1e18
+MAX_MAGNITUDE = 1e18
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class UpdateFile:
             LayoutMismatch: the file has another size than an update of this layout.
             StoreError: the file is missing.
         """
-        with storing(f"reading {path}"):
+        with storage_errors(f"reading {path}"):
             size = path.stat().st_size
         if size != layout.update_bytes:
             raise LayoutMismatch(f"the update has {size} bytes, expected {layout.update_bytes} for the run's model")
@@ -70,7 +70,7 @@ def scan(layout: Layout, path: Path) -> None:
         read_exactly(path, FLOAT_BYTES * start, block.data.cast("B"))
         # As a rule one product settles it: what is not finite or too large makes it so.
         with np.errstate(over="ignore", invalid="ignore"):
-            if np.dot(block, block) < LARGEST * LARGEST:
+            if np.dot(block, block) < MAX_MAGNITUDE * MAX_MAGNITUDE:
                 continue
         bad = _first_unusable(block)
         if bad is not None:
@@ -83,7 +83,7 @@ def scan(layout: Layout, path: Path) -> None:
 
 def _first_unusable(block: npt.NDArray[np.float32]) -> int | None:
     with np.errstate(invalid="ignore"):
-        bad = np.flatnonzero(~(np.abs(block) <= LARGEST))
+        bad = np.flatnonzero(~(np.abs(block) <= MAX_MAGNITUDE))
     return int(bad[0]) if bad.size else None
 
 

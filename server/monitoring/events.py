@@ -17,7 +17,7 @@ MAX_BEHIND = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class RunEvent:
     """One event, named in the past tense."""
 
     unix_seconds: float
@@ -29,12 +29,12 @@ class Happening:
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 
-class Feed:
+class EventFeed:
     """Publishes to any number of watchers; a watcher that falls far behind misses the oldest."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._watchers: set[asyncio.Queue[Happening | None]] = set()
+        self._watchers: set[asyncio.Queue[RunEvent | None]] = set()
 
     def publish(
         self,
@@ -47,7 +47,7 @@ class Feed:
         metrics: Mapping[str, float] | None = None,
     ) -> None:
         """Log an event and hand it to every watcher."""
-        happening = Happening(self._clock.now(), name, run, round, site, detail, dict(metrics or {}))
+        happening = RunEvent(self._clock.now(), name, run, round, site, detail, dict(metrics or {}))
         fields: dict[str, Any] = {"run": run, "round": round, "site": site, "detail": detail, "metrics": metrics}
         log_event(log, name, **{key: value for key, value in fields.items() if value})
         for queue in self._watchers:
@@ -55,9 +55,9 @@ class Feed:
                 queue.get_nowait()
             queue.put_nowait(happening)
 
-    async def watch(self) -> AsyncGenerator[Happening, None]:
+    async def watch(self) -> AsyncGenerator[RunEvent, None]:
         """Events from now on, until the feed closes."""
-        queue: asyncio.Queue[Happening | None] = asyncio.Queue(MAX_BEHIND)
+        queue: asyncio.Queue[RunEvent | None] = asyncio.Queue(MAX_BEHIND)
         self._watchers.add(queue)
         try:
             while (happening := await queue.get()) is not None:

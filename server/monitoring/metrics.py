@@ -67,52 +67,52 @@ class Metrics:
     rpc_duration: Histogram
     build_info: Gauge
 
-    def round_ended(self, outcome: str, seconds: float) -> None:
+    def record_round(self, outcome: str, seconds: float) -> None:
         """Count a round that was "committed" or has "failed"."""
         self.rounds.labels(outcome if outcome in OUTCOMES else OTHER).inc()
         self.round_duration.observe(seconds)
 
-    def phase_ended(self, phase: str, seconds: float) -> None:
+    def record_phase(self, phase: str, seconds: float) -> None:
         """Time one phase of a round, "collect", "aggregate" or "evaluate"."""
         self.round_phase_duration.labels(phase).observe(seconds)
 
-    def update_decided(self, verdict: str, code: str = "") -> None:
+    def count_update(self, verdict: str, code: str = "") -> None:
         """Count what became of one update; ``code`` is the error class that a refusal names."""
         self.updates.labels(verdict, code if not code or code in error_classes() else OTHER).inc()
 
-    def left_out(self, aggregator: str, number: int) -> None:
+    def count_excluded(self, aggregator: str, number: int) -> None:
         """Count the updates that a round's rule left out; which rules there are, the installed packages say."""
         self.updates_left_out.labels(aggregator).inc(number)
 
-    def bytes_moved(self, direction: str, num_bytes: int) -> None:
+    def count_bytes(self, direction: str, num_bytes: int) -> None:
         """Count bytes that went "down" to a site or came "up" from it."""
         self.update_bytes.labels(direction).inc(num_bytes)
 
-    def sites_are(self, states: Iterable[str], num_connected: int) -> None:
+    def set_site_states(self, states: Iterable[str], num_connected: int) -> None:
         """Set the number of sites in each state, from the state of each."""
         tally = Tally(states)
         tally["connected"] = num_connected
         for state in SITE_STATES:
             self.sites.labels(state).set(tally[state])
 
-    def site_stands(self, site: str, rejection_rate: float) -> None:
+    def set_rejection_rate(self, site: str, rejection_rate: float) -> None:
         """Set how often an enrolled site's updates have been rejected."""
         self.site_rejection_rate.labels(site).set(rejection_rate)
 
-    def site_seen(self, site: str, now: float) -> None:
+    def set_last_seen(self, site: str, now: float) -> None:
         """Record a sign of life from an enrolled site."""
         self.site_last_seen.labels(site).set(now)
 
-    def certificate_issued(self, site: str, expires: float) -> None:
+    def set_certificate_expiry(self, site: str, expires: float) -> None:
         """Record when a site's certificate ends."""
         self.certificate_expiry.labels(site).set(expires)
 
-    def site_gone(self, site: str) -> None:
+    def remove_site(self, site: str) -> None:
         """Forget a site that was revoked, so that no alert rings for it for ever."""
         for gauge in (self.site_rejection_rate, self.site_last_seen, self.certificate_expiry):
             gauge.remove_by_labels({"site": site})
 
-    def rpc_ended(self, method: str, seconds: float) -> None:
+    def record_rpc(self, method: str, seconds: float) -> None:
         """Time one call. A method of no foedus service, which a stranger may invent, counts as "other"."""
         self.rpc_duration.labels(method if method in METHODS else OTHER).observe(seconds)
 
@@ -179,5 +179,5 @@ def new_metrics(version: str) -> Metrics:
         metrics.rounds.labels(outcome)
     for direction in DIRECTIONS:
         metrics.update_bytes.labels(direction)
-    metrics.sites_are((), 0)
+    metrics.set_site_states((), 0)
     return metrics

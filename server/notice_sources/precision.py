@@ -14,9 +14,9 @@ from ...plan import Plan
 from ...privacy.secagg.crypto.quantise import MAX_WEIGHT
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ...privacy.secagg.parameters.fixed_point import SMALLEST_NORM, Limit, supports_fixed_point
-from ...privacy.secagg.planning.session import weighs_examples
-from ...privacy.secagg.server.share_phases import SharingCollection
-from ...privacy.secagg.server.unmasking import SecureSum
+from ...privacy.secagg.planning.session import is_example_weighted
+from ...privacy.secagg.server.share_phases import SharingServer
+from ...privacy.secagg.server.unmasking import UnmaskedSum
 from ..storage.records import Notice, Participation
 
 TOLERANCE = 0.01
@@ -39,7 +39,7 @@ def check_plan_precision(plan: Plan) -> Iterator[Notice]:
     """Report the differences from plain FedAvg that follow from the plan alone."""
     if plan.protection == "none" or plan.site_privacy is not None:
         return
-    if plan.aggregator.name == "mean" and plan.aggregator.weighting is None and not weighs_examples(plan):
+    if plan.aggregator.name == "mean" and plan.aggregator.weighting is None and not is_example_weighted(plan):
         cause = "secure.noise" if plan.protection == "masks" else f"protection {plan.protection!r}"
         yield Notice(
             "secagg_equal_weights",
@@ -61,7 +61,7 @@ def check_plain_weights(plan: Plan, parts: Iterable[Participation]) -> Iterator[
         yield _report_max_examples(plan)
 
 
-def check_sum(plan: Plan, session: SessionDescriptor, total: SecureSum, mean_norm: float) -> Iterator[Notice]:
+def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_norm: float) -> Iterator[Notice]:
     """Report the limits that sites hit in one sum, and rounding error above ``TOLERANCE`` of its mean's norm."""
     if total.trailer is not None:
         yield from (_report_limit(plan, limit) for limit in Limit if limit in total.trailer.limits)
@@ -76,9 +76,9 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: SecureSum, mean_nor
         yield Notice("secagg_rounding", f"rounding error may be {size} {name}; {_suggest_precision(plan)}")
 
 
-def check_norms(state: SharingCollection) -> Iterator[Notice]:
+def check_norms(state: SharingServer) -> Iterator[Notice]:
     """Report selected updates that reach the clip norm, under sketches and shares."""
-    session, judged = state.descriptor, state.judged
+    session, judged = state.descriptor, state.candidates
     if judged is None:
         return
     norms = [
@@ -94,7 +94,7 @@ def check_norms(state: SharingCollection) -> Iterator[Notice]:
         )
 
 
-def _bound_rounding_error(session: SessionDescriptor, total: SecureSum) -> float:
+def _bound_rounding_error(session: SessionDescriptor, total: UnmaskedSum) -> float:
     """Bound the root mean square of the mean's L2 error: each rounding has a variance of at most 1/4 step²."""
     count = len(total.survivors)
     weight = max(total.total_weight, count)
@@ -107,7 +107,7 @@ def _suggest_precision(plan: Plan) -> str:
     if plan.secure.scale is not None:
         return "raise secure.scale or leave it out"
     fix = "set secure.clip_norm just above the norm of the updates"
-    if weighs_examples(plan):
+    if is_example_weighted(plan):
         fix += " and aggregator.max_examples to the size of the largest site"
     if plan.protection in ("sketch", "shares"):
         return f"{fix}, or use protection 'masks' or 'groups', which have wider words"

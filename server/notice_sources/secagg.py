@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...plan import DEFAULT_MIN_SITES, Plan
-from ...privacy.secagg.planning.session import weighs_examples
+from ...privacy.secagg.planning.session import is_example_weighted
 from ...privacy.secagg.protocol.share_sizes import UNEQUAL_RULES
 from ..storage.records import Notice
 
@@ -30,7 +30,7 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         "info",
     )
     visible = ["the aggregate and the models", "who took part", "each site's step count"]
-    if weighs_examples(plan):
+    if is_example_weighted(plan):
         visible.append("one site's update if all others have equal or capped example counts (see aggregator.weighting)")
     if plan.privacy is not None and plan.privacy.unit == "example":
         visible.append("each site's training set size, which the ε that it reports can reveal")

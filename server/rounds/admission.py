@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from ...errors import InvalidUpdate, LayoutMismatch, StaleRound
 from ...layout import Layout
-from ...privacy.secagg.crypto.signing import Kind, Signed
-from ...privacy.secagg.server.share_phases import SharingCollection
+from ...privacy.secagg.crypto.signing import Kind, SignedMessage
+from ...privacy.secagg.server.share_phases import SharingServer
 from ...protos.messages import Receipt, UploadHeader
 from ..federation import Federation
-from ..secagg.state import bytes_expected, is_of
+from ..secagg.state import compute_upload_size, matches_session
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
-from .buffer import next_step, why_too_old
+from .buffer import check_staleness, find_target_round
 
 
-def decided(part: Participation, header: UploadHeader) -> Receipt | None:
+def find_receipt(part: Participation, header: UploadHeader) -> Receipt | None:
     """The receipt of a site whose part in a round has been decided already; None where it has not been."""
     if part.verdict in (Verdict.ACCEPTED, Verdict.LATE) and part.sha256 is not None:
         if part.sha256 == header.sha256:
@@ -25,26 +25,26 @@ def decided(part: Participation, header: UploadHeader) -> Receipt | None:
     return None
 
 
-def answers_for_sums(header: UploadHeader) -> bool:
+def awaits_sum_shares(header: UploadHeader) -> bool:
     """Whether what is uploaded are not updates, but shares of their sums, too long for a message."""
     return header.masked[:1] == bytes([Kind.SUM])
 
 
-def decided_sums(fed: Federation, site: str, header: UploadHeader, round: Round) -> Receipt | None:
+def find_sum_shares_receipt(fed: Federation, site: str, header: UploadHeader, round: Round) -> Receipt | None:
     """The receipt for shares of sums that have come already, or are not awaited; None where they may come.
 
     Raises:
         SecureSumFailed: what the site has signed is no message.
         AccessDenied: it is in another site's name.
     """
-    session, signed = fed.sums.find(header.work), Signed.from_bytes(header.masked)
-    if round.state is not RoundState.COLLECTING or session is None or not is_of(session.state, signed.sid):
+    session, signed = fed.secagg.find(header.work), SignedMessage.from_bytes(header.masked)
+    if round.state is not RoundState.COLLECTING or session is None or not matches_session(session.state, signed.sid):
         return Receipt(False, StaleRound.__name__, "the secure sum is over, or another attempt is under way")
     session.require_own(site, signed)
     if (signed.sender, signed.kind) in session.heard:
         return Receipt(True)
     state = session.state
-    if not isinstance(state, SharingCollection) or signed.sender not in state.waiting or not state.revealing:
+    if not isinstance(state, SharingServer) or signed.sender not in state.waiting or not state.revealing:
         return Receipt(False, StaleRound.__name__, "no shares of sums are awaited from this site")
     if header.num_bytes != state.sum_bytes:
         reason = f"the shares of sums have {header.num_bytes} bytes, expected {state.sum_bytes}"
@@ -59,8 +59,10 @@ def require_current(fed: Federation, header: UploadHeader, round: Round) -> None
         StaleRound: it is not, or the next attempt's session has yet to be opened.
         SecureSumFailed: what the site has signed is no message.
     """
-    session = fed.sums.current(header.work)
-    if session.attempt != round.attempt or not is_of(session.state, Signed.from_bytes(header.masked).sid):
+    session = fed.secagg.current(header.work)
+    if session.attempt != round.attempt or not matches_session(
+        session.state, SignedMessage.from_bytes(header.masked).sid
+    ):
         raise StaleRound("the update was masked for another attempt at this round")
 
 
@@ -98,7 +100,7 @@ def is_late(fed: Federation, run: Run, round: Round, site: str, header: UploadHe
         return False
     newest = fed.rounds.last(run.id)
     if newest is not None and run.plan.buffer is not None and not header.masked:
-        if reason := why_too_old(run.plan.buffer, next_step(newest) - round.number):
+        if reason := check_staleness(run.plan.buffer, find_target_round(newest) - round.number):
             raise StaleRound(reason)
         return False
     if run.plan.cohort.late == "drop":
@@ -122,5 +124,5 @@ def _expected_bytes(fed: Federation, run: Run, site: str, header: UploadHeader, 
         )
     if not header.masked:
         return layout.update_bytes
-    session = fed.sums.current(header.work)
-    return bytes_expected(session.state, session.id_of(site) or b"")
+    session = fed.secagg.current(header.work)
+    return compute_upload_size(session.state, session.id_of(site) or b"")

@@ -11,21 +11,21 @@ from dataclasses import dataclass
 from ...plan import Buffer
 from ...protos.messages import Phase, Work
 from ..federation import Federation
-from ..model_update.staleness import weights_by_age
+from ..model_update.staleness import tabulate_staleness_weights
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
 
-Part = tuple[int, Participation]  # with the round in which the site was asked
+BufferEntry = tuple[int, Participation]  # with the round in which the site was asked
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class LastAssignment:
     """When a site was asked last: in which round, and at which clock."""
 
     round: int
     clock: int
 
 
-def order_in(run: Run, number: int) -> Work:
+def make_training_work(run: Run, number: int) -> Work:
     """What a site of an asynchronous run is asked to do in a round, to be done whenever it can.
 
     Under protection its update stays where it is, until a secure sum asks for it (``coordinators.readiness``).
@@ -33,24 +33,24 @@ def order_in(run: Run, number: int) -> Work:
     return Work(run.id, number, Phase.TRAIN if run.plan.protection == "none" else Phase.PREPARE)
 
 
-def next_step(round: Round) -> int:
+def find_target_round(round: Round) -> int:
     """The round that an update which comes now counts in, if ``round`` is the newest."""
     return round.number if round.state is RoundState.COLLECTING else round.number + 1
 
 
-def why_too_old(buffer: Buffer, delay: int) -> str:
+def check_staleness(buffer: Buffer, delay: int) -> str:
     """Why an update from the model of ``delay`` models ago is not taken; "" if it is."""
     if delay <= buffer.max_staleness:
         return ""
     return f"its model is {delay} models old, buffer.max_staleness is {buffer.max_staleness}"
 
 
-def at_work(fed: Federation, run: Run, site: str | None = None) -> list[Part]:
+def list_training(fed: Federation, run: Run, site: str | None = None) -> list[BufferEntry]:
     """Each site that was asked to train and has not answered; or one alone, if it is such."""
     return _parts(fed, run, site=site, verdict=Verdict.ASKED)
 
 
-def waiting(fed: Federation, run: Run, site: str | None = None) -> list[Part]:
+def list_buffered(fed: Federation, run: Run, site: str | None = None) -> list[BufferEntry]:
     """Each update that was accepted and is in no model yet; or that of one site alone."""
     newest = fed.rounds.last(run.id)
     under_way = newest.number if newest and newest.state in (RoundState.COLLECTING, RoundState.CLOSED) else None
@@ -58,28 +58,28 @@ def waiting(fed: Federation, run: Run, site: str | None = None) -> list[Part]:
     return [(number, part) for number, part in accepted if part.combined_in in (None, under_way)]
 
 
-def weights_for_age(fed: Federation, run: Run, round: Round) -> dict[str, int]:
+def weigh_by_staleness(fed: Federation, run: Run, round: Round) -> dict[str, int]:
     """What each prepared update that a round asks for weighs for its model's age, by site; empty for other rounds."""
     if run.plan.buffer is None or run.plan.protection == "none":
         return {}
-    weights, asked = weights_by_age(run.plan.buffer), waiting(fed, run)
+    weights, asked = tabulate_staleness_weights(run.plan.buffer), list_buffered(fed, run)
     return {part.site: weights[round.number - number] for number, part in asked if part.combined_in == round.number}
 
 
-def busy(fed: Federation, run: Run) -> set[str]:
+def list_busy(fed: Federation, run: Run) -> set[str]:
     """The sites that have an order, or an update in the buffer; none of a synchronous run."""
-    return {part.site for _, part in (*at_work(fed, run), *waiting(fed, run))}
+    return {part.site for _, part in (*list_training(fed, run), *list_buffered(fed, run))}
 
 
-def last_turns(fed: Federation, run: Run, round: Round) -> dict[str, Turn]:
+def find_last_assignments(fed: Federation, run: Run, round: Round) -> dict[str, LastAssignment]:
     """The last turn of each site that had one; lately, unless it may be held back for longer (``clocks``)."""
     assert run.plan.buffer is not None  # noqa: S101  (the plan of an asynchronous run)
     lately = round.number - run.plan.buffer.max_staleness - 1
-    first = order_in(run, lately if run.plan.buffer.max_lead is None else 1)
-    return {site: Turn(*turn) for site, turn in fed.participations.last_asked(first).items()}
+    first = make_training_work(run, lately if run.plan.buffer.max_lead is None else 1)
+    return {site: LastAssignment(*turn) for site, turn in fed.participations.last_asked(first).items()}
 
 
-def combined(fed: Federation, run: Run, round: Round) -> list[Part]:
+def list_aggregated(fed: Federation, run: Run, round: Round) -> list[BufferEntry]:
     """The updates that the model of ``round`` is made of, by site name."""
     found = [(number, part) for number, part in _parts(fed, run, combined_in=round.number) if part.sha256]
     return sorted(found, key=lambda each: each[1].site)
@@ -92,17 +92,17 @@ def _parts(
     site: str | None = None,
     verdict: Verdict | None = None,
     combined_in: int | None = None,
-) -> list[Part]:
+) -> list[BufferEntry]:
     newest = fed.rounds.last(run.id) if run.plan.buffer is not None else None
     if newest is None or run.plan.buffer is None:
         return []
     # One round more than may count: its sites have yet to be told so.
-    first = order_in(run, newest.number - run.plan.buffer.max_staleness - 1)
-    return fed.participations.asked_since(first, site=site, verdict=verdict, combined_in=combined_in)
+    first = make_training_work(run, newest.number - run.plan.buffer.max_staleness - 1)
+    return fed.participations.list_since(first, site=site, verdict=verdict, combined_in=combined_in)
 
 
-def forget_combined(fed: Federation, run: Run, round: Round, buffer: Buffer) -> None:
+def delete_aggregated(fed: Federation, run: Run, round: Round, buffer: Buffer) -> None:
     """Remove the updates that are in the model of ``round``, and whatever came for rounds that are too old by now."""
-    for number, part in combined(fed, run, round):
+    for number, part in list_aggregated(fed, run, round):
         fed.inbox.update(run.id, number, part.site).unlink(missing_ok=True)
     fed.inbox.forget_round(run.id, round.number - buffer.max_staleness)

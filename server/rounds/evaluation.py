@@ -14,11 +14,11 @@ from ..federation import Federation
 from ..notice_sources.evaluation import check_bounds
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
-from .buffer import busy, combined
-from .responses import ask
-from .sampling import over_sites
+from .buffer import list_aggregated, list_busy
+from .responses import send_assignments
+from .sampling import aggregate_metrics
 from .secure_evaluation import close_session, pool_metrics
-from .stopping import is_over
+from .stopping import is_last_round
 
 
 async def evaluate_model(fed: Federation, run: Run, round: Round) -> Round:
@@ -26,19 +26,19 @@ async def evaluate_model(fed: Federation, run: Run, round: Round) -> Round:
     return await _answered(fed, run, round, _ask_to_measure(fed, run, round, _everyone(fed, run, round)))
 
 
-def measured_beside(run: Run, round: Round) -> bool:
+def evaluates_in_background(run: Run, round: Round) -> bool:
     """Whether the next round begins before a round's model is measured."""
-    return run.plan.buffer is not None and round.state is RoundState.COMMITTED and not is_over(run, round)
+    return run.plan.buffer is not None and round.state is RoundState.COMMITTED and not is_last_round(run, round)
 
 
 @asynccontextmanager
-async def evaluated_beside(fed: Federation, run: Run) -> AsyncIterator[None]:
+async def evaluate_in_background(fed: Federation, run: Run) -> AsyncIterator[None]:
     """Have models measured for as long as something else is done: the first that has yet to be by all sites, whoever is
     at work doing so afterwards, and the newest by those that are idle.
 
     Whoever has not answered by then is asked again the next time.
     """
-    unmeasured = fed.rounds.committed(run.id)
+    unmeasured = fed.rounds.list_committed(run.id)
     if not unmeasured:
         yield
         return
@@ -46,7 +46,7 @@ async def evaluated_beside(fed: Federation, run: Run) -> AsyncIterator[None]:
     first, newest = unmeasured[0], unmeasured[-1]
     asked = [(first, _everyone(fed, run, first))]
     if newest != first and not run.plan.evaluation.protected:  # a few idle sites are too few to pool
-        asked.append((newest, _everyone(fed, run, newest) - busy(fed, run)))
+        asked.append((newest, _everyone(fed, run, newest) - list_busy(fed, run)))
     collections = [(round, _ask_to_measure(fed, run, round, sites)) for round, sites in asked]
     tasks = [
         asyncio.create_task(_or_hold(fed, run, round, collection, by_all=round == first))
@@ -60,13 +60,13 @@ async def evaluated_beside(fed: Federation, run: Run) -> AsyncIterator[None]:
         await asyncio.wait(tasks)
 
 
-def conclude_earlier(fed: Federation, run: Run, newest: Round) -> None:
+def close_earlier_evaluations(fed: Federation, run: Run, newest: Round) -> None:
     """Wait no longer for what idle sites say of models before the newest; nor for what all say, if that takes too long.
 
     Whoever was at work when a model was made has ended that within ``max_staleness`` models or been let go, and has as
     long again to measure it.
     """
-    earlier = fed.rounds.committed(run.id)[:-1]
+    earlier = fed.rounds.list_committed(run.id)[:-1]
     for round in earlier[1:]:
         _conclude(fed, run, round, "there is a newer model to measure", by_all=False)
     for round in earlier[:1]:
@@ -83,7 +83,7 @@ async def _or_hold(fed: Federation, run: Run, round: Round, collection: Collecti
 
 async def _answered(fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool = True) -> Round:
     work = Work(run.id, round.number, Phase.EVALUATE)
-    if fed.sums.find(work.pooling) is None:  # an open session has its participants already
+    if fed.secagg.find(work.pooling) is None:  # an open session has its participants already
         await fed.collector.collect(work, collection)
     pooled = await pool_metrics(fed, run, round) if run.plan.evaluation.protection != "none" else None
     return _conclude(fed, run, round, by_all=by_all, pooled=pooled)
@@ -106,7 +106,7 @@ def _conclude(
     plan, work = run.plan.evaluation, Work(run.id, round.number, Phase.EVALUATE)
     parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
     answers = [(p.num_examples, p.metrics) for p in parts if p.verdict is Verdict.ACCEPTED]
-    metrics = clamp_metrics(over_sites(run.plan, answers) if pooled is None else pooled, plan)
+    metrics = clamp_metrics(aggregate_metrics(run.plan, answers) if pooled is None else pooled, plan)
     for notice in check_bounds(run.plan, metrics):
         record_notice(fed, run.id, notice, round.number)
     value = metrics.get(plan.metric) if by_all else None
@@ -126,7 +126,7 @@ def _everyone(fed: Federation, run: Run, round: Round) -> set[str]:
     nobody is connected yet, and they are on their way back."""
     asked = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     contributed = {p.site for p in asked if p.verdict is Verdict.ACCEPTED}
-    contributed |= {p.site for _, p in combined(fed, run, round)}  # whenever they were asked
+    contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # whenever they were asked
     return {*fed.available(run.plan.task), *contributed & fed.registry.active_sites()}
 
 
@@ -137,4 +137,4 @@ def _ask_to_measure(fed: Federation, run: Run, round: Round, sites: set[str]) ->
     if new := sorted(sites - asked):
         fed.rounds.ask(work, new)
     parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
-    return ask(fed, run, round, work, parts, target=len(parts), quorum=0)
+    return send_assignments(fed, run, round, work, parts, target=len(parts), quorum=0)

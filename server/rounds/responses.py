@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from ...protos.messages import Work
-from ..collection import Collection, Decision
+from ..collection import Collection, CollectionDecision
 from ..federation import Federation
 from ..storage.records import Participation, Round, Run, Verdict
-from .assignments import assignment
+from .assignments import build_assignment
 
 
-async def collect_answers(
+async def collect_responses(
     fed: Federation,
     run: Run,
     round: Round,
@@ -19,13 +19,15 @@ async def collect_answers(
     target: int,
     quorum: int,
     indispensable: str | None = None,
-) -> tuple[Collection, Decision]:
+) -> tuple[Collection, CollectionDecision]:
     """As ``ask``, and wait until enough have answered, or nobody else will."""
-    collection = ask(fed, run, round, work, parts, target=target, quorum=quorum, indispensable=indispensable)
+    collection = send_assignments(
+        fed, run, round, work, parts, target=target, quorum=quorum, indispensable=indispensable
+    )
     return collection, await fed.collector.collect(work, collection)
 
 
-def ask(
+def send_assignments(
     fed: Federation,
     run: Run,
     round: Round,
@@ -53,7 +55,7 @@ def ask(
     asked = [p.site for p in parts if p.verdict is Verdict.ASKED]
     collection.ask(asked, fed.clock.monotonic())
     if asked:
-        order = assignment(fed, run, round, work.phase)
+        order = build_assignment(fed, run, round, work.phase)
         for site in asked:
             fed.sessions.send(site, order)
     return collection

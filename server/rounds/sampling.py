@@ -21,7 +21,7 @@ class Selection:
     quorum: int
 
 
-def select(
+def sample_uniform(
     cohort: Cohort, available: Collection[str], *, seed: int, round: int, attempt: int = 1, always: str | None = None
 ) -> Selection | None:
     """Choose a cohort uniformly without replacement; None if too few sites are available.
@@ -42,7 +42,7 @@ def select(
     return Selection(tuple(sorted(chosen)), size, cohort.quorum or size)
 
 
-def select_each(available: Collection[str], probability: float, chance: random.Random) -> Selection:
+def sample_poisson(available: Collection[str], probability: float, chance: random.Random) -> Selection:
     """Choose each site by itself with the same probability (Poisson sampling); perhaps none.
 
     All that are chosen are waited for, and whoever answers suffices: a round made again until enough had answered would
@@ -52,7 +52,7 @@ def select_each(available: Collection[str], probability: float, chance: random.R
     return Selection(chosen, len(chosen), 0)
 
 
-def over_sites(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
+def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
     """One value of each metric, which no liar moves far where the plan expects any: metrics end runs.
 
     Args:
@@ -61,7 +61,7 @@ def over_sites(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, float]]]) -
     """
     clipped = plan.gossip is not None and plan.gossip.mixing == "clipped"
     withstands = clipped or aggregator_for(plan.aggregator).rule.f != 0
-    return middle(metrics) if withstands else weighted_mean(metrics, plan.aggregator.max_examples)
+    return median_metrics(metrics) if withstands else weighted_mean(metrics, plan.aggregator.max_examples)
 
 
 def weighted_mean(metrics: Iterable[tuple[int, Mapping[str, float]]], max_examples: int) -> dict[str, float]:
@@ -78,7 +78,7 @@ def weighted_mean(metrics: Iterable[tuple[int, Mapping[str, float]]], max_exampl
     return {name: _mean(pairs) for name, pairs in sorted(reported.items()) if any(weight for weight, _ in pairs)}
 
 
-def middle(metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
+def median_metrics(metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
     """Medians over the sites that measured anything: within what honest sites say while they are the most.
 
     Args:

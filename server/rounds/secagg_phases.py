@@ -8,11 +8,11 @@ from typing import Protocol
 from ...protos.messages import SecureMessage, Work
 from ..collection import Collection
 from ..federation import Federation
-from ..secagg.sessions import Session
+from ..secagg.sessions import SecAggSession
 from ..storage.records import Verdict
 
 
-class Asked(Protocol):
+class Participant(Protocol):
     """A site's part in the work."""
 
     @property
@@ -22,12 +22,12 @@ class Asked(Protocol):
     def verdict(self) -> Verdict: ...
 
 
-async def lead(
+async def run_phases(
     fed: Federation,
     work: Work,
-    let_go: Callable[[Session], None],
-    answers: Callable[[Session], Awaitable[object]],
-) -> Session:
+    let_go: Callable[[SecAggSession], None],
+    answers: Callable[[SecAggSession], Awaitable[object]],
+) -> SecAggSession:
     """Lead an open session until its last phase is over: then the sum can be opened, if enough has been said.
 
     Args:
@@ -41,22 +41,22 @@ async def lead(
         StoreError: something could not be recorded, and has no effect.
     """
     while True:
-        session = fed.sums.current(work)
+        session = fed.secagg.current(work)
         let_go(session)
         for id in session.state.waiting:
             fed.sessions.send(session.names[id], SecureMessage(work, session.outgoing[id]))
         await answers(session)
-        session = fed.sums.current(work)  # another, if what was heard meanwhile could not be recorded
+        session = fed.secagg.current(work)  # another, if what was heard meanwhile could not be recorded
         if session.state.revealing:
             return session
-        fed.sums.close(work)
+        fed.secagg.close(work)
 
 
-async def collect_answers(
+async def collect_phase(
     fed: Federation,
     work: Work,
-    session: Session,
-    asked: Iterable[Asked],
+    session: SecAggSession,
+    asked: Iterable[Participant],
     *,
     silence_seconds: float,
     seconds: float,

@@ -16,18 +16,18 @@ from ...privacy.evaluation import decode_metrics, session_fields
 from ...privacy.secagg.crypto.prg import Suite
 from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.secagg.parameters.descriptor import NUM_DEADLINES, SessionDescriptor
-from ...privacy.secagg.planning.session import colluders_of, masked_terms
-from ...privacy.secagg.server.state_machine import SumCollection
-from ...privacy.secagg.server.unmasking import add_up, open_sum
+from ...privacy.secagg.planning.session import choose_masking_parameters, resolve_colluders
+from ...privacy.secagg.server.state_machine import MaskingServer
+from ...privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ...protos.config_digest import evaluation_sha256
 from ...protos.messages import Outcome, Phase, Question, Release, Work
 from ..federation import Federation
 from ..notices import record_notice
-from ..secagg.sessions import Session
-from ..secagg.state import as_it_is
+from ..secagg.sessions import SecAggSession
+from ..secagg.state import snapshot_state
 from ..storage.records import ALIVE, Notice, Round, Run, Verdict
-from .assignments import assignment
-from .secagg_phases import collect_answers, lead
+from .assignments import build_assignment
+from .secagg_phases import collect_phase, run_phases
 
 MAX_ATTEMPTS = 2
 
@@ -45,8 +45,8 @@ async def pool_metrics(fed: Federation, run: Run, round: Round) -> dict[str, flo
 def close_session(fed: Federation, evaluation: Work) -> None:
     """Erase an evaluation's session, if it has one, at the server and the sites."""
     work = evaluation.pooling
-    if (session := fed.sums.find(work)) is not None:
-        fed.sums.forget(work.run, work.round)
+    if (session := fed.secagg.find(work)) is not None:
+        fed.secagg.forget(work.run, work.round)
         for site in session.names.values():
             fed.sessions.send(site, Release(work, Outcome.COUNTED))
 
@@ -54,16 +54,16 @@ def close_session(fed: Federation, evaluation: Work) -> None:
 def list_open_requests(fed: Federation, site: str) -> Iterator[Question]:
     """Yield the requests that a reconnecting site needs to continue its open sessions."""
     for run in fed.runs.all(ALIVE):
-        for round in fed.rounds.committed(run.id) if run.plan.evaluation.protection != "none" else ():
+        for round in fed.rounds.list_committed(run.id) if run.plan.evaluation.protection != "none" else ():
             work = Work(run.id, round.number, Phase.EVALUATE).pooling
-            if (session := fed.sums.find(work)) is not None and session.id_of(site) is not None:
+            if (session := fed.secagg.find(work)) is not None and session.id_of(site) is not None:
                 yield _build_request(work, session)
 
 
 async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float]:
     evaluation = Work(run.id, round.number, Phase.EVALUATE)
     work = evaluation.pooling
-    session = fed.sums.find(work) or _open_session(fed, run, round, work, attempt=1)
+    session = fed.secagg.find(work) or _open_session(fed, run, round, work, attempt=1)
     while True:
         silent: set[str] = set()
         try:
@@ -75,25 +75,27 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float
             blamed = {session.names[id] for id in error.blamed}
             _exclude(fed, evaluation, _find_ready(fed, round) & (silent | blamed))
             session = _open_session(fed, run, round, work, session.attempt + 1)
-    rows, state = fed.sums.words(work), as_it_is(session.state)
-    assert isinstance(state, SumCollection)  # noqa: S101  (integers are summed under masks)
-    total = await asyncio.to_thread(lambda: add_up(state.descriptor, open_sum(state), rows))
+    rows, state = fed.secagg.list_masked_vectors(work), snapshot_state(session.state)
+    assert isinstance(state, MaskingServer)  # noqa: S101  (integers are summed under masks)
+    total = await asyncio.to_thread(lambda: unmask_sum(state.descriptor, recover_masks(state), rows))
     _exclude(fed, evaluation, _find_ready(fed, round) - session.masked)
     return decode_metrics(total.sum_D, run.plan.evaluation.pooled_metrics)
 
 
-async def _run_phases(fed: Federation, run: Run, evaluation: Work, session: Session, silent: set[str]) -> Session:
+async def _run_phases(
+    fed: Federation, run: Run, evaluation: Work, session: SecAggSession, silent: set[str]
+) -> SecAggSession:
     """Lead one attempt through its last phase, adding the sites that miss a phase to ``silent``."""
     work, seconds = evaluation.pooling, run.plan.cohort.deadline_seconds
     for site in session.names.values():
         fed.sessions.send(site, _build_request(work, session))
 
-    async def wait(session: Session) -> None:
+    async def wait(session: SecAggSession) -> None:
         asked = fed.participations.in_phase(run.id, evaluation.round, Phase.EVALUATE)
-        await collect_answers(fed, work, session, asked, silence_seconds=seconds, seconds=seconds)
-        silent.update(fed.sums.current(work).waiting)
+        await collect_phase(fed, work, session, asked, silence_seconds=seconds, seconds=seconds)
+        silent.update(fed.secagg.current(work).waiting)
 
-    return await lead(fed, work, let_go=lambda _: None, answers=wait)
+    return await run_phases(fed, work, let_go=lambda _: None, answers=wait)
 
 
 def _exclude(fed: Federation, evaluation: Work, sites: set[str]) -> None:
@@ -108,23 +110,23 @@ def _find_ready(fed: Federation, round: Round) -> set[str]:
     return {part.site for part in parts if part.verdict is Verdict.ACCEPTED}
 
 
-def _build_request(work: Work, session: Session) -> Question:
+def _build_request(work: Work, session: SecAggSession) -> Question:
     return Question(work, session.descriptor.config_digest.hex(), session.descriptor.num_sites)
 
 
-def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: int) -> Session:
+def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: int) -> SecAggSession:
     plan, roster, keys = run.plan, fed.rosters.latest(), fed.registry.signing_keys()
     if roster is None:
         raise ConfigError("there is no roster", hint="sign one with 'foedus roster sign'")
     ready = {site_id(keys[site]) for site in _find_ready(fed, round) & keys.keys()} & roster.by_id.keys()
-    colluders = colluders_of(plan, len(ready))
+    colluders = resolve_colluders(plan, len(ready))
     least = max(plan.secure.min_sites, colluders + plan.secure.min_honest)
     if len(ready) < least:
         raise ConfigError(f"{len(ready)} sites in the roster have evaluated, and {least} are needed")
     # Where the cohort is large enough, also meet the limits of sites that require protection.
-    terms = masked_terms(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
+    terms = choose_masking_parameters(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
     survivors = min(len(ready), terms.min_survivors)
-    request_sha256 = evaluation_sha256(assignment(fed, run, round, Phase.EVALUATE))
+    request_sha256 = evaluation_sha256(build_assignment(fed, run, round, Phase.EVALUATE))
     descriptor = SessionDescriptor(
         suite=Suite.AES_256_CTR,
         federation=roster.federation,
@@ -142,4 +144,4 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: 
         deadlines_seconds=(math.ceil(plan.cohort.deadline_seconds),) * NUM_DEADLINES,
         **session_fields(plan.evaluation.pooled_metrics, request_sha256),
     )
-    return fed.sums.open(work, attempt, descriptor, roster)
+    return fed.secagg.open(work, attempt, descriptor, roster)

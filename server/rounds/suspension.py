@@ -6,22 +6,22 @@ from ...errors import NotApproved
 from ..federation import Federation
 from ..storage.members import Member
 from ..storage.records import Verdict
-from .assignments import query_work, unanswered
+from .assignments import list_unanswered, make_query_work
 
 
-def cut_off(fed: Federation, member: Member) -> None:
+def disconnect_site(fed: Federation, member: Member) -> None:
     """End what a site that was suspended or revoked has open, and settle what it was asked and has not sent."""
     reason = f"the site was {member.state}"
     session = fed.sessions.get(member.name)
     if session is not None:
         session.end(reason)
     # Nothing it was asked for and has not sent yet will be taken, not even from a stream that is open.
-    for work in unanswered(fed, member.name):
+    for work in list_unanswered(fed, member.name):
         fed.participations.settle(work, member.name, Verdict.REJECTED, code=NotApproved.__name__, reason=reason)
         fed.collector.settle(member.name, work, accepted=False)
     for stored in fed.queries.unanswered(member.name):
         fed.queries.settle(stored.id, member.name, Verdict.REJECTED, code=NotApproved.__name__, reason=reason)
-        fed.collector.settle(member.name, query_work(stored.id), accepted=False)
+        fed.collector.settle(member.name, make_query_work(stored.id), accepted=False)
 
 
 def suspend_distrusted(fed: Federation) -> None:
@@ -32,11 +32,11 @@ def suspend_distrusted(fed: Federation) -> None:
     policy = fed.config.reputation
     if policy.suspend_above is None:
         return
-    for site, standing in fed.registry.distrusted(policy.suspend_above, policy.after_rounds).items():
+    for site, standing in fed.registry.list_distrusted(policy.suspend_above, policy.after_rounds).items():
         reason = (
             f"its rejection rate is {standing.rejection_rate:.3g} after {standing.rounds_judged} rounds, "
             f"reputation.suspend_above is {policy.suspend_above:g}"
         )
         suspended = fed.registry.change("site", site, "suspend", reason)
         fed.feed.publish("site_suspended", site=site, detail=reason)
-        cut_off(fed, suspended)
+        disconnect_site(fed, suspended)

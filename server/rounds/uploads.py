@@ -8,26 +8,26 @@ import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...core.files import storing, sync_file, sync_folder
+from ...core.files import storage_errors, sync_file, sync_folder
 from ...errors import DiskFull, FoedusError, InvalidUpdate, LayoutMismatch, SecureSumFailed, StaleRound, StoreError
 from ...layout import Layout
 from ...privacy.secagg.abort import AbortCode, abort
-from ...privacy.secagg.protocol.share_sizes import apart
-from ...privacy.secagg.server.share_files import DealSeen
+from ...privacy.secagg.protocol.share_sizes import is_out_of_band
+from ...privacy.secagg.server.share_files import DealInfo
 from ...protos.incoming import IncomingFile
 from ...protos.messages import Receipt, UploadHeader
 from ..federation import Federation
 from ..model_update.update_file import scan
-from ..secagg.share_files import deal_in, require_elements, sums_in
-from ..secagg.state import shares_updates
+from ..secagg.share_files import open_sum_shares, require_elements, scan_deal_file
+from ..secagg.state import uses_shares
 from ..storage.records import RoundState, Verdict
-from .admission import answers_for_sums, decided, decided_sums, is_late, require_current
+from .admission import awaits_sum_shares, find_receipt, find_sum_shares_receipt, is_late, require_current
 
 DISK_RESERVE_BYTES = 64 << 20
 
 
 @dataclass(slots=True, eq=False)
-class Incoming:
+class IncomingUpdate:
     """One update in transit."""
 
     site: str
@@ -44,15 +44,15 @@ class _Opening:
     missing_bytes: int
 
 
-class Intake:
+class UploadReceiver:
     """Receives updates; for each, begin, then chunks, then finish."""
 
     def __init__(self, fed: Federation) -> None:
         self._fed = fed
-        self._incoming: dict[tuple[str, int, str], Incoming] = {}
+        self._incoming: dict[tuple[str, int, str], IncomingUpdate] = {}
         self._opening: dict[tuple[str, int, str], _Opening] = {}
 
-    async def begin(self, site: str, header: UploadHeader) -> Incoming | Receipt:
+    async def begin(self, site: str, header: UploadHeader) -> IncomingUpdate | Receipt:
         """Open an upload where it was left, or say what has been decided already.
 
         Raises:
@@ -73,7 +73,11 @@ class Intake:
         if part is None or round is None:
             raise StaleRound(f"{site} was not asked to train in {header.work}")
         run = fed.runs.find(header.run)
-        receipt = decided_sums(fed, site, header, round) if answers_for_sums(header) else decided(part, header)
+        receipt = (
+            find_sum_shares_receipt(fed, site, header, round)
+            if awaits_sum_shares(header)
+            else find_receipt(part, header)
+        )
         if receipt is not None:
             return receipt
         if header.masked and run.plan.protection != "none" and round.state is RoundState.COLLECTING:
@@ -81,14 +85,14 @@ class Intake:
         try:
             # The run's layout never changes; the model of an earlier round may be gone.
             layout = fed.layout(run.initial_sha256)
-            if answers_for_sums(header):
+            if awaits_sum_shares(header):
                 return layout, False
             late = is_late(fed, run, round, site, header, layout)
         except (StaleRound, LayoutMismatch, InvalidUpdate) as error:
             return self._reject(site, header, error)
         return layout, late
 
-    def write(self, incoming: Incoming, offset: int, data: memoryview) -> None:
+    def write(self, incoming: IncomingUpdate, offset: int, data: memoryview) -> None:
         """Append a chunk.
 
         Raises:
@@ -100,9 +104,9 @@ class Intake:
             raise StaleRound("the upload goes on in another stream of the same site")
         with self._holding(incoming.header):
             incoming.file.write(offset, data)
-        self._fed.collector.alive(incoming.site)
+        self._fed.collector.keep_alive(incoming.site)
 
-    async def finish(self, incoming: Incoming) -> Receipt:
+    async def finish(self, incoming: IncomingUpdate) -> Receipt:
         """Check the whole update and record the decision; the receipt may be sent after that.
 
         Raises:
@@ -111,33 +115,35 @@ class Intake:
         fed, header, site = self._fed, incoming.header, incoming.site
         partial = fed.inbox.partial(header.run, header.round, site, header.sha256)
         self._close(incoming)
-        incoming.file.require_whole(header.sha256, partial)
+        incoming.file.verify(header.sha256, partial)
         failed: InvalidUpdate | StoreError | SecureSumFailed | None = None
-        seen: DealSeen | None = None
+        seen: DealInfo | None = None
         try:
             if header.masked:
                 # Once the others have acknowledged it, its site cannot make it again.
-                with storing(f"keeping the update of {site}"):
+                with storage_errors(f"keeping the update of {site}"):
                     await asyncio.to_thread(sync_file, partial)
-            if answers_for_sums(header):
+            if awaits_sum_shares(header):
                 await asyncio.to_thread(require_elements, partial)
             elif header.masked and self._deals_apart(header):
-                seen = await asyncio.to_thread(deal_in, partial)
+                seen = await asyncio.to_thread(scan_deal_file, partial)
             elif not header.masked:
                 await asyncio.to_thread(scan, incoming.layout, partial)
         except (InvalidUpdate, StoreError, SecureSumFailed) as error:  # of the disk too if the round was over meanwhile
             failed = error
-        return self._decide_sums(incoming, failed) if answers_for_sums(header) else self._decide(incoming, failed, seen)
+        return (
+            self._decide_sums(incoming, failed) if awaits_sum_shares(header) else self._decide(incoming, failed, seen)
+        )
 
-    def abandon(self, incoming: Incoming) -> None:
+    def abandon(self, incoming: IncomingUpdate) -> None:
         """The stream broke: what was received stays for the next attempt."""
         self._close(incoming)
 
     def _decide(
         self,
-        incoming: Incoming,
+        incoming: IncomingUpdate,
         failed: InvalidUpdate | StoreError | SecureSumFailed | None,
-        seen: DealSeen | None,
+        seen: DealInfo | None,
     ) -> Receipt:
         # No await in here: between looking at the round and recording the update nothing can close it.
         # And a closed round stands: whoever is found out only then was late, and is not counted as exposed.
@@ -152,7 +158,7 @@ class Intake:
             return self._reject(site, header, failed, late=late)
         if failed is not None:
             raise failed
-        with storing(f"keeping the update of {site}"):
+        with storage_errors(f"keeping the update of {site}"):
             _name(partial, fed.inbox.update(header.run, header.round, site), durable=bool(header.masked))
         verdict = Verdict.LATE if late else Verdict.ACCEPTED
         with self._holding(header):
@@ -161,14 +167,16 @@ class Intake:
                 return self._reject(site, header, refusal, late=refusal.reason == AbortCode.LATE)
             fed.participations.settle(header.work, site, verdict, upload=header)
         # After a crash an update may come again, when another answer of its site is awaited already.
-        if not header.masked or site not in fed.sums.current(header.work).waiting:
+        if not header.masked or site not in fed.secagg.current(header.work).waiting:
             fed.collector.settle(site, header.work, accepted=not late)
-        fed.metrics.update_decided(verdict)
-        fed.metrics.bytes_moved("up", header.num_bytes)
+        fed.metrics.count_update(verdict)
+        fed.metrics.count_bytes("up", header.num_bytes)
         fed.feed.publish(f"update_{verdict}", run=header.run, round=header.round, site=site, metrics=header.metrics)
         return Receipt(True)
 
-    def _decide_sums(self, incoming: Incoming, failed: InvalidUpdate | StoreError | SecureSumFailed | None) -> Receipt:
+    def _decide_sums(
+        self, incoming: IncomingUpdate, failed: InvalidUpdate | StoreError | SecureSumFailed | None
+    ) -> Receipt:
         """As ``_decide``, without an await; but what was decided about the site's update stays."""
         fed, header, site = self._fed, incoming.header, incoming.site
         admitted = self._admit(site, header)
@@ -181,27 +189,27 @@ class Intake:
             partial.unlink(missing_ok=True)
             return Receipt(False, failed.code, str(failed))
         path, digest = fed.inbox.sums(header.run, header.round, site), bytes.fromhex(header.sha256)
-        with self._holding(header), storing(f"keeping the shares of {site}"):
+        with self._holding(header), storage_errors(f"keeping the shares of {site}"):
             _name(partial, path, durable=True)
-            refusal = fed.sums.receive(
+            refusal = fed.secagg.receive(
                 site,
                 header.work,
                 header.masked,
                 words_digest=digest,
                 num_bytes=header.num_bytes,
-                sums=sums_in(path),
+                sums=open_sum_shares(path),
             )
         if refusal is not None:
             return Receipt(False, SecureSumFailed.__name__, refusal.reason)
-        for answered in fed.sums.answered(site, header.work):
+        for answered in fed.secagg.list_answered(site, header.work):
             fed.collector.settle(answered, header.work, accepted=False)
-        fed.metrics.bytes_moved("up", header.num_bytes)
+        fed.metrics.count_bytes("up", header.num_bytes)
         return Receipt(True)
 
     def _deals_apart(self, header: UploadHeader) -> bool:
-        return apart(self._fed.sums.current(header.work).descriptor)
+        return is_out_of_band(self._fed.secagg.current(header.work).descriptor)
 
-    def _masked(self, site: str, header: UploadHeader, seen: DealSeen | None) -> SecureSumFailed | None:
+    def _masked(self, site: str, header: UploadHeader, seen: DealInfo | None) -> SecureSumFailed | None:
         """Tell the secure sum of the words or shares that have come; why it does not take them.
 
         Raises:
@@ -209,19 +217,19 @@ class Intake:
         """
         if not header.masked:
             return None
-        sums, work = self._fed.sums, header.work
+        sums, work = self._fed.secagg, header.work
         if seen is not None:
             refusal = sums.receive(site, work, seen.signed, boxes=seen.boxes)
-        elif shares_updates(sums.current(work).state):  # the file is a message by itself
+        elif uses_shares(sums.current(work).state):  # the file is a message by itself
             path = self._fed.inbox.update(header.run, header.round, site)
-            with storing(f"reading {path}"):
+            with storage_errors(f"reading {path}"):
                 refusal = sums.receive(site, work, path.read_bytes())
         else:
             digest = bytes.fromhex(header.sha256)
             refusal = sums.receive(site, work, header.masked, words_digest=digest, num_bytes=header.num_bytes)
         return abort(refusal.code, refusal.reason, refusal.blamed) if refusal else None
 
-    async def _open(self, site: str, header: UploadHeader) -> Incoming | Receipt:
+    async def _open(self, site: str, header: UploadHeader) -> IncomingUpdate | Receipt:
         fed = self._fed
         key = (header.run, header.round, site)
         earlier = self._incoming.pop(key, None)
@@ -253,9 +261,9 @@ class Intake:
                 raise failed
             layout, _ = admitted
             path = fed.inbox.partial(header.run, header.round, site, header.sha256)
-            with storing(f"receiving the update of {site}"):
+            with storage_errors(f"receiving the update of {site}"):
                 file = path.open("ab", buffering=0)
-        incoming = Incoming(site, header, layout, IncomingFile(file, header.num_bytes, received, digest))
+        incoming = IncomingUpdate(site, header, layout, IncomingFile(file, header.num_bytes, received, digest))
         self._incoming[key] = incoming
         return incoming
 
@@ -274,7 +282,7 @@ class Intake:
             )
         return _Opening(header.num_bytes - here)
 
-    def _close(self, incoming: Incoming) -> None:
+    def _close(self, incoming: IncomingUpdate) -> None:
         incoming.file.close()
         key = (incoming.header.run, incoming.header.round, incoming.site)
         if self._incoming.get(key) is incoming:
@@ -285,7 +293,7 @@ class Intake:
         verdict = Verdict.LATE if late or isinstance(error, StaleRound) else Verdict.REJECTED
         fed.participations.settle(header.work, site, verdict, code=error.code, reason=str(error))
         fed.collector.settle(site, header.work, accepted=False)
-        fed.metrics.update_decided(verdict, error.code)
+        fed.metrics.count_update(verdict, error.code)
         fed.feed.publish(f"update_{verdict}", run=header.run, round=header.round, site=site, detail=str(error))
         return Receipt(False, error.code, str(error))
 

@@ -9,13 +9,13 @@ from ...layout import Layout
 from ...plan import Plan
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, STALE_VERSION, SessionDescriptor
-from ...privacy.secagg.planning.session import count_averaged_buffers, session_of
+from ...privacy.secagg.planning.session import build_session, count_averaged_buffers
 from ...protos.config_digest import config_sha256
 from ...protos.messages import Assignment
 from ..storage.records import Round
 
 
-def describe(
+def build_descriptor(
     plan: Plan,
     round: Round,
     order: Assignment,
@@ -46,7 +46,7 @@ def describe(
             f"foedus at {', '.join(sorted(outdated))} is too old to mask the model's buffers: upgrade it, or set "
             'aggregator.buffers to "local"'
         )
-    return session_of(
+    return build_session(
         plan,
         quorum=round.quorum,
         run=round.run,

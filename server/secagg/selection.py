@@ -21,18 +21,18 @@ from ...aggregators.registry import aggregator_for
 from ...aggregators.rules.bulyan import Bulyan
 from ...plan import Plan
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from ...privacy.secagg.server.share_verification import Judged
+from ...privacy.secagg.server.share_verification import Candidates
 from ...privacy.sharing.selection import integer_weights
 
 
-def expecting_as(session: SessionDescriptor, plan: Plan) -> Plan:
+def apply_session_f(session: SessionDescriptor, plan: Plan) -> Plan:
     """The plan with the session's f, which is lower where liars are left out already."""
     if plan.aggregator.f is None:
         return plan
     return plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"f": session.byzantine})})
 
 
-def decision_of(plan: Plan, session: SessionDescriptor, judged: Judged) -> Decision:
+def evaluate_rule(plan: Plan, session: SessionDescriptor, judged: Candidates) -> Decision:
     """What the rule decides of the sites judged, in their order; the same from the same.
 
     Raises:
@@ -41,10 +41,10 @@ def decision_of(plan: Plan, session: SessionDescriptor, judged: Judged) -> Decis
     aggregator, geometry = aggregator_for(plan.aggregator), Geometry(judged.squared_PP / session.scale**2)
     if session.in_groups:
         aggregator = replace(aggregator, rule=_bulyan(aggregator).first_stage)
-    return decide_by_distances(aggregator, geometry, num_refused=judged.num_liars)
+    return decide_by_distances(aggregator, geometry, num_refused=judged.num_faulty)
 
 
-def combination_of_groups(plan: Plan, judged: Judged, decision: Decision, num_groups: int) -> Coordinatewise:
+def make_group_combination(plan: Plan, judged: Candidates, decision: Decision, num_groups: int) -> Coordinatewise:
     """What Bulyan's second stage makes of the means of so many groups of those selected.
 
     Each liar among them spoils one group at the most; those that were found before are in none. As in
@@ -54,7 +54,7 @@ def combination_of_groups(plan: Plan, judged: Judged, decision: Decision, num_gr
         TooFewUpdates: the groups are no more than 2f.
     """
     aggregator = aggregator_for(plan.aggregator)
-    found = judged.num_liars + (len(decision.refused) if aggregator.rule.f else 0)
+    found = judged.num_faulty + (len(decision.refused) if aggregator.rule.f else 0)
     able = aggregator.without(found, len(judged.sites) + len(judged.refused))
     return _bulyan(able).second_stage(range(num_groups))
 
@@ -65,19 +65,19 @@ def _bulyan(aggregator: Aggregator) -> Bulyan:
     return rule
 
 
-def selected_by(plan: Plan, session: SessionDescriptor, judged: Judged) -> Collection[bytes]:
+def select_sites(plan: Plan, session: SessionDescriptor, judged: Candidates) -> Collection[bytes]:
     """The ids of those that it selects; where updates are shared, mapped to what each weighs, a whole number to 1024.
 
     Such a weight is off by at most a 2048th of the largest.
     """
-    decision = decision_of(expecting_as(session, plan), session, judged)
+    decision = evaluate_rule(apply_session_f(session, plan), session, judged)
     if session.mode is not Mode.SHARES:
         return [judged.sites[index] for index in decision.selected]
-    whole_N = integer_weights(weights_of(decision))
+    whole_N = integer_weights(compute_site_weights(decision))
     return {site: weight for site, weight in zip(judged.sites, whole_N.tolist(), strict=True) if weight}
 
 
-def weights_of(decision: Decision) -> npt.NDArray[np.float64]:
+def compute_site_weights(decision: Decision) -> npt.NDArray[np.float64]:
     """What each of the sites judged weighs; where they do not add up to 1, the rest is that of no update at all."""
     weights_N = decision.weights_N
     assert weights_N is not None  # noqa: S101  (what decides by distances combines by weights)

@@ -8,21 +8,21 @@ from pathlib import Path
 
 import numpy as np
 
-from ...core.files import read_exactly, storing
+from ...core.files import read_exactly, storage_errors
 from ...privacy.secagg.abort import AbortCode, abort
-from ...privacy.secagg.crypto.signing import Signed
-from ...privacy.secagg.crypto.stream_encryption import sealed_bytes
+from ...privacy.secagg.crypto.signing import SignedMessage
+from ...privacy.secagg.crypto.stream_encryption import ciphertext_size
 from ...privacy.secagg.protocol.share_messages import Deal
-from ...privacy.secagg.server.share_files import BoxSeen, DealSeen, read_deal
-from ...privacy.secagg.server.share_phases import SharingCollection
+from ...privacy.secagg.server.share_files import DealInfo, ShareInfo, read_deal
+from ...privacy.secagg.server.share_phases import SharingServer
 from ...privacy.sharing.field import ELEMENT_BYTES, Elements, P
-from ...privacy.sharing.sums import Columns
+from ...privacy.sharing.sums import ColumnReader
 
 _PIECE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Slice:
+class FileSlice:
     """Some bytes of a file."""
 
     path: Path
@@ -30,24 +30,24 @@ class Slice:
     num_bytes: int
 
 
-def deal_in(path: Path) -> DealSeen:
+def scan_deal_file(path: Path) -> DealInfo:
     """What a file with a deal holds; it is read from end to end.
 
     Raises:
         SecureSumFailed: "bad-message" or "bad-list": it is no deal.
         StoreError: it cannot be read.
     """
-    with storing(f"reading {path}"), path.open("rb") as file:
+    with storage_errors(f"reading {path}"), path.open("rb") as file:
         return read_deal(file)
 
 
-def boxes_recorded(state: SharingCollection, deal: Signed) -> Mapping[bytes, BoxSeen]:
+def read_recorded_shares(state: SharingServer, deal: SignedMessage) -> Mapping[bytes, ShareInfo]:
     """The boxes of a deal that was recorded: its file was held against the message when it came."""
-    num_bytes = sealed_bytes(ELEMENT_BYTES * state.dealing.num_elements(deal.sender))
-    return {holder: BoxSeen(num_bytes, sha256) for holder, sha256 in Deal.from_bytes(deal.body).digests.items()}
+    num_bytes = ciphertext_size(ELEMENT_BYTES * state.dealing.num_elements(deal.sender))
+    return {holder: ShareInfo(num_bytes, sha256) for holder, sha256 in Deal.from_bytes(deal.body).digests.items()}
 
 
-def sums_in(path: Path) -> Columns:
+def open_sum_shares(path: Path) -> ColumnReader:
     """Reads the shares of sums in a file, a part at a time."""
 
     def read(start: int, stop: int) -> Elements:
@@ -65,7 +65,7 @@ def require_elements(path: Path) -> None:
         SecureSumFailed: "bad-message": it does not.
         StoreError: it cannot be read.
     """
-    with storing(f"reading {path}"), path.open("rb") as file:
+    with storage_errors(f"reading {path}"), path.open("rb") as file:
         while piece := file.read(_PIECE_BYTES):
             if len(piece) % ELEMENT_BYTES or (np.frombuffer(piece, "<u8") >= P).any():
                 raise abort(AbortCode.BAD_MESSAGE, "a field element is not below 2^61 - 1")

@@ -7,20 +7,20 @@ from collections.abc import Callable, Collection, Mapping
 from typing import TypeAlias
 
 from ...errors import StaleRound
-from ...privacy.secagg.abort import Refusal
+from ...privacy.secagg.abort import Rejection
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from ...privacy.secagg.server.groups import GroupCollection
-from ...privacy.secagg.server.share_files import BoxSeen
-from ...privacy.secagg.server.share_phases import SharingCollection
-from ...privacy.secagg.server.share_verification import Judged
-from ...privacy.secagg.server.state_machine import SumCollection
+from ...privacy.secagg.server.groups import GroupServer
+from ...privacy.secagg.server.share_files import ShareInfo
+from ...privacy.secagg.server.share_phases import SharingServer
+from ...privacy.secagg.server.share_verification import Candidates
+from ...privacy.secagg.server.state_machine import MaskingServer
 from ...privacy.secrets import Secret
-from ...privacy.sharing.sums import Columns
+from ...privacy.sharing.sums import ColumnReader
 
-SumState: TypeAlias = SumCollection | GroupCollection | SharingCollection
+SumState: TypeAlias = MaskingServer | GroupServer | SharingServer
 # Which of the sites judged are to be in the sum, of shares also how often; asked only where there are distances.
-Choose: TypeAlias = Callable[[SessionDescriptor, Judged], Collection[bytes]]
+Choose: TypeAlias = Callable[[SessionDescriptor, Candidates], Collection[bytes]]
 
 
 def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose: Choose) -> SumState:
@@ -31,76 +31,76 @@ def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose
     """
     match session.mode:
         case Mode.GROUPS:
-            return GroupCollection(session, roster)
+            return GroupServer(session, roster)
         case Mode.SKETCH | Mode.SHARES:
-            return SharingCollection(session, roster, secret, lambda judged: choose(session, judged))
+            return SharingServer(session, roster, secret, lambda judged: choose(session, judged))
         case _:
-            return SumCollection(session, roster)
+            return MaskingServer(session, roster)
 
 
-def as_it_is(state: SumState) -> SumState:
+def snapshot_state(state: SumState) -> SumState:
     """The state as it is now: no message that comes later changes it, whatever thread reads it."""
     now = copy.copy(state)
     match now:
-        case SumCollection():
+        case MaskingServer():
             now.unmask = dict(now.unmask)
-        case GroupCollection():
+        case GroupServer():
             now.groups, now.lost = tuple(map(_sum_as_it_is, now.groups)), dict(now.lost)
-        case SharingCollection():
+        case SharingServer():
             now.masks, now.sums = _sum_as_it_is(now.masks), dict(now.sums)
     return now
 
 
-def _sum_as_it_is(state: SumCollection) -> SumCollection:
+def _sum_as_it_is(state: MaskingServer) -> MaskingServer:
     now = copy.copy(state)
     now.unmask = dict(now.unmask)
     return now
 
 
-def received(
+def apply_message(
     state: SumState,
     message: bytes,
     words_digest: bytes | None = None,
     num_bytes: int = 0,
-    boxes: Mapping[bytes, BoxSeen] | None = None,
-    sums: Columns | None = None,
-) -> Refusal | None:
+    boxes: Mapping[bytes, ShareInfo] | None = None,
+    sums: ColumnReader | None = None,
+) -> Rejection | None:
     """Let a state take a message and what came as a file beside it, or say why it is refused."""
-    if isinstance(state, SharingCollection):
+    if isinstance(state, SharingServer):
         return state.receive(message, words_digest=words_digest, num_bytes=num_bytes, boxes=boxes, sums=sums)
     return state.receive(message, words_digest=words_digest, num_bytes=num_bytes)
 
 
-def masked_in(state: SumState) -> frozenset[bytes]:
+def get_uploaders(state: SumState) -> frozenset[bytes]:
     """The ids of the sites whose updates have come, masked or in shares."""
-    return state.came if isinstance(state, SharingCollection) else frozenset(state.masked)
+    return state.contributors if isinstance(state, SharingServer) else frozenset(state.masked)
 
 
-def summed_in(state: SumState) -> frozenset[bytes]:
+def get_contributors(state: SumState) -> frozenset[bytes]:
     """The ids of the sites whose updates are in the sum, or in the sums of groups."""
-    return frozenset(state.weights) if isinstance(state, SharingCollection) else frozenset(state.masked)
+    return frozenset(state.weights) if isinstance(state, SharingServer) else frozenset(state.masked)
 
 
-def shares_updates(state: SumState) -> bool:
+def uses_shares(state: SumState) -> bool:
     """Whether sites send no masked words, but sealed shares of their updates for each other."""
     return state.descriptor.mode is Mode.SHARES
 
 
-def bytes_expected(state: SumState, site: bytes) -> int:
+def compute_upload_size(state: SumState, site: bytes) -> int:
     """How long the file is in which a site's update leaves: its masked words, or its sealed shares.
 
     Raises:
         StaleRound: shares are not dealt yet, or without this site.
     """
-    if isinstance(state, SharingCollection) and shares_updates(state):
+    if isinstance(state, SharingServer) and uses_shares(state):
         if site not in state.survivors:
             raise StaleRound("the updates are shared without this site")
         return state.deal_bytes(site)
     return state.descriptor.num_words * state.descriptor.ring.word_bytes
 
 
-def is_of(state: SumState, sid: bytes) -> bool:
+def matches_session(state: SumState, sid: bytes) -> bool:
     """Whether a message with this session id belongs here."""
-    if isinstance(state, GroupCollection):
+    if isinstance(state, GroupServer):
         return any(group.descriptor.sid == sid for group in state.groups)
     return state.descriptor.sid == sid

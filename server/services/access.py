@@ -83,7 +83,7 @@ caller: ContextVar[Caller] = ContextVar("caller")
 
 
 @dataclass(slots=True)
-class Bucket:
+class TokenBucket:
     """A token bucket: ``rate`` calls per second, up to ``burst`` at once."""
 
     rate: float
@@ -103,7 +103,7 @@ class Bucket:
 
 
 @dataclass(slots=True)
-class Access:
+class AccessControl:
     """Decides each call, from the connection's certificate and the registry alone."""
 
     registry: Registry
@@ -111,7 +111,7 @@ class Access:
     authority_pem: bytes
     limits: Limits
     now: Callable[[], float] = time.time
-    _buckets: dict[str, Bucket] = field(default_factory=dict)
+    _buckets: dict[str, TokenBucket] = field(default_factory=dict)
     _open: Counter[str] = field(default_factory=Counter)
 
     def admit(self, method: str, context: Context) -> Caller:
@@ -146,7 +146,7 @@ class Access:
             self._buckets.clear()
         bucket = self._buckets.get(key)
         if bucket is None:
-            bucket = self._buckets[key] = Bucket(
+            bucket = self._buckets[key] = TokenBucket(
                 self.limits.calls_per_second, self.limits.burst, self.limits.burst, now
             )
         if not bucket.take(now):

@@ -48,9 +48,9 @@ class Authority:
         identity = Identity(self.config.federation, role, name)
         certificate = self._issue(identity, request_pem)
         end = expires(certificate)
-        self.registry.certified(role, name, key_sha256=request_key_sha256(request_pem), expires=end)
+        self.registry.record_certificate(role, name, key_sha256=request_key_sha256(request_pem), expires=end)
         if role == "site":
-            self.metrics.certificate_issued(name, end)
+            self.metrics.set_certificate_expiry(name, end)
         return certificate
 
     def server_credentials(self) -> grpc.ServerCredentials:

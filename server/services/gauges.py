@@ -23,14 +23,14 @@ def metrics_page(fed: Federation, loop: asyncio.AbstractEventLoop) -> bytes:
 async def observe_sites(fed: Federation) -> None:
     """Set every gauge about sites; those of a revoked site are left forgotten."""
     sites = [member for member in fed.registry.members() if member.role == "site"]
-    fed.metrics.sites_are((site.state for site in sites), len(fed.sessions))
+    fed.metrics.set_site_states((site.state for site in sites), len(fed.sessions))
     for site in sites:
         if site.state is MemberState.REVOKED:
             continue
-        fed.metrics.site_stands(site.name, fed.registry.standing(site.name).rejection_rate)
+        fed.metrics.set_rejection_rate(site.name, fed.registry.get_reputation(site.name).rejection_rate)
         session = fed.sessions.get(site.name)
         seen = session.last_seen if session is not None else site.last_seen
         if seen is not None:
-            fed.metrics.site_seen(site.name, seen)
+            fed.metrics.set_last_seen(site.name, seen)
         if site.certificate_expires is not None:
-            fed.metrics.certificate_issued(site.name, site.certificate_expires)
+            fed.metrics.set_certificate_expiry(site.name, site.certificate_expires)

@@ -16,17 +16,17 @@ from ...core.logs import log_event
 from ...errors import AccessDenied, FoedusError, ProtocolError
 from ...protos.status import TIME_KEY, to_status
 from ..monitoring.metrics import Metrics
-from .access import Access, Context, caller
+from .access import AccessControl, Context, caller
 
 log = logging.getLogger(__name__)
 
 Handler = Any  # grpc.RpcMethodHandler: the library gives its attributes no types
 
 
-class Guard(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # takes none at run time
+class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # takes none at run time
     """Default-deny on every method, including those that nobody has written yet."""
 
-    def __init__(self, access: Access, metrics: Metrics) -> None:
+    def __init__(self, access: AccessControl, metrics: Metrics) -> None:
         self._access = access
         self._metrics = metrics
 
@@ -96,7 +96,7 @@ class Guard(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # takes none
             log_event(log, "call_broke", logging.ERROR, error, method=method)
             await context.abort(grpc.StatusCode.INTERNAL, "an internal error; the server's log has the details")
         finally:
-            self._metrics.rpc_ended(method, time.monotonic() - begun)
+            self._metrics.record_rpc(method, time.monotonic() - begun)
 
 
 def _parser(deserialize: Callable[[bytes], Any]) -> Callable[[Any], Any]:

@@ -12,11 +12,11 @@ from ...privacy.pki.identity import Identity
 from ...protos.invitation import Invitation
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2, operations_pb2_grpc
-from ..analytics.runner import Queries
+from ..analytics.runner import QueryRunner
 from ..federation import Federation
 from ..notices import check_metric
-from ..rounds.suspension import cut_off
-from ..runs import Runs
+from ..rounds.suspension import disconnect_site
+from ..runs import RunManager
 from ..storage.members import MemberState
 from ..storage.privacy_reports import load_reports
 from ..storage.records import Run, RunState
@@ -24,8 +24,8 @@ from . import views
 from . import views as query_views
 from .access import Context, caller
 from .authority import Authority
-from .submission import take_submission
-from .transfer import chunks
+from .submission import receive_submission
+from .transfer import read_chunks
 
 ENDINGS = frozenset(f"run_{state}" for state in RunState if state.terminal)
 MAX_INVITATION_SECONDS = 30 * 86_400.0
@@ -35,7 +35,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     """For operators only; ``access`` sees to that."""
 
     def __init__(
-        self, fed: Federation, runs: Runs, queries: Queries, authority: Authority, drain: Callable[[], None]
+        self, fed: Federation, runs: RunManager, queries: QueryRunner, authority: Authority, drain: Callable[[], None]
     ) -> None:
         self._fed = fed
         self._runs = runs
@@ -52,14 +52,14 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         """Check the plan, take the initial model, create the run and start it."""
         if self.draining:
             raise Draining("the server is draining and takes no new run", hint="submit again after the restart")
-        run = await take_submission(self._fed, request_iterator)
+        run = await receive_submission(self._fed, request_iterator)
         self._fed.feed.publish("run_queued", run=run.id, detail=run.name)
         self._runs.start(run)
-        return views.run(self._fed, run)
+        return views.run_to_pb(self._fed, run)
 
     async def ListRuns(self, request: operations_pb2.ListRunsRequest, context: Context) -> operations_pb2.ListRunsReply:
         """Every run, oldest first, without plan and notices: thousands must fit into one message."""
-        runs = [views.run(self._fed, run) for run in self._fed.runs.all()]
+        runs = [views.run_to_pb(self._fed, run) for run in self._fed.runs.all()]
         for run in runs:
             run.ClearField("plan_json")
             run.ClearField("notices")
@@ -67,7 +67,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
 
     async def ShowRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.Run:
         """One run, with the privacy reports of its sites."""
-        run = views.run(self._fed, self._fed.runs.find(request.run))
+        run = views.run_to_pb(self._fed, self._fed.runs.find(request.run))
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run
 
@@ -76,7 +76,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     ) -> AsyncIterator[operations_pb2.Round]:
         """A run's rounds with who took part in them."""
         who = caller.get()
-        for message in views.rounds(self._fed, self._fed.runs.find(request.run)):
+        for message in views.rounds_to_pb(self._fed, self._fed.runs.find(request.run)):
             self._fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
             yield message
 
@@ -92,7 +92,9 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         await asyncio.sleep(0)
         run = fed.runs.find(run.id)
         try:
-            yield operations_pb2.RunEvent(unix_seconds=fed.clock.now(), name="watch_began", run=views.run(fed, run))
+            yield operations_pb2.RunEvent(
+                unix_seconds=fed.clock.now(), name="watch_began", run=views.run_to_pb(fed, run)
+            )
             ended = run.state.terminal
             while not ended:
                 happening = await following
@@ -102,7 +104,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
                 fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
                 if happening.run in ("", run.id):
                     ended = happening.name in ENDINGS
-                    yield views.happening(fed, fed.runs.find(run.id), happening)
+                    yield views.event_to_pb(fed, fed.runs.find(run.id), happening)
         finally:
             following.cancel()
 
@@ -121,14 +123,14 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
                 changed = await self._runs.stop(run.id)
             case _:
                 raise RunStateError(f"{request.action!r:.40} is not one of pause, resume, stop")
-        return views.run(self._fed, changed)
+        return views.run_to_pb(self._fed, changed)
 
     async def FetchModel(
         self, request: operations_pb2.FetchModelRequest, context: Context
     ) -> AsyncIterator[common_pb2.Chunk]:
         """A run's last, best or initial model."""
         record, who = self._fed.runs.find(request.run), caller.get()
-        run = views.run(self._fed, record)
+        run = views.run_to_pb(self._fed, record)
         found = {"last": run.last_sha256, "best": run.best_sha256, "initial": run.initial_sha256}
         if request.which not in found:
             raise ConfigError(f"{request.which!r:.40} is not one of last, best, initial")
@@ -140,7 +142,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         if not found[request.which]:
             hint = "; ".join(notice.text for notice in check_metric(self._fed, record))
             raise NotFound(f"run {run.id} has no {request.which} model yet", hint=hint)
-        for offset, data in chunks(self._fed.blobs.path(found[request.which])):
+        for offset, data in read_chunks(self._fed.blobs.path(found[request.which])):
             self._fed.registry.authorise(who.identity, who.key_sha256)
             yield common_pb2.Chunk(offset=offset, data=data)
 
@@ -150,15 +152,15 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         """Check a query and put it to the sites."""
         if self.draining:
             raise Draining("the server is draining and takes no new query", hint="submit again after the restart")
-        return query_views.in_list(self._queries.submit(request.query_json))
+        return query_views.query_summary_to_pb(self._queries.submit(request.query_json))
 
     async def ShowQuery(
         self, request: operations_pb2.QueryRequest, context: Context
     ) -> AsyncIterator[operations_pb2.Query]:
         """One query, once it has ended if that is asked for."""
-        who, stored = caller.get(), await self._queries.ended(request.query, request.wait_seconds)
+        who, stored = caller.get(), await self._queries.wait(request.query, request.wait_seconds)
         asked = self._fed.queries.asked(stored.id)
-        for message in query_views.query(stored, asked, with_unmatched=request.with_unmatched):
+        for message in query_views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched):
             self._fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
             yield message
 
@@ -167,7 +169,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     ) -> operations_pb2.ListQueriesReply:
         """The newest queries, oldest of them first, without question and answer."""
         newest = self._fed.queries.recent(query_views.MAX_LISTED)
-        return operations_pb2.ListQueriesReply(queries=map(query_views.in_list, reversed(newest)))
+        return operations_pb2.ListQueriesReply(queries=map(query_views.query_summary_to_pb, reversed(newest)))
 
     # Members
 
@@ -198,7 +200,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     ) -> operations_pb2.ListSitesReply:
         """Every member of the federation."""
         members = self._fed.registry.members()
-        return operations_pb2.ListSitesReply(sites=[views.member(self._fed, member) for member in members])
+        return operations_pb2.ListSitesReply(sites=[views.member_to_pb(self._fed, member) for member in members])
 
     async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
         """Approve, suspend or revoke a member; the last two take effect on a site's live session too."""
@@ -212,26 +214,26 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         member = fed.registry.change(role, request.name, request.action)
         fed.feed.publish(f"{role}_{member.state}", site=member.name)
         if role == "operator":
-            return views.member(fed, member)
+            return views.member_to_pb(fed, member)
         if member.state in (MemberState.SUSPENDED, MemberState.REVOKED):
-            cut_off(fed, member)
+            disconnect_site(fed, member)
         if member.state is MemberState.REVOKED:
-            fed.metrics.site_gone(member.name)
-        return views.member(fed, member)
+            fed.metrics.remove_site(member.name)
+        return views.member_to_pb(fed, member)
 
     # The roster
 
     async def ShowRoster(self, request: operations_pb2.ShowRosterRequest, context: Context) -> operations_pb2.Roster:
         """The newest roster; version 0 and no bytes where there is none."""
         roster = self._fed.rosters.latest()
-        return views.roster(roster) if roster else operations_pb2.Roster()
+        return views.roster_to_pb(roster) if roster else operations_pb2.Roster()
 
     async def PublishRoster(self, request: operations_pb2.Roster, context: Context) -> operations_pb2.Roster:
         """Take a signed roster as the newest; the version is read from what was signed."""
         roster = self._fed.rosters.publish(request.signed)
         self._fed.feed.publish("roster_published", detail=f"version {roster.version}")
         self._fed.sessions.send_peers(PublishedRoster(roster.to_bytes()))
-        return views.roster(roster)
+        return views.roster_to_pb(roster)
 
     # The server
 

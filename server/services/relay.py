@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import grpc
 
-from ...protos.chunks import Piece, decode_parcel
+from ...protos.chunks import ChunkView, decode_parcel
 from ...protos.v1 import peers_pb2, transfer_pb2
 from ..gossip.relay import Relay
 from .access import Context, caller
@@ -28,8 +28,8 @@ class RelayService:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Deliver": deliver}),))
 
     async def Deliver(
-        self, request_iterator: AsyncIterator[Piece | peers_pb2.ParcelMessage], context: Context
+        self, request_iterator: AsyncIterator[ChunkView | peers_pb2.ParcelMessage], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
         """A parcel: label, resume offset, chunks, receipt."""
-        async for reply in self._relay.take(caller.get().name, request_iterator):
+        async for reply in self._relay.receive(caller.get().name, request_iterator):
             yield reply

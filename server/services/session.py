@@ -11,8 +11,8 @@ from ...protos.messages import Hello
 from ...protos.v1 import session_pb2, session_pb2_grpc
 from ...protos.wire import server_message_to_pb, site_message_from_pb
 from ..sessions import LiveSession
-from .access import Access, Caller, Context, caller
-from .site_messages import Conversation
+from .access import AccessControl, Caller, Context, caller
+from .site_messages import SessionHandler
 
 SILENCE_SECONDS = 60.0
 
@@ -20,7 +20,7 @@ SILENCE_SECONDS = 60.0
 class SessionService(session_pb2_grpc.SessionServicer):
     """One stream per site."""
 
-    def __init__(self, conversation: Conversation, access: Access) -> None:
+    def __init__(self, conversation: SessionHandler, access: AccessControl) -> None:
         self._conversation = conversation
         self._fed = conversation.fed
         self._access = access
@@ -59,7 +59,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
                 if message is None or session.closing:
                     return
                 self._access.throttle(who)
-                self._conversation.hear(session, site_message_from_pb(message))
+                self._conversation.handle(session, site_message_from_pb(message))
         except TimeoutError:
             session.closing = f"nothing heard for {silence:g} s"
         finally:
@@ -77,7 +77,7 @@ async def _hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:
     hello = site_message_from_pb(first)
     if not isinstance(hello, Hello):
         raise ProtocolError("a session begins with Hello")
-    if not compatible(__version__, hello.version):
+    if not is_compatible(__version__, hello.version):
         raise VersionMismatch(
             f"this server runs foedus {__version__}, the site {hello.version}: at most one minor version apart",
             hint="upgrade the older of the two",
@@ -85,7 +85,7 @@ async def _hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:
     return hello
 
 
-def compatible(mine: str, theirs: str) -> bool:
+def is_compatible(mine: str, theirs: str) -> bool:
     """Whether two versions, "major.minor.patch", are at most one minor version apart."""
     try:
         (major, minor), (their_major, their_minor) = (map(int, v.split(".")[:2]) for v in (mine, theirs))

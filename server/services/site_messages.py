@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from ... import __version__
 from ...errors import AccessDenied, ProtocolError, StaleRound, StoreError
-from ...privacy.peers.records import PeerCard
+from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.abort import AbortCode
-from ...privacy.secagg.abort import Refusal as SumRefusal
+from ...privacy.secagg.abort import Rejection as SumRefusal
 from ...protos.messages import (
     Delivery,
     Evaluation,
@@ -25,12 +25,12 @@ from ...protos.messages import (
     Welcome,
     Work,
 )
-from ..analytics.assignments import outstanding_questions, settled_questions
-from ..analytics.runner import Queries
+from ..analytics.assignments import list_outstanding_queries, list_query_releases
+from ..analytics.runner import QueryRunner
 from ..federation import Federation
 from ..gossip.relay import Relay
-from ..rounds.assignments import outstanding, settled
-from ..rounds.peers import hear_member
+from ..rounds.assignments import list_outstanding, list_releases
+from ..rounds.peers import handle_member_report
 from ..rounds.secure_evaluation import list_open_requests
 from ..sessions import LiveSession
 from ..storage.privacy_reports import save_report
@@ -38,11 +38,11 @@ from ..storage.records import Verdict
 
 
 @dataclass(frozen=True, slots=True)
-class Conversation:
+class SessionHandler:
     """The server's side of every session."""
 
     fed: Federation
-    queries: Queries
+    queries: QueryRunner
     relay: Relay
 
     def begin(self, site: str, hello: Hello) -> LiveSession:
@@ -53,25 +53,25 @@ class Conversation:
         """
         fed, now = self.fed, self.fed.clock.now()
         if hello.peer_card:
-            self._require_own(site, PeerCard.from_bytes(hello.peer_card))
+            self._require_own(site, PeerRecord.from_bytes(hello.peer_card))
         session = LiveSession(site, hello, since=now, last_seen=now)
         if hello.peer_card and (roster := fed.rosters.latest()) is not None:
             session.send(PublishedRoster(roster.to_bytes()))  # first: who is welcome knows whom to believe
         session.send(
             Welcome(__version__, fed.config.federation, now, fed.config.heartbeat_seconds, accepts_privacy_reports=True)
         )
-        for release in (*settled(fed, site), *settled_questions(fed, site)):
+        for release in (*list_releases(fed, site), *list_query_releases(fed, site)):
             session.send(release)
-        for assignment in outstanding(fed, site):
+        for assignment in list_outstanding(fed, site):
             session.send(assignment)
-        for asks in (*outstanding_questions(fed, site), *list_open_requests(fed, site)):
+        for asks in (*list_outstanding_queries(fed, site), *list_open_requests(fed, site)):
             session.send(asks)
-        for unanswered in fed.sums.unanswered(site):
+        for unanswered in fed.secagg.list_unanswered(site):
             session.send(unanswered)
-        for parcel in self.relay.waiting(site):
+        for parcel in self.relay.list_waiting(site):
             session.send(parcel)
         if hello.peer_card:
-            fed.gossip.introduce(site, hello.peer_card)
+            fed.gossip.save_peer_record(site, hello.peer_card)
         fed.sessions.open(session)
         fed.feed.publish("site_connected", site=site)
         return session
@@ -80,10 +80,10 @@ class Conversation:
         """The site is gone."""
         fed = self.fed
         fed.sessions.close(session)
-        fed.registry.saw(session.site, fed.clock.now())
+        fed.registry.set_last_seen(session.site, fed.clock.now())
         fed.feed.publish("site_disconnected", site=session.site, detail=session.closing)
 
-    def hear(self, session: LiveSession, message: SiteMessage) -> None:
+    def handle(self, session: LiveSession, message: SiteMessage) -> None:
         """Let a site's message have its effect.
 
         Raises:
@@ -95,19 +95,21 @@ class Conversation:
         match message:
             case Heartbeat(work, progress):
                 session.working_on = work
-                fed.collector.moved(site, progress)  # of a gossip run parcels are on their way beside any work
+                fed.collector.record_progress(
+                    site, progress
+                )  # of a gossip run parcels are on their way beside any work
             case PrivacyReport():
-                if fed.participations.took_part(message.run, site):
+                if fed.participations.has_participated(message.run, site):
                     save_report(fed.runs.store, site, message)
             case Refusal() if (evaluation := message.work.pooled_evaluation) is not None:
                 self._leave_pooling(site, evaluation, message)
             case Refusal() if message.work.phase is Phase.QUERY:
                 self._require_asked(site, message.work)
-                self.queries.refused(site, message)
+                self.queries.record_refusal(site, message)
             case Refusal():
                 self._refused(site, message)
             case Evaluation() | Delivery() if message.work.phase is not Phase.EVALUATE:
-                hear_member(fed, site, message)
+                handle_member_report(fed, site, message)
             case Evaluation():
                 self._evaluated(site, message)
             case SecureMessage():
@@ -115,11 +117,11 @@ class Conversation:
             case Ready():
                 self._ready(site, message)
             case ParcelTaken():
-                self.relay.taken(site, message)
+                self.relay.acknowledge(site, message)
             case Hello():
                 raise ProtocolError("Hello was sent twice on one session")
 
-    def _require_own(self, site: str, card: PeerCard) -> None:
+    def _require_own(self, site: str, card: PeerRecord) -> None:
         """Other sites check a card too, but they have no certificate to hold it against."""
         card.require_signed(self.fed.config.federation)
         if (card.site, card.signing_key) != (site, self.fed.registry.signing_keys().get(site)):
@@ -143,7 +145,7 @@ class Conversation:
             raise StaleRound(f"{site} was not asked for {work}")
         if part.verdict is Verdict.ASKED:
             fed.participations.settle(work, site, Verdict.REFUSED, code=message.code, reason=message.reason)
-            fed.metrics.update_decided(Verdict.REFUSED, message.code)
+            fed.metrics.count_update(Verdict.REFUSED, message.code)
             detail = f"{message.code}: {message.reason}"
             fed.feed.publish("work_refused", run=work.run, round=work.round, site=site, detail=detail)
         fed.collector.settle(site, work, accepted=False)
@@ -151,7 +153,7 @@ class Conversation:
     def _leave_pooling(self, site: str, evaluation: Work, message: Refusal) -> None:
         fed = self.fed
         self._require_asked(site, evaluation)
-        if (session := fed.sums.find(message.work)) is not None and site not in session.masked:
+        if (session := fed.secagg.find(message.work)) is not None and site not in session.masked:
             fed.participations.settle(evaluation, site, Verdict.REFUSED, code=message.code, reason=message.reason)
         fed.collector.settle(site, message.work, accepted=False)
 
@@ -175,7 +177,7 @@ class Conversation:
         self._require_asked(site, work)
         try:
             words = message.words if work.phase is Phase.QUERY else None
-            refusal = fed.sums.receive(site, work, message.body, words=words)
+            refusal = fed.secagg.receive(site, work, message.body, words=words)
         except StaleRound as error:  # the sum was opened, or given up, while this was on its way
             refusal = SumRefusal(AbortCode.LATE, str(error))
         except StoreError as error:
@@ -188,7 +190,7 @@ class Conversation:
                 "message_refused", run=work.run, round=work.round, site=site, detail=f"{refusal.code}: {refusal.reason}"
             )
             return
-        for answered in fed.sums.answered(site, work):
+        for answered in fed.secagg.list_answered(site, work):
             fed.collector.settle(answered, work, accepted=False)
 
     def _require_asked(self, site: str, work: Work) -> None:

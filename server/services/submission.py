@@ -11,24 +11,24 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...core.configuration import validate_json
-from ...core.files import storing, sync_file
+from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...plan import Plan
 from ...privacy.secagg.planning.small_cohorts import fit_quorum_to_federation
 from ...protos.bounds import digest
-from ...protos.incoming import next_in_time
+from ...protos.incoming import receive_next
 from ...protos.v1 import operations_pb2
 from ..coordinators.repeated_starts import warn_of_repeated_start
 from ..federation import Federation
 from ..notice_sources.secagg import describe_cohort_changes
 from ..notices import record_notice
 from ..storage.records import Run
-from ..validation import accepted_plan, require_model_for
+from ..validation import prepare_plan, validate_initial_model
 
 MAX_PLAN_BYTES = 256 << 10
 
 
-async def take_submission(fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage]) -> Run:
+async def receive_submission(fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage]) -> Run:
     """Check the plan, take the initial model and record the run, queued.
 
     Raises:
@@ -38,7 +38,7 @@ async def take_submission(fed: Federation, requests: AsyncIterator[operations_pb
         CorruptTransfer: the model that came is not the one announced.
         DiskFull, StoreError: the model or the run cannot be stored.
     """
-    first = await next_in_time(requests)
+    first = await receive_next(requests)
     if first is None or first.WhichOneof("body") != "header":
         raise ProtocolError("a submission begins with its header")
     header = first.header
@@ -46,7 +46,7 @@ async def take_submission(fed: Federation, requests: AsyncIterator[operations_pb
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are taken")
     submitted = validate_json(Plan, header.plan_json, "the plan")
     fitted = fit_quorum_to_federation(submitted, len(fed.registry.active_sites()))
-    plan = await asyncio.to_thread(accepted_plan, fitted)
+    plan = await asyncio.to_thread(prepare_plan, fitted)
     if plan.protection == "none" and plan.evaluation.protection != "none" and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
@@ -54,7 +54,7 @@ async def take_submission(fed: Federation, requests: AsyncIterator[operations_pb
     scratch = fed.blobs.scratch(f"submitted-{secrets.token_hex(6)}")
     try:
         await _receive(fed, scratch, header.model_bytes, sha256, requests)
-        await asyncio.to_thread(require_model_for, plan, scratch)
+        await asyncio.to_thread(validate_initial_model, plan, scratch)
         fed.blobs.adopt(scratch, sha256)
         run = fed.runs.create(plan, sha256)
         for notice in describe_cohort_changes(submitted, plan):
@@ -75,9 +75,9 @@ async def _receive(
     if shutil.disk_usage(scratch.parent).free < 2 * size:
         raise DiskFull(f"a model of {size} bytes does not fit on the server's disk")
     seen, received = hashlib.sha256(), 0
-    with storing("storing the initial model"), scratch.open("wb") as file:
+    with storage_errors("storing the initial model"), scratch.open("wb") as file:
         while received < size:
-            message = await next_in_time(requests)
+            message = await receive_next(requests)
             if message is None or message.WhichOneof("body") != "chunk":
                 raise CorruptTransfer(f"the model ended after {received} of {size} bytes")
             data = message.chunk.data
@@ -88,5 +88,5 @@ async def _receive(
             received += len(data)
     if seen.hexdigest() != sha256:
         raise CorruptTransfer("the model's bytes do not have the digest announced", hint="submit it again")
-    with storing("storing the initial model"):
+    with storage_errors("storing the initial model"):
         await asyncio.to_thread(sync_file, scratch)

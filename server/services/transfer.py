@@ -9,17 +9,17 @@ import grpc
 
 from ...errors import AccessDenied, ProtocolError
 from ...protos.bounds import digest
-from ...protos.chunks import Piece, decode_upload, encode_chunk
-from ...protos.incoming import next_in_time, pieces
+from ...protos.chunks import ChunkView, decode_upload, encode_chunk
+from ...protos.incoming import receive_chunks, receive_next
 from ...protos.messages import Receipt
-from ...protos.pace import Pace
+from ...protos.pace import ChunkSizer
 from ...protos.v1 import transfer_pb2
 from ...protos.wire import receipt_to_pb, upload_header_from_pb
 from ..federation import Federation
 from ..gossip.relay import Relay
 from ..rounds.assignments import may_fetch
-from ..rounds.uploads import Intake
-from ..secagg.share_files import Slice
+from ..rounds.uploads import UploadReceiver
+from ..secagg.share_files import FileSlice
 from .access import Context, caller
 
 SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfer"].full_name
@@ -28,7 +28,7 @@ SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfer"].full_name
 class TransferService:
     """Resumable streams of chunks."""
 
-    def __init__(self, fed: Federation, intake: Intake, relay: Relay) -> None:
+    def __init__(self, fed: Federation, intake: UploadReceiver, relay: Relay) -> None:
         self._fed = fed
         self._intake = intake
         self._relay = relay
@@ -49,24 +49,26 @@ class TransferService:
         """A model, from an offset on, to a site that was given work with it; or what another has sealed for it."""
         sha256, who = digest(request.sha256, "sha256"), caller.get()
         site = who.name
-        source: Path | Slice | None = self._fed.sums.file_for(site, sha256) or self._relay.file_for(site, sha256)
+        source: Path | FileSlice | None = self._fed.secagg.find_share(site, sha256) or self._relay.find_file(
+            site, sha256
+        )
         if source is None:
             if not may_fetch(self._fed, site, sha256):
                 raise AccessDenied(f"no open work of {site!r} uses model {sha256[:12]}…")
             source = self._fed.blobs.path(sha256)
-        for offset, data in chunks(source, request.offset):
+        for offset, data in read_chunks(source, request.offset):
             self._fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
             yield encode_chunk(offset, data)
-            self._fed.metrics.bytes_moved("down", len(data))
-            self._fed.collector.alive(site)
+            self._fed.metrics.count_bytes("down", len(data))
+            self._fed.collector.keep_alive(site)
 
     async def Upload(
-        self, request_iterator: AsyncIterator[Piece | transfer_pb2.UploadMessage], context: Context
+        self, request_iterator: AsyncIterator[ChunkView | transfer_pb2.UploadMessage], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
         """An update: header, resume offset, chunks, receipt."""
         site = caller.get().name
-        first = await next_in_time(request_iterator)
-        if first is None or isinstance(first, Piece) or not first.HasField("header"):
+        first = await receive_next(request_iterator)
+        if first is None or isinstance(first, ChunkView) or not first.HasField("header"):
             raise ProtocolError("an upload begins with its header")
         begun = await self._intake.begin(site, upload_header_from_pb(first.header))
         if isinstance(begun, Receipt):
@@ -74,7 +76,7 @@ class TransferService:
             return
         try:
             yield transfer_pb2.UploadReply(resume_offset=begun.file.received)
-            async for piece in pieces(request_iterator, begun.file.missing_bytes):
+            async for piece in receive_chunks(request_iterator, begun.file.missing_bytes):
                 self._intake.write(begun, piece.offset, piece.data)
             receipt = await self._intake.finish(begun)
         finally:
@@ -82,19 +84,19 @@ class TransferService:
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(receipt))
 
 
-def chunks(source: Path | Slice, offset: int = 0) -> Iterator[tuple[int, bytes]]:
+def read_chunks(source: Path | FileSlice, offset: int = 0) -> Iterator[tuple[int, bytes]]:
     """A file, or some of one, in chunks with their offsets, from an offset on.
 
     Raises:
         ProtocolError: the offset is beyond the file's end.
     """
-    path, first = (source.path, source.offset) if isinstance(source, Slice) else (source, 0)
+    path, first = (source.path, source.offset) if isinstance(source, FileSlice) else (source, 0)
     with path.open("rb") as file:
-        size = source.num_bytes if isinstance(source, Slice) else file.seek(0, 2)
+        size = source.num_bytes if isinstance(source, FileSlice) else file.seek(0, 2)
         if offset > size:
             raise ProtocolError(f"offset {offset} is beyond the {size} bytes there are")
         file.seek(first + offset)
-        pace = Pace()
+        pace = ChunkSizer()
         while data := file.read(min(pace.next_bytes(), size - offset)):
             yield offset, data
             offset += len(data)

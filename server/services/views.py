@@ -13,23 +13,23 @@ from ...protos.assignments import PHASES
 from ...protos.messages import Phase
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
-from ..monitoring.events import Happening
+from ..monitoring.events import RunEvent
 from ..notices import list_notices
 from ..storage.members import Member
 from ..storage.queries import AskedSite, StoredQuery
 from ..storage.records import Participation, Round, Run, RunState
-from ..storage.registry import Standing
+from ..storage.registry import SiteReputation
 
 # Of one message: with metrics and reasons of the greatest size they are half of what a message may hold.
 MAX_PARTICIPATIONS = 100
 
 
-def run(fed: Federation, record: Run) -> operations_pb2.Run:
+def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
     """A run without its rounds."""
     number, last = fed.rounds.last_model(record.id) or (0, record.initial_sha256)
     if record.plan.gossip is not None:
         number = fed.rounds.num_done(record.id)
-        last = common(fed.gossip.models(record.id, number)) if number else record.initial_sha256
+        last = find_common_model(fed.gossip.models(record.id, number)) if number else record.initial_sha256
     return operations_pb2.Run(
         id=record.id,
         name=record.name,
@@ -45,32 +45,32 @@ def run(fed: Federation, record: Run) -> operations_pb2.Run:
     )
 
 
-def rounds(fed: Federation, record: Run) -> Iterator[operations_pb2.Round]:
+def rounds_to_pb(fed: Federation, record: Run) -> Iterator[operations_pb2.Round]:
     """A run's rounds in order; those with very many participations in several messages of one number."""
     for round in fed.rounds.all(record.id):
         parts = [part for phase in Phase for part in fed.participations.in_phase(record.id, round.number, phase)]
         message = _round(round, parts[:MAX_PARTICIPATIONS])
         if record.plan.gossip is not None:
             models = fed.gossip.models(record.id, round.number)
-            message.num_deliveries = len(fed.gossip.delivered(record.id, round.number))
-            message.num_models, message.model_sha256 = len(models), common(models)
+            message.num_deliveries = len(fed.gossip.list_deliveries(record.id, round.number))
+            message.num_models, message.model_sha256 = len(models), find_common_model(models)
         yield message
         for start in range(MAX_PARTICIPATIONS, len(parts), MAX_PARTICIPATIONS):
             more = map(_participation, parts[start : start + MAX_PARTICIPATIONS])
             yield operations_pb2.Round(number=round.number, participations=more)
 
 
-def common(models: Collection[str]) -> str:
+def find_common_model(models: Collection[str]) -> str:
     """The one model that all sites of a gossip run have; "" while they have several."""
     return next(iter(models)) if len(models) == 1 else ""
 
 
-def happening(fed: Federation, record: Run, happened: Happening) -> operations_pb2.RunEvent:
+def event_to_pb(fed: Federation, record: Run, happened: RunEvent) -> operations_pb2.RunEvent:
     """An event of a run, with the run as it stands after it."""
     return operations_pb2.RunEvent(
         unix_seconds=happened.unix_seconds,
         name=happened.name,
-        run=run(fed, record),
+        run=run_to_pb(fed, record),
         round=happened.round,
         site=happened.site,
         detail=happened.detail,
@@ -78,10 +78,10 @@ def happening(fed: Federation, record: Run, happened: Happening) -> operations_p
     )
 
 
-def member(fed: Federation, record: Member) -> operations_pb2.Site:
+def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
     """A member, with what its live session adds."""
     session = fed.sessions.get(record.name) if record.role == "site" else None
-    standing = fed.registry.standing(record.name) if record.role == "site" else Standing()
+    standing = fed.registry.get_reputation(record.name) if record.role == "site" else SiteReputation()
     message = operations_pb2.Site(
         name=record.name,
         role=record.role,
@@ -104,7 +104,7 @@ def member(fed: Federation, record: Member) -> operations_pb2.Site:
     return message
 
 
-def roster(record: Roster) -> operations_pb2.Roster:
+def roster_to_pb(record: Roster) -> operations_pb2.Roster:
     """A roster, as it was signed."""
     return operations_pb2.Roster(version=record.version, signed=record.to_bytes())
 
@@ -143,11 +143,11 @@ MAX_LISTED = 500
 MAX_SITES = 500  # of one message: with reasons of the greatest size they are a quarter of what it may hold
 
 
-def query(
+def query_to_pb(
     stored: StoredQuery, asked: Sequence[AskedSite], *, with_unmatched: bool = False
 ) -> Iterator[operations_pb2.Query]:
     """A query with its answer and who was asked; very many sites come in several messages."""
-    first = in_list(stored)
+    first = query_summary_to_pb(stored)
     first.query_json = stored.query.model_dump_json()
     first.answer_json = stored.answers.to_json(with_unmatched=with_unmatched) if stored.answers else ""
     yield first
@@ -155,7 +155,7 @@ def query(
         yield operations_pb2.Query(sites=map(_asked, asked[start : start + MAX_SITES]))
 
 
-def in_list(stored: StoredQuery) -> operations_pb2.Query:
+def query_summary_to_pb(stored: StoredQuery) -> operations_pb2.Query:
     """A query as one of many."""
     return operations_pb2.Query(
         id=stored.id,

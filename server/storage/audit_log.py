@@ -28,7 +28,7 @@ def append_event(db: sqlite3.Connection, unix_seconds: float, name: str, fields:
     )
 
 
-def verify_journal(store: Store, noted: str = GENESIS) -> tuple[int, str]:
+def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:
     """Check the whole chain; the number of entries and the digest of the last.
 
     ``noted`` is the digest that the last entry had at an earlier time: without it, nobody can tell

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from ...core.files import hashed, replacing, sha256_file, storing, sync_folder
+from ...core.files import atomic_write, hash_file, sha256_file, storage_errors, sync_folder
 from ...errors import Corrupt, NotFound
 
 
@@ -57,7 +57,7 @@ class Blobs:
     def adopt(self, scratch: Path, sha256: str) -> Path:
         """Give a finished, synced scratch file its final name."""
         path = self.folder / sha256
-        with storing(f"storing model {sha256[:12]}…"):
+        with storage_errors(f"storing model {sha256[:12]}…"):
             os.replace(scratch, path)
             sync_folder(self.folder)
         return path
@@ -95,7 +95,7 @@ class Inbox:
         """Where a site's shares of sums are, or will be, if they are too long for a message."""
         return self.folder / run / str(round) / f"{site}~sums"
 
-    def parcels(self, run: str, round: int) -> Path:
+    def relay_folder(self, run: str, round: int) -> Path:
         """Where lies what sites send each other in a round."""
         return self.folder / run / str(round) / "~parcels"
 
@@ -106,7 +106,7 @@ class Inbox:
     def open_partial(self, run: str, round: int, site: str, sha256: str) -> tuple[int, hashlib._Hash]:
         """Make room for a partial update; its size so far and the hash over it."""
         path = self.partial(run, round, site, sha256)
-        with storing(f"receiving the update of {site}"):
+        with storage_errors(f"receiving the update of {site}"):
             path.parent.mkdir(parents=True, exist_ok=True)
             with self._lock:
                 partials = self._index_partials(path.parent)
@@ -114,7 +114,7 @@ class Inbox:
                     other.unlink(missing_ok=True)
                 partials[site] = {path}
                 path.touch()
-            return hashed(path)
+            return hash_file(path)
 
     def _index_partials(self, folder: Path) -> dict[str, set[Path]]:
         partials = self._partials.get(folder)
@@ -175,5 +175,5 @@ class HashedFile:
 @contextmanager
 def hashed_file(path: Path) -> Iterator[HashedFile]:
     """Write a file durably; it takes the path's place when the block ends without an error."""
-    with replacing(path) as file:
+    with atomic_write(path) as file:
         yield HashedFile(path, file)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ...core.files import forcing
+from ...core.files import is_fsync_enabled
 from ...errors import Corrupt, DiskFull, NotFound, SchemaTooNew, StoreError
 
 MIGRATIONS: tuple[str, ...] = (
@@ -234,7 +234,7 @@ class Store:
                 if read_only:
                     return
                 self._connection.execute("PRAGMA journal_mode = WAL")
-                self._connection.execute(f"PRAGMA synchronous = {'FULL' if forcing() else 'OFF'}")
+                self._connection.execute(f"PRAGMA synchronous = {'FULL' if is_fsync_enabled() else 'OFF'}")
                 self._connection.execute("PRAGMA foreign_keys = ON")
                 self._connection.execute("PRAGMA secure_delete = ON")
                 self._connection.execute("PRAGMA busy_timeout = 5000")
@@ -252,7 +252,7 @@ class Store:
         with _typed("reading the database"):
             return self._connection.execute(sql, values).fetchall()
 
-    def beginning_with(self, id: str, table: str, kind: str, hint: str) -> sqlite3.Row:
+    def find_by_prefix(self, id: str, table: str, kind: str, hint: str) -> sqlite3.Row:
         """The row of a table whose id is this one, or the only one whose id begins so; ``kind`` says what a row is.
 
         Raises:

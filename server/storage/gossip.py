@@ -24,24 +24,24 @@ class GossipRecords:
     store: Store
     clock: Clock
 
-    def introduce(self, site: str, card: bytes) -> None:
+    def save_peer_record(self, site: str, card: bytes) -> None:
         """Keep what other sites must know of a site, so that a restarted server can say it before the site is back."""
-        if self.cards([site]) != (card,):
+        if self.list_peer_records([site]) != (card,):
             with self.store.transaction(f"noting the card of {site}") as db:
                 db.execute("UPDATE members SET peer_card = ? WHERE role = 'site' AND name = ?", (card, site))
 
-    def cards(self, sites: Iterable[str]) -> tuple[bytes, ...]:
+    def list_peer_records(self, sites: Iterable[str]) -> tuple[bytes, ...]:
         """The newest card of each site that has one, in the order of their names."""
         rows = self.store.query("SELECT name, peer_card FROM members WHERE role = 'site' AND peer_card IS NOT NULL")
         found = {row["name"]: row["peer_card"] for row in rows}
         return tuple(found[site] for site in sorted(sites) if site in found)
 
-    def delivered(self, run: str, number: int) -> Graph:
+    def list_deliveries(self, run: str, number: int) -> Graph:
         """(sender, receiver) of the deliveries that count in a round, once it is closed."""
         rows = self.store.query("SELECT sender, receiver FROM deliveries WHERE run = ? AND round = ?", run, number)
         return frozenset((row["sender"], row["receiver"]) for row in rows)
 
-    def holders(self, run: str, before: int) -> frozenset[str]:
+    def list_holders(self, run: str, before: int) -> frozenset[str]:
         """The sites that had a model of their own after they last took part in a round before one.
 
         Who has yet to mix has the one that it has trained.
@@ -70,7 +70,7 @@ class GossipRecords:
         last = max((row["phase"] for row in rows), default="")  # "unite" comes after "mix", in the alphabet too
         return frozenset(row["sha256"] for row in rows if row["phase"] == last)
 
-    def mixed(self, run: str) -> bool:
+    def has_mixed(self, run: str) -> bool:
         """Whether mixing has ever made another model of what a site had trained."""
         return bool(
             self.store.query(
@@ -126,7 +126,7 @@ class GossipRecords:
             append_event(db, self.clock.now(), "round_closed", {"run": run, "round": number, **told})
         return self._round(run, number)
 
-    def unite(self, run: str, number: int, members: Iterable[str]) -> Round:
+    def open_merge(self, run: str, number: int, members: Iterable[str]) -> Round:
         """Ask sites to make their models one, in an attempt of its own."""
         called = sorted(members)
         with self.store.transaction(f"uniting the models of round {number} of run {run}") as db:

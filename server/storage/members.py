@@ -38,7 +38,7 @@ class Member:
     signing_key: bytes = b""
 
 
-def member_of(row: sqlite3.Row) -> Member:
+def member_from(row: sqlite3.Row) -> Member:
     """The member in a row of the table."""
     return Member(
         name=row["name"],

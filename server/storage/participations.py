@@ -13,7 +13,7 @@ from ...errors import InvalidUpdate
 from ...protos.messages import Phase, UploadHeader, Work
 from .audit_log import append_event
 from .database import Store
-from .records import LEFT_OUT, Judgement, Participation, Verdict, participation_from
+from .records import EXCLUDED, Participation, UpdateScore, Verdict, participation_from
 
 _NONE: Mapping[str, int] = MappingProxyType({})
 
@@ -38,7 +38,7 @@ class ParticipationRecords:
         (row,) = self.store.query(counted, work.run, work.round, work.phase)
         return int(row[0])
 
-    def asked_since(
+    def list_since(
         self, first: Work, *, site: str | None = None, verdict: Verdict | None = None, combined_in: int | None = None
     ) -> list[tuple[int, Participation]]:
         """Who was asked for such work from its round on, each with the round's number; by that and the site's name.
@@ -73,11 +73,11 @@ class ParticipationRecords:
         )
         return participation_from(rows[0]) if rows else None
 
-    def took_part(self, run: str, site: str) -> bool:
+    def has_participated(self, run: str, site: str) -> bool:
         """Whether a site was ever asked for anything in a run."""
         return bool(self.store.query("SELECT 1 FROM participations WHERE run = ? AND site = ? LIMIT 1", run, site))
 
-    def worthless(self, run: str, number: int) -> list[str]:
+    def list_invalid(self, run: str, number: int) -> list[str]:
         """The sites whose update was refused for its values before a round closed, and after the one before it had."""
         rows = self.store.query(
             "SELECT DISTINCT site FROM participations WHERE run = ? AND combined_in = ? AND phase = 'train' "
@@ -88,7 +88,7 @@ class ParticipationRecords:
         )
         return [row["site"] for row in rows]
 
-    def counted_in(self, run: str, rounds: range) -> set[str]:
+    def list_contributors(self, run: str, rounds: range) -> set[str]:
         """The sites with an accepted update in any of some rounds of a run, one after the other."""
         rows = self.store.query(
             "SELECT DISTINCT site FROM participations WHERE run = ? AND round >= ? AND round < ? AND phase = 'train' "
@@ -203,7 +203,7 @@ def mark_combined(
     )
 
 
-def mark_worthless(db: sqlite3.Connection, run: str, number: int) -> None:
+def mark_invalid(db: sqlite3.Connection, run: str, number: int) -> None:
     """Record the round against which updates refused for their values count, whenever they began; inside its close."""
     db.execute(
         "UPDATE participations SET combined_in = ? WHERE run = ? AND phase = 'train' AND verdict = 'rejected' "
@@ -212,7 +212,7 @@ def mark_worthless(db: sqlite3.Connection, run: str, number: int) -> None:
     )
 
 
-def mark_spent(
+def mark_aborted(
     db: sqlite3.Connection, work: Work, code: str, reason: str, summed: Iterable[str], blamed: Iterable[str]
 ) -> None:
     """Record whose updates are in a sum that came to nothing, and who has spoilt it; inside the transaction of that."""
@@ -228,7 +228,7 @@ def mark_spent(
     )
 
 
-def record_judgements(db: sqlite3.Connection, run: str, judgements: Mapping[str, Judgement]) -> None:
+def record_scores(db: sqlite3.Connection, run: str, judgements: Mapping[str, UpdateScore]) -> None:
     """Record what the rule made of each update, inside the transaction that commits its round."""
     db.executemany(
         "UPDATE participations SET weight = ?, score = ? WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
@@ -237,5 +237,5 @@ def record_judgements(db: sqlite3.Connection, run: str, judgements: Mapping[str,
     db.executemany(
         "UPDATE participations SET verdict = 'rejected', code = ?, reason = ? "
         "WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
-        [(LEFT_OUT, judged.reason, run, judged.round, site) for site, judged in judgements.items() if judged.reason],
+        [(EXCLUDED, judged.reason, run, judged.round, site) for site, judged in judgements.items() if judged.reason],
     )

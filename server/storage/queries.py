@@ -33,7 +33,7 @@ class QueryState(StrEnum):
         return self in (QueryState.ANSWERED, QueryState.FAILED)
 
 
-UNDER_WAY = (QueryState.QUEUED, QueryState.RUNNING)
+UNFINISHED = (QueryState.QUEUED, QueryState.RUNNING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +84,11 @@ class QueryRecords:
         Raises:
             NotFound: no query, or more than one, begins so.
         """
-        return _query_of(self.store.beginning_with(id, "queries", "query", "'foedus analytics ls' lists them"))
+        return _query_of(self.store.find_by_prefix(id, "queries", "query", "'foedus analytics ls' lists them"))
 
-    def under_way(self) -> list[StoredQuery]:
+    def list_unfinished(self) -> list[StoredQuery]:
         """Those that have not ended, oldest first."""
-        rows = self.store.query("SELECT * FROM queries WHERE state IN (?, ?) ORDER BY created, id", *UNDER_WAY)
+        rows = self.store.query("SELECT * FROM queries WHERE state IN (?, ?) ORDER BY created, id", *UNFINISHED)
         return [_query_of(row) for row in rows]
 
     def recent(self, number: int) -> list[StoredQuery]:
@@ -172,7 +172,7 @@ class QueryRecords:
 
     def _move(self, db: sqlite3.Connection, id: str, change: str, values: tuple[object, ...]) -> None:
         sql = f"UPDATE queries SET {change} WHERE id = ? AND state IN (?, ?)"  # noqa: S608
-        if not db.execute(sql, (*values, id, *UNDER_WAY)).rowcount:
+        if not db.execute(sql, (*values, id, *UNFINISHED)).rowcount:
             raise RunStateError(f"query {id} has ended")
 
     def _event(self, db: sqlite3.Connection, event: str, /, **fields: object) -> None:

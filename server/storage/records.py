@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Any, Literal
 
 from ...plan import Plan, Protection
-from ...privacy.secagg.planning.fallback import protected_by
+from ...privacy.secagg.planning.fallback import replace_mode
 from ...protos.messages import Phase
 
 
@@ -157,12 +157,12 @@ class Participation:
 
 
 # The code of an update that was received whole and that the aggregation rule left out.
-LEFT_OUT = "LeftOut"
+EXCLUDED = "LeftOut"
 HANDED_ON = "HandedOn"  # of a site that has left a gossip run, and others have all that it had
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class UpdateScore:
     """What the aggregation rule made of one site's update; ``reason`` is empty for one that takes part."""
 
     round: int  # the one that the update was made for
@@ -184,11 +184,11 @@ class NoisedRelease:
     last: bool = False
 
 
-def under(run: Run, protection: Protection) -> Run:
+def with_protection(run: Run, protection: Protection) -> Run:
     """The run, as if its plan had this protection."""
     if protection == run.plan.protection:
         return run
-    return replace(run, plan=protected_by(run.plan, protection))
+    return replace(run, plan=replace_mode(run.plan, protection))
 
 
 @lru_cache(maxsize=64)

@@ -20,7 +20,7 @@ from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.secrets import Secret, matches, new_token, token_hash
 from .audit_log import append_event
 from .database import Store
-from .members import Member, MemberState, member_of
+from .members import Member, MemberState, member_from
 
 
 def active_keys(store: Store) -> dict[str, bytes]:
@@ -49,7 +49,7 @@ def signer(store: Store, id: bytes) -> str:
     raise NotFound(f"no site signs under the id {id.hex()}")
 
 
-def require_own(store: Store, key: bytes, role: str, name: str) -> None:
+def check_signing_key(store: Store, key: bytes, role: str, name: str) -> None:
     """Let a member bring a key, or none (no bytes).
 
     Raises:
@@ -75,7 +75,7 @@ def require_own(store: Store, key: bytes, role: str, name: str) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class SiteReputation:
     """What the rounds since a site was last approved have made of its updates.
 
     ``rejection_rate`` is the exponentially weighted share of them that were rejected, ``rounds_judged``
@@ -105,7 +105,7 @@ class Registry:
     def members(self) -> list[Member]:
         """Every member, and every open invitation as a member in state invited."""
         rows = self._store.query("SELECT * FROM members ORDER BY role DESC, name")
-        known = [member_of(row) for row in rows]
+        known = [member_from(row) for row in rows]
         names = {(member.role, member.name) for member in known}
         invited = self._store.query(
             "SELECT * FROM invitations WHERE key_sha256 IS NULL AND expires > ? ORDER BY name", self._clock.now()
@@ -126,7 +126,7 @@ class Registry:
             rows = self._store.query("SELECT * FROM members WHERE role = ? AND name = ?", role, name)
             if not rows:
                 raise NotFound(f"there is no {role} {name!r}", hint="'foedus server sites ls' lists them")
-            found = self._known[role, name] = member_of(rows[0])
+            found = self._known[role, name] = member_from(rows[0])
         return found
 
     def active_sites(self) -> set[str]:
@@ -138,7 +138,7 @@ class Registry:
         """The Ed25519 key of each active site that has one, by name."""
         return active_keys(self._store)
 
-    def site_of(self, id: bytes) -> str:
+    def find_signer(self, id: bytes) -> str:
         """The name of the site, active or not, that signs under an id.
 
         Raises:
@@ -189,7 +189,7 @@ class Registry:
         """
         found = self._find_invitation(secret)
         name, role = found["name"], found["role"]
-        require_own(self._store, signing_key, role, name)
+        check_signing_key(self._store, signing_key, role, name)
         if found["key_sha256"] is None:
             if found["expires"] <= self._clock.now():
                 raise TokenRefused(f"the invitation of {name!r} has expired", hint="ask the operator for a new one")
@@ -222,14 +222,14 @@ class Registry:
             )
         return self._with_signing_key(member, signing_key)
 
-    def standing(self, site: str) -> Standing:
+    def get_reputation(self, site: str) -> SiteReputation:
         """A site's standing; that of a site which no round has judged is 0 of 0."""
         rows = self._store.query(
             "SELECT rejection_rate, rounds_judged FROM members WHERE role = 'site' AND name = ?", site
         )
-        return Standing(**rows[0]) if rows else Standing()
+        return SiteReputation(**rows[0]) if rows else SiteReputation()
 
-    def distrusted(self, above: float, after_rounds: int) -> dict[str, Standing]:
+    def list_distrusted(self, above: float, after_rounds: int) -> dict[str, SiteReputation]:
         """The active sites whose rejection rate exceeds ``above`` after at least ``after_rounds`` rounds."""
         rows = self._store.query(
             "SELECT name, rejection_rate, rounds_judged FROM members WHERE role = 'site' AND state = 'active' "
@@ -237,7 +237,7 @@ class Registry:
             above,
             after_rounds,
         )
-        return {row["name"]: Standing(row["rejection_rate"], row["rounds_judged"]) for row in rows}
+        return {row["name"]: SiteReputation(row["rejection_rate"], row["rounds_judged"]) for row in rows}
 
     def change(self, role: str, name: str, action: str, reason: str = "") -> Member:
         """Approve, suspend or revoke a member; what it is already, it stays, so that asking again is harmless.
@@ -281,7 +281,7 @@ class Registry:
         if member.key_sha256 != key_sha256:
             raise AccessDenied(f"{identity.role} {identity.name!r} has enrolled again with another key")
 
-    def certified(self, role: str, name: str, *, key_sha256: str, expires: float) -> None:
+    def record_certificate(self, role: str, name: str, *, key_sha256: str, expires: float) -> None:
         """Note the certificate a member was last given, and the key in it."""
         with self._store.transaction(f"certifying {name}") as db:
             db.execute(
@@ -300,7 +300,7 @@ class Registry:
             )
             self._event(db, f"{role}_added", name=name, key=key_sha256)
 
-    def saw(self, name: str, when: float) -> None:
+    def set_last_seen(self, name: str, when: float) -> None:
         """Note when a site was last connected."""
         with self._store.transaction(f"noting {name}") as db:
             db.execute("UPDATE members SET last_seen = ? WHERE role = 'site' AND name = ?", (when, name))
@@ -338,7 +338,7 @@ class Registry:
         append_event(db, self._clock.now(), event, fields)
 
 
-def judge_sites(db: sqlite3.Connection, rejected: Mapping[str, bool], memory: float) -> None:
+def update_reputations(db: sqlite3.Connection, rejected: Mapping[str, bool], memory: float) -> None:
     """Let a round count in the standing of each site that it judged, inside the transaction that commits it."""
     db.executemany(
         "UPDATE members SET rejection_rate = ? * rejection_rate + ?, rounds_judged = rounds_judged + 1 "

@@ -15,18 +15,18 @@ from ...plan import Protection
 from ...protos.messages import Phase, Work
 from .audit_log import append_event
 from .database import Store
-from .noise import charged, record_noised
+from .noise import record_release, to_audit_fields
 from .participations import (
     ParticipationRecords,
     ask,
+    mark_aborted,
     mark_absent,
     mark_combined,
-    mark_spent,
-    mark_worthless,
-    record_judgements,
+    mark_invalid,
+    record_scores,
 )
-from .records import Judgement, NoisedRelease, Round, RoundState, round_from
-from .registry import judge_sites
+from .records import NoisedRelease, Round, RoundState, UpdateScore, round_from
+from .registry import update_reputations
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class RoundRecords:
         rows = self.store.query("SELECT * FROM rounds WHERE run = ? ORDER BY number DESC LIMIT 1", run)
         return round_from(rows[0]) if rows else None
 
-    def committed(self, run: str) -> list[Round]:
+    def list_committed(self, run: str) -> list[Round]:
         """The rounds whose model has yet to be measured, in order."""
         rows = self.store.query("SELECT * FROM rounds WHERE run = ? AND state = 'committed' ORDER BY number", run)
         return [round_from(row) for row in rows]
@@ -130,7 +130,7 @@ class RoundRecords:
             append_event(db, self.clock.now(), "round_opened", {"run": run, "round": number, "cohort": sorted(cohort)})
         return self._existing_round(run, number)
 
-    def enter(self, run: str, number: int, ready: Collection[tuple[int, str]]) -> None:
+    def ask_prepared(self, run: str, number: int, ready: Collection[tuple[int, str]]) -> None:
         """Record whose prepared updates a round's secure sum asks for: the round each was asked in, and the site."""
         sites = sorted(site for _, site in ready)
         with self.store.transaction(f"asking those who are ready in round {number} of run {run}") as db:
@@ -144,7 +144,7 @@ class RoundRecords:
             db.execute("UPDATE rounds SET reason = ? WHERE run = ? AND number = ?", (reason, run, number))
             append_event(db, self.clock.now(), "round_failed", {"run": run, "round": number, "reason": reason})
 
-    def spend(
+    def abort_unmasked(
         self,
         run: str,
         number: int,
@@ -175,14 +175,14 @@ class RoundRecords:
             ).rowcount
             if changed:
                 if noised is not None:
-                    record_noised(db, run, number, noised)
-                mark_spent(db, Work(run, number, Phase.TRAIN), code, reason, summed, blamed)
-                judge_sites(db, dict.fromkeys(marked, True), memory)
-                told = {"reason": reason, "summed": sorted(summed), "blamed": sorted(blamed), **charged(noised)}
+                    record_release(db, run, number, noised)
+                mark_aborted(db, Work(run, number, Phase.TRAIN), code, reason, summed, blamed)
+                update_reputations(db, dict.fromkeys(marked, True), memory)
+                told = {"reason": reason, "summed": sorted(summed), "blamed": sorted(blamed), **to_audit_fields(noised)}
                 append_event(db, self.clock.now(), "round_spent", {"run": run, "round": number, **told})
         return self._existing_round(run, number)
 
-    def spent_before(self, run: str, number: int) -> list[Round]:
+    def list_aborted_before(self, run: str, number: int) -> list[Round]:
         """The rounds in a row just before one, newest first, that were spent: it starts from their model."""
         found: list[Round] = []
         while (round := self.find(run, number - 1 - len(found))) is not None and round.state is RoundState.SPENT:
@@ -207,7 +207,7 @@ class RoundRecords:
         with self.store.transaction(f"closing round {number} of run {run}") as db:
             mark_absent(db, Work(run, number, Phase.TRAIN), absent)
             mark_combined(db, run, number, buffered)
-            mark_worthless(db, run, number)
+            mark_invalid(db, run, number)
             changed = db.execute(
                 "UPDATE rounds SET state = 'closed' WHERE run = ? AND number = ? AND state = 'collecting'",
                 (run, number),
@@ -226,7 +226,7 @@ class RoundRecords:
         optimizer_sha256: str | None,
         aggregator_sha256: str | None,
         metrics: Mapping[str, float],
-        judgements: Mapping[str, Judgement],
+        judgements: Mapping[str, UpdateScore],
         memory: float,
         evaluates: bool = True,
         noised: NoisedRelease | None = None,
@@ -254,11 +254,11 @@ class RoundRecords:
             ).rowcount
             if changed:
                 if noised is not None:
-                    record_noised(db, run, number, noised)
-                record_judgements(db, run, judgements)
+                    record_release(db, run, number, noised)
+                record_scores(db, run, judgements)
                 against = {site: bool(judged.reason) for site, judged in judgements.items()}
-                worthless = ParticipationRecords(self.store, self.clock).worthless(run, number)
-                judge_sites(db, against | dict.fromkeys(worthless, True), memory)
+                worthless = ParticipationRecords(self.store, self.clock).list_invalid(run, number)
+                update_reputations(db, against | dict.fromkeys(worthless, True), memory)
                 append_event(
                     db,
                     self.clock.now(),
@@ -269,7 +269,7 @@ class RoundRecords:
                         "model": model_sha256,
                         "weights": {site: judged.weight for site, judged in judgements.items()},
                         "left_out": {site: judged.score for site, judged in judgements.items() if judged.reason},
-                        **charged(noised),
+                        **to_audit_fields(noised),
                     },
                 )
         return self._existing_round(run, number)
@@ -279,7 +279,7 @@ class RoundRecords:
         with self.store.transaction(f"asking for {work}") as db:
             ask(db, work, cohort)
 
-    def ask_beside(self, work: Work, clocks: Mapping[str, int]) -> None:
+    def ask_with_clocks(self, work: Work, clocks: Mapping[str, int]) -> None:
         """Record who is asked for work in a round that is open, beside others, each with its clock."""
         with self.store.transaction(f"asking for {work}") as db:
             ask(db, work, clocks, clocks)

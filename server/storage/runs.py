@@ -43,7 +43,7 @@ class RunRecords:
         Raises:
             NotFound: no run, or more than one, begins so.
         """
-        return run_from(self.store.beginning_with(id, "runs", "run", "'foedus run ls' lists them"))
+        return run_from(self.store.find_by_prefix(id, "runs", "run", "'foedus run ls' lists them"))
 
     def all(self, states: Iterable[RunState] = RunState) -> list[Run]:
         """All runs in these states, oldest first."""
@@ -81,7 +81,7 @@ class RunRecords:
             )
         return run
 
-    def explain(self, id: str, reason: str) -> None:
+    def set_reason(self, id: str, reason: str) -> None:
         """Say what a run is waiting for, without changing its state."""
         with self.store.transaction(f"explaining run {id}") as db:
             db.execute("UPDATE runs SET reason = ? WHERE id = ? AND reason <> ?", (reason, id, reason))

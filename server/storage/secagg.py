@@ -27,7 +27,7 @@ class StoredSession:
 
 
 @dataclass(frozen=True, slots=True)
-class SumRecords:
+class SecAggRecords:
     """Named transactions over sessions and their messages."""
 
     store: Store
@@ -48,7 +48,7 @@ class SumRecords:
                 (b"".join(sorted(sites)), work.run, work.round, attempt),
             )
 
-    def blamed(self, work: Work) -> set[bytes]:
+    def list_blamed(self, work: Work) -> set[bytes]:
         """Who spoilt any attempt at this work."""
         rows = self.store.query("SELECT blamed FROM secure_sessions WHERE run = ? AND round = ?", work.run, work.round)
         ids = b"".join(row["blamed"] for row in rows)
@@ -70,7 +70,7 @@ class SumRecords:
                 (work.run, work.round, attempt, message, words),
             )
 
-    def words(self, work: Work, attempt: int) -> list[tuple[bytes, bytes]]:
+    def list_masked_vectors(self, work: Work, attempt: int) -> list[tuple[bytes, bytes]]:
         """The messages that words came with, and the words."""
         rows = self.store.query(
             "SELECT message, words FROM secure_messages "

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed, trained
+from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed, train_model
 from ...modelfile import Model
-from ..task_wrapper import Altered
+from ..task_wrapper import TaskWrapper
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -18,7 +18,7 @@ class _Trained:
     result: LocalResult
 
 
-def overheard(task: Task, site: str, run_seed: int) -> Task:
+def eavesdrop(task: Task, site: str, run_seed: int) -> Task:
     """The site's task, trained once a round, whoever asks first: the site, or an attacker in the same process.
 
     What it trains is what the site sends, since its seed is the site's own, whoever asks. Only by gossip, where sites
@@ -39,9 +39,9 @@ def overheard(task: Task, site: str, run_seed: int) -> Task:
             or (job.site == site and not np.array_equal(last.received.trainable_D, received.trainable_D))
         ):
             own = replace(job, site=site, seed=job_seed(run_seed, job.round, site))
-            last = _Trained(job.round, received, trained(task, received, own))
+            last = _Trained(job.round, received, train_model(task, received, own))
         else:
             job.report(last.result.num_steps)
         return last.result
 
-    return Altered(task, train)
+    return TaskWrapper(task, train)

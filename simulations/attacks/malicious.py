@@ -14,8 +14,17 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from ...client_sdk.task import LocalResult, Measurement, Task, Terms, TrainingJob, as_private, job_seed, trained
-from ...client_sdk.training.schedule import counting_steps
+from ...client_sdk.task import (
+    DpSgdParameters,
+    LocalResult,
+    Measurement,
+    Task,
+    TrainingJob,
+    as_private,
+    job_seed,
+    train_model,
+)
+from ...client_sdk.training.schedule import track_steps
 from ...errors import ConfigError
 from ...layout import Layout
 from ...modelfile import Model
@@ -98,8 +107,8 @@ class Malicious:
             ConfigError: the attack needs what the attacker does not know.
         """
         last_D = self._last_step(received, job)
-        overheard, num_steps = counting_steps(job)
-        own = trained(self._task, received, overheard)
+        overheard, num_steps = track_steps(job)
+        own = train_model(self._task, received, overheard)
         model = own.model
         if self._attack is not None:
             own_D = model.trainable_D - received.trainable_D
@@ -118,7 +127,7 @@ class Malicious:
         claims = own.num_examples if self._claims is None else self._claims
         return replace(own, model=model, num_examples=claims)
 
-    def private_terms(self, job: TrainingJob) -> Terms:
+    def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """Those of the honest training."""
         return as_private(self._task).private_terms(job)
 
@@ -142,7 +151,7 @@ class Malicious:
         for number, colluder in enumerate(self._colluders):
             seed = job_seed(job.seed, job.round, f"colluder {number}")
             report = partial(_report_beyond, job.report, steps_before)
-            result = trained(colluder, received, replace(job, seed=seed, checkpoints=None, report=report))
+            result = train_model(colluder, received, replace(job, seed=seed, checkpoints=None, report=report))
             steps_before += result.num_steps
             updates.append(result.model.trainable_D - received.trainable_D)
         return updates

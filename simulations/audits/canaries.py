@@ -19,23 +19,23 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from ...client_sdk.dpsgd.calibration import terms_of
-from ...client_sdk.dpsgd.clipper import OnePass
-from ...client_sdk.dpsgd.mechanism import Noise
+from ...client_sdk.dpsgd.calibration import calibrate_dp_sgd
+from ...client_sdk.dpsgd.clipper import GhostClipper
+from ...client_sdk.dpsgd.mechanism import GaussianNoise
 from ...client_sdk.dpsgd.step import DpSgd
-from ...client_sdk.dpsgd.validation import clipper_for
-from ...client_sdk.task import Terms
+from ...client_sdk.dpsgd.validation import build_clipper
+from ...client_sdk.task import DpSgdParameters
 from ...client_sdk.training.checkpoint import Progress
 from ...client_sdk.training.trainer import Batches
 from ...errors import ConfigError
 from ...plan import ExamplePrivacy, Plan
 from ...privacy.accounting.accountant import epsilon
-from .epsilon_bound import Guesses, guessed, least_epsilon
+from .epsilon_bound import Guesses, epsilon_lower_bound, guess_membership
 from .finding import Finding
 
 CANARIES = 50_000
-MOST_STEPS = 1000  # an audit need not take as long as training
-PROVABLE = 3.6  # ε, by the fast account; so many guesses cannot prove that steps cost much more
+MAX_STEPS = 1000  # an audit need not take as long as training
+MAX_PROVABLE_EPSILON = 3.6  # ε, by the fast account; so many guesses cannot prove that steps cost much more
 _LONG = 1e6  # a canary's gradient before clipping, in clip norms
 _HELD_AT_ONCE = 16  # canaries, by clippers that hold each one's gradient, as long as the table
 
@@ -54,7 +54,13 @@ class Audit:
     charged: float
 
 
-def audited(charged: Terms, done: Terms | None = None, *, seed: int | None = None, noise: Noise | None = None) -> Audit:
+def run_audit(
+    charged: DpSgdParameters,
+    done: DpSgdParameters | None = None,
+    *,
+    seed: int | None = None,
+    noise: GaussianNoise | None = None,
+) -> Audit:
     """Take the steps over canaries, guess who took part, and hold what that proves against the account.
 
     Args:
@@ -64,14 +70,14 @@ def audited(charged: Terms, done: Terms | None = None, *, seed: int | None = Non
         noise: None: new each time, as in training.
     """
     included_M = np.random.default_rng(seed).random(charged.num_examples) < 0.5
-    guesses = guessed(canary_scores(done or charged, included_M, noise or Noise()), included_M)
+    guesses = guess_membership(score_canaries(done or charged, included_M, noise or GaussianNoise()), included_M)
     delta = charged.privacy.delta
-    return Audit(guesses, least_epsilon(guesses, delta), epsilon(charged.events, delta))
+    return Audit(guesses, epsilon_lower_bound(guesses, delta), epsilon(charged.events, delta))
 
 
-def terms_to_audit(
+def make_audit_terms(
     privacy: ExamplePrivacy, noise_multiplier: float, sampling_probability: Fraction, steps: int
-) -> Terms:
+) -> DpSgdParameters:
     """As many of such steps as can be audited, over ``CANARIES`` examples or some more.
 
     The sampling rate is this one, or the nearest that so many examples allow.
@@ -79,16 +85,18 @@ def terms_to_audit(
     rate = max(sampling_probability.limit_denominator(CANARIES), Fraction(1, CANARIES))
     times = -(-CANARIES // rate.denominator)
 
-    def terms(number: int) -> Terms:
-        return Terms(privacy, rate.denominator * times, rate.numerator * times, number, noise_multiplier)
+    def terms(number: int) -> DpSgdParameters:
+        return DpSgdParameters(privacy, rate.denominator * times, rate.numerator * times, number, noise_multiplier)
 
     def charged(number: int) -> float:
         return epsilon(terms(number).events, privacy.delta, "rdp")
 
-    return terms(max(1, bisect_right(range(1, min(steps, MOST_STEPS) + 1), PROVABLE, key=charged)))
+    return terms(max(1, bisect_right(range(1, min(steps, MAX_STEPS) + 1), MAX_PROVABLE_EPSILON, key=charged)))
 
 
-def canary_scores(terms: Terms, included_M: npt.NDArray[np.bool_], noise: Noise) -> npt.NDArray[np.float64]:
+def score_canaries(
+    terms: DpSgdParameters, included_M: npt.NDArray[np.bool_], noise: GaussianNoise
+) -> npt.NDArray[np.float64]:
     """How much likelier each canary's presence makes what the steps released, as a logarithm.
 
     A canary that takes part has a gradient along a coordinate of its own, longer than the clip norm; one that does not
@@ -96,8 +104,8 @@ def canary_scores(terms: Terms, included_M: npt.NDArray[np.bool_], noise: Noise)
     """
     table = nn.Embedding(len(included_M), 1)
     data = Batches(range(len(included_M)), terms.batch_size, torch.tensor, torch.device("cpu"))
-    clipper = clipper_for(table, terms.privacy)
-    at_once = None if isinstance(clipper, OnePass) else _HELD_AT_ONCE
+    clipper = build_clipper(table, terms.privacy)
+    at_once = None if isinstance(clipper, GhostClipper) else _HELD_AT_ONCE
     losses = _losses(torch.from_numpy(included_M) * (_LONG * terms.privacy.clip_norm))
     dp_sgd = DpSgd(table, data, losses, losses, terms, clipper, at_once, noise)
     scores_M = torch.zeros(len(included_M), dtype=torch.float64)
@@ -126,12 +134,12 @@ def _likelier(seen_M: Tensor, noise_multiplier: float, probability: float) -> Te
     return torch.logaddexp(drawn_M + math.log(probability), absent)
 
 
-def own_terms() -> Terms:
+def make_default_terms() -> DpSgdParameters:
     """Ten steps over everything for ε = 2.6: where so many guesses tell half the noise from all of it."""
-    return terms_to_audit(ExamplePrivacy(noise_multiplier=5.0), 5.0, Fraction(1), 10)
+    return make_audit_terms(ExamplePrivacy(noise_multiplier=5.0), 5.0, Fraction(1), 10)
 
 
-def planned_terms(plan: Plan, num_examples: int) -> Terms:
+def make_plan_terms(plan: Plan, num_examples: int) -> DpSgdParameters:
     """The steps of a whole run at a site with so many examples.
 
     Raises:
@@ -142,17 +150,17 @@ def planned_terms(plan: Plan, num_examples: int) -> Terms:
         raise ConfigError(
             f"plan {plan.name!r} has no DP-SGD to audit", hint='give it a table [privacy] with unit = "example"'
         )
-    a_round = terms_of(privacy, plan.training, num_examples, plan.rounds)
+    a_round = calibrate_dp_sgd(privacy, plan.training, num_examples, plan.rounds)
     rate = Fraction(a_round.batch_size, num_examples)
-    return terms_to_audit(privacy, a_round.noise_multiplier, rate, a_round.steps * plan.rounds)
+    return make_audit_terms(privacy, a_round.noise_multiplier, rate, a_round.steps * plan.rounds)
 
 
-def canary_findings(terms: Terms) -> list[Finding]:
+def audit_canaries(terms: DpSgdParameters) -> list[Finding]:
     """Of these steps, and of the same with half the noise, which the audit ought to notice."""
     steps = f"{terms.steps} step{'s' if terms.steps > 1 else ''}, sampling rate {terms.sampling_probability:.3g}"
     own = f"noise multiplier {terms.noise_multiplier:.3g}, {steps}"
     half = replace(terms, noise_multiplier=terms.noise_multiplier / 2)
-    return [_finding(own, audited(terms)), _finding("half the noise", audited(terms, half), control=True)]
+    return [_finding(own, run_audit(terms)), _finding("half the noise", run_audit(terms, half), control=True)]
 
 
 def _finding(protection: str, audit: Audit, *, control: bool = False) -> Finding:

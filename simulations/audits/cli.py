@@ -56,17 +56,17 @@ def privacy(plan: Path | None, examples: int | None, as_json: bool) -> None:
 def _of_plan(path: Path, examples: int) -> list[Finding]:
     from ...core.configuration import load
     from ...plan import Plan
-    from .canaries import canary_findings, planned_terms
+    from .canaries import audit_canaries, make_plan_terms
 
-    return canary_findings(planned_terms(load(Plan, path), examples))
+    return audit_canaries(make_plan_terms(load(Plan, path), examples))
 
 
 def _of_foedus() -> list[Finding]:
-    from .canaries import canary_findings, own_terms
-    from .inversion import inversion_findings
-    from .membership import membership_findings
+    from .canaries import audit_canaries, make_default_terms
+    from .inversion import audit_inversion
+    from .membership import audit_membership
 
-    return inversion_findings() + membership_findings() + canary_findings(own_terms())
+    return audit_inversion() + audit_membership() + audit_canaries(make_default_terms())
 
 
 @contextmanager

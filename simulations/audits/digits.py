@@ -37,7 +37,7 @@ class Digits:
     labels_N: Tensor
 
 
-def digits(count: int, seed: int) -> Digits:
+def make_digits(count: int, seed: int) -> Digits:
     """So many, each in a place, a strength and a grain of its own."""
     draw = torch.Generator().manual_seed(seed)
     glyphs = torch.tensor([[[int(pixel) for pixel in row] for row in glyph.split()] for glyph in _GLYPHS])
@@ -53,7 +53,7 @@ def digits(count: int, seed: int) -> Digits:
     return Digits((torch.stack(placed) * strength_N1 + grain_NP).clamp(0, 1), labels_N)
 
 
-def network(seed: int) -> nn.Module:
+def make_network(seed: int) -> nn.Module:
     """A small classifier of digits, whose first layer sees the whole picture."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)

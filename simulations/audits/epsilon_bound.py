@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 CONFIDENCE = 0.95
-GUESSED = 0.02  # of the canaries; more guesses prove more, and are less sure
-LARGEST = 30.0  # no number of guesses proves more
+GUESS_FRACTION = 0.02  # of the canaries; more guesses prove more, and are less sure
+MAX_EPSILON = 30.0  # no number of guesses proves more
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,32 +25,32 @@ class Guesses:
     num_right: int
 
 
-def guessed(scores_M: npt.NDArray[np.float64], included_M: npt.NDArray[np.bool_]) -> Guesses:
+def guess_membership(scores_M: npt.NDArray[np.float64], included_M: npt.NDArray[np.bool_]) -> Guesses:
     """Guess about those canaries that are surest to have taken part or not, and count what is right.
 
     Args:
         scores_M: the log-odds that each took part.
     """
-    number = max(1, round(len(scores_M) * GUESSED))
+    number = max(1, round(len(scores_M) * GUESS_FRACTION))
     surest = np.argsort(np.abs(scores_M))[-number:]
     return Guesses(len(scores_M), number, int(((scores_M > 0) == included_M)[surest].sum()))
 
 
-def least_epsilon(guesses: Guesses, delta: float, confidence: float = CONFIDENCE) -> float:
+def epsilon_lower_bound(guesses: Guesses, delta: float, confidence: float = CONFIDENCE) -> float:
     """An ε that the mechanism does not keep below: if it did, so many right guesses had probability 1 - confidence.
 
     0 where the guesses prove nothing.
     """
-    low, high = 0.0, LARGEST
-    if chance(guesses, 0.0, delta) > 1 - confidence:
+    low, high = 0.0, MAX_EPSILON
+    if p_value(guesses, 0.0, delta) > 1 - confidence:
         return 0.0
     while high - low > 1e-4:
         middle = (low + high) / 2
-        low, high = (middle, high) if chance(guesses, middle, delta) <= 1 - confidence else (low, middle)
+        low, high = (middle, high) if p_value(guesses, middle, delta) <= 1 - confidence else (low, middle)
     return low
 
 
-def chance(guesses: Guesses, epsilon: float, delta: float) -> float:
+def p_value(guesses: Guesses, epsilon: float, delta: float) -> float:
     """At most so probable are as many right guesses under (ε, δ)-differential privacy (theorem 5.2 with appendix D).
 
     β + 2mδα, where β = P[X ≥ v] and α = max_i P[v > X ≥ v - i]/i, for X binomial of r guesses, each right with

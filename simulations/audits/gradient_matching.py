@@ -12,14 +12,14 @@ from .server_view import Gradients
 SMOOTHNESS = 1e-3  # the weight of total variation
 
 
-def by_distance(module: nn.Module, seen: Gradients, steps: int = 15) -> Tensor:
+def match_by_distance(module: nn.Module, seen: Gradients, steps: int = 15) -> Tensor:
     """The least ‖∇L(x) - g‖², by L-BFGS from grey (Zhu et al. 2019, "Deep leakage from gradients")."""
     picture_P = torch.full((SIDE**2,), 0.5, requires_grad=True)
     search = torch.optim.LBFGS([picture_P], max_iter=20, line_search_fn="strong_wolfe")
 
     def off() -> Tensor:
         search.zero_grad()
-        loss = (_gradient(module, picture_P, label(seen)) - _flat(seen)).square().sum()
+        loss = (_gradient(module, picture_P, infer_label(seen)) - _flat(seen)).square().sum()
         loss.backward()  # type: ignore[no-untyped-call]
         return loss
 
@@ -28,7 +28,7 @@ def by_distance(module: nn.Module, seen: Gradients, steps: int = 15) -> Tensor:
     return picture_P.detach().nan_to_num().clamp(0, 1)
 
 
-def by_direction(module: nn.Module, seen: Gradients, steps: int = 300) -> Tensor:
+def match_by_cosine(module: nn.Module, seen: Gradients, steps: int = 300) -> Tensor:
     """The least 1 - cos(∇L(x), g) + α TV(x), by Adam from ``start_P``; the gradient's length does not matter.
 
     Geiping et al. 2020, "Inverting gradients", eq. 4.
@@ -37,7 +37,7 @@ def by_direction(module: nn.Module, seen: Gradients, steps: int = 300) -> Tensor
     search = torch.optim.Adam([picture_P], lr=0.05)
     for _ in range(steps):
         search.zero_grad()
-        alike = cosine_similarity(_gradient(module, picture_P, label(seen)), _flat(seen), dim=0)
+        alike = cosine_similarity(_gradient(module, picture_P, infer_label(seen)), _flat(seen), dim=0)
         (1 - alike + SMOOTHNESS * _variation(picture_P)).backward()  # type: ignore[no-untyped-call]
         search.step()
         with torch.no_grad():
@@ -45,7 +45,7 @@ def by_direction(module: nn.Module, seen: Gradients, steps: int = 300) -> Tensor
     return picture_P.detach()
 
 
-def label(seen: Gradients) -> int:
+def infer_label(seen: Gradients) -> int:
     """What the picture shows: alone its output has a negative gradient (Zhao et al. 2020, "iDLG")."""
     return int(seen["2.bias"].argmin())
 

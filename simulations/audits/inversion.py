@@ -6,25 +6,34 @@ from collections.abc import Callable
 
 from torch import Tensor, nn
 
-from .digits import digits, network
+from .digits import make_digits, make_network
 from .finding import Finding
-from .gradient_matching import by_direction, by_distance
-from .server_view import SITES, Gradients, Protection, averaged, clipped, masked, noised, raw
+from .gradient_matching import match_by_cosine, match_by_distance
+from .server_view import (
+    SITES,
+    Gradients,
+    ServerView,
+    clipped_gradient,
+    masked_gradient,
+    mean_gradient,
+    noisy_gradient,
+    raw_gradient,
+)
 
-PICTURES = 20  # for the attack that takes no time
-SEARCHED = 2  # for those that search
-SAME = 0.01  # mean squared error of pixels from 0 to 1; the mean of all pictures is .07 from each
+ANALYTIC_IMAGES = 20  # for the attack that takes no time
+MATCHING_IMAGES = 2  # for those that search
+MAX_MSE = 0.01  # mean squared error of pixels from 0 to 1; the mean of all pictures is .07 from each
 
-PROTECTED: dict[str, Protection] = {
-    "noise multiplier 1": noised,
-    f"mean of {SITES} sites": averaged,
-    "masks, one site's": masked,
+PROTECTED: dict[str, ServerView] = {
+    "noise multiplier 1": noisy_gradient,
+    f"mean of {SITES} sites": mean_gradient,
+    "masks, one site's": masked_gradient,
 }
 
-Attack = Callable[[nn.Module, Gradients], Tensor]
+InversionAttack = Callable[[nn.Module, Gradients], Tensor]
 
 
-def read_off(_module: nn.Module, seen: Gradients) -> Tensor:
+def invert_linear_layer(_module: nn.Module, seen: Gradients) -> Tensor:
     """x = ∂L/∂W_i / ∂L/∂b_i, for the neuron i of the first layer with the largest ∂L/∂b_i.
 
     Geiping et al. 2020, "Inverting gradients", proposition 3.1.
@@ -34,34 +43,34 @@ def read_off(_module: nn.Module, seen: Gradients) -> Tensor:
     return (weight[neuron] / bias[neuron]).nan_to_num().clamp(0, 1)
 
 
-def recovered(attack: Attack, protection: Protection, pictures: int = PICTURES) -> float:
+def recovery_rate(attack: InversionAttack, protection: ServerView, pictures: int = ANALYTIC_IMAGES) -> float:
     """The share of the pictures that come back, each from a network of its own."""
-    known, count = digits(max(pictures, SITES), seed=0), 0
+    known, count = make_digits(max(pictures, SITES), seed=0), 0
     for index in range(pictures):
-        module = network(index)
+        module = make_network(index)
         found_P = attack(module, protection(module, known, index))
-        count += float((found_P - known.pictures_NP[index]).square().mean()) < SAME
+        count += float((found_P - known.pictures_NP[index]).square().mean()) < MAX_MSE
     return count / pictures
 
 
-def inversion_findings() -> list[Finding]:
+def audit_inversion() -> list[Finding]:
     """Of each attack: first where it has to succeed, then where it must not."""
-    unprotected: dict[str, Protection] = {"nothing": raw}
-    only_clipped: dict[str, Protection] = {"nothing": raw, "clipping alone": clipped}
+    unprotected: dict[str, ServerView] = {"nothing": raw_gradient}
+    only_clipped: dict[str, ServerView] = {"nothing": raw_gradient, "clipping alone": clipped_gradient}
     return [
-        *_findings("read off a layer", read_off, only_clipped, PICTURES),
-        *_findings("search by distance", by_distance, unprotected, SEARCHED),
-        *_findings("search by direction", by_direction, only_clipped, SEARCHED),
+        *_findings("read off a layer", invert_linear_layer, only_clipped, ANALYTIC_IMAGES),
+        *_findings("search by distance", match_by_distance, unprotected, MATCHING_IMAGES),
+        *_findings("search by direction", match_by_cosine, only_clipped, MATCHING_IMAGES),
     ]
 
 
-def _findings(name: str, attack: Attack, controls: dict[str, Protection], pictures: int) -> list[Finding]:
+def _findings(name: str, attack: InversionAttack, controls: dict[str, ServerView], pictures: int) -> list[Finding]:
     return [
         Finding(
             attack=name,
             protection=protection,
             measure="share of pictures",
-            measured=recovered(attack, see, pictures),
+            measured=recovery_rate(attack, see, pictures),
             limit=0.9 if protection in controls else 0.0,
             control=protection in controls,
         )

@@ -11,14 +11,14 @@ import torch
 from torch import Tensor
 
 from .finding import Finding
-from .shadow_models import NOISE_MULTIPLIER, halves, plainly, privately, records
+from .shadow_models import NOISE_MULTIPLIER, make_records, sample_members, train_private_shadows, train_shadows
 
 SHADOWS = 8
-FALSE_ALARMS = 0.01
+FALSE_POSITIVE_RATE = 0.01
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class RocSummary:
     """How well members and others are told apart.
 
     Attributes:
@@ -30,12 +30,12 @@ class Told:
     surely: float
 
 
-def by_loss(losses_SN: Tensor, included_SN: Tensor) -> Told:
+def run_loss_attack(losses_SN: Tensor, included_SN: Tensor) -> RocSummary:
     """A member has a small loss (Yeom et al. 2018, "Privacy risk in machine learning", adversary 2)."""
-    return told(-losses_SN.flatten(), included_SN.flatten())
+    return summarise_roc(-losses_SN.flatten(), included_SN.flatten())
 
 
-def calibrated(losses_SN: Tensor, included_SN: Tensor) -> Told:
+def run_calibrated_attack(losses_SN: Tensor, included_SN: Tensor) -> RocSummary:
     """A member is known better than by models that have not seen it (Carlini et al. 2022, offline, equal spread).
 
     The score is φ - mean φ over the other models trained without the record, φ = log p/(1 - p), p = e^-loss.
@@ -47,28 +47,30 @@ def calibrated(losses_SN: Tensor, included_SN: Tensor) -> Told:
     others_SN = counts_N - without_SN
     usual_SN = (sums_N - known_SN * without_SN) / others_SN
     judged_SN = others_SN > 0
-    return told((known_SN - usual_SN)[judged_SN], included_SN[judged_SN])
+    return summarise_roc((known_SN - usual_SN)[judged_SN], included_SN[judged_SN])
 
 
-def told(scores_K: Tensor, members_K: Tensor) -> Told:
+def summarise_roc(scores_K: Tensor, members_K: Tensor) -> RocSummary:
     """How well high scores say who is a member."""
     inside, outside = scores_K[members_K], scores_K[~members_K].sort().values
     below = torch.searchsorted(outside, inside) + torch.searchsorted(outside, inside, right=True)
-    limit = outside[-max(1, round(FALSE_ALARMS * len(outside)))]
-    return Told(float(below.double().mean()) / (2 * len(outside)), float((inside > limit).double().mean()))
+    limit = outside[-max(1, round(FALSE_POSITIVE_RATE * len(outside)))]
+    return RocSummary(float(below.double().mean()) / (2 * len(outside)), float((inside > limit).double().mean()))
 
 
-def membership_findings() -> list[Finding]:
+def audit_membership() -> list[Finding]:
     """Of plain training, where the attacks have to succeed, and of DP-SGD."""
-    known, included_SN = records(seed=0), halves(SHADOWS, seed=0)
+    known, included_SN = make_records(seed=0), sample_members(SHADOWS, seed=0)
     return [
-        *_findings("nothing", plainly(known, included_SN), included_SN, control=True),
-        *_findings(f"noise multiplier {NOISE_MULTIPLIER:g}, 100 steps", privately(known, included_SN), included_SN),
+        *_findings("nothing", train_shadows(known, included_SN), included_SN, control=True),
+        *_findings(
+            f"noise multiplier {NOISE_MULTIPLIER:g}, 100 steps", train_private_shadows(known, included_SN), included_SN
+        ),
     ]
 
 
 def _findings(protection: str, losses_SN: Tensor, included_SN: Tensor, *, control: bool = False) -> list[Finding]:
-    simple, better = by_loss(losses_SN, included_SN), calibrated(losses_SN, included_SN)
+    simple, better = run_loss_attack(losses_SN, included_SN), run_calibrated_attack(losses_SN, included_SN)
     area, surely = "area under the curve", "found at 1 % false alarms"
     return [
         Finding(attack=attack, protection=protection, measure=measure, measured=measured, limit=limit, control=control)

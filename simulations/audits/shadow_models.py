@@ -13,36 +13,36 @@ from torch import Tensor, nn
 from torch.func import functional_call, stack_module_state, vmap
 from torch.nn.functional import cross_entropy
 
-from ...client_sdk.dpsgd.clipper import OnePass
-from ...client_sdk.dpsgd.mechanism import Noise
+from ...client_sdk.dpsgd.clipper import GhostClipper
+from ...client_sdk.dpsgd.mechanism import GaussianNoise
 from ...client_sdk.dpsgd.step import DpSgd
-from ...client_sdk.task import Terms
+from ...client_sdk.task import DpSgdParameters
 from ...client_sdk.training.checkpoint import Progress
 from ...client_sdk.training.trainer import Batches
 from ...plan import ExamplePrivacy
-from .digits import CLASSES, Digits, digits, network
+from .digits import CLASSES, Digits, make_digits, make_network
 
 RECORDS = 1500
 MISLABELLED = 0.3  # of the records, which a model can only know by heart
 NOISE_MULTIPLIER = 16.0
 
 
-def records(seed: int) -> Digits:
+def make_records(seed: int) -> Digits:
     """Digits, of which some have a label drawn at random."""
-    known, draw = digits(RECORDS, seed), torch.Generator().manual_seed(seed)
+    known, draw = make_digits(RECORDS, seed), torch.Generator().manual_seed(seed)
     wrong_N = torch.rand(RECORDS, generator=draw) < MISLABELLED
     drawn_N = torch.randint(CLASSES, (RECORDS,), generator=draw)
     return Digits(known.pictures_NP, torch.where(wrong_N, drawn_N, known.labels_N))
 
 
-def halves(models: int, seed: int) -> Tensor:
+def sample_members(models: int, seed: int) -> Tensor:
     """Which records each model is trained on, bool [S, N]."""
     return torch.rand(models, RECORDS, generator=torch.Generator().manual_seed(seed)) < 0.5
 
 
-def plainly(known: Digits, included_SN: Tensor, steps: int = 200) -> Tensor:
+def train_shadows(known: Digits, included_SN: Tensor, steps: int = 200) -> Tensor:
     """Each record's loss under each model, [S, N], after plain training of all models at once."""
-    modules = [network(seed) for seed in range(len(included_SN))]
+    modules = [make_network(seed) for seed in range(len(included_SN))]
     parameters, _buffers = stack_module_state(modules)
 
     def losses(own: dict[str, Tensor]) -> Tensor:
@@ -59,27 +59,31 @@ def plainly(known: Digits, included_SN: Tensor, steps: int = 200) -> Tensor:
         return vmap(losses)(parameters)
 
 
-def privately(known: Digits, included_SN: Tensor, noise: Callable[[], Noise] = Noise) -> Tensor:
+def train_private_shadows(
+    known: Digits, included_SN: Tensor, noise: Callable[[], GaussianNoise] = GaussianNoise
+) -> Tensor:
     """The same after foedus' DP-SGD, each model with a noise of its own: what they shared would cancel out."""
     models = [_private_model(known, included_N, seed, noise()) for seed, included_N in enumerate(included_SN)]
     with torch.no_grad():
         return torch.stack([_losses(known, module, torch.arange(RECORDS)) for module in models])
 
 
-def private_terms(num_examples: int) -> Terms:
+def private_terms(num_examples: int) -> DpSgdParameters:
     """A hundred steps, each over everything: ε = 2.6 at δ = 10⁻⁵."""
-    return Terms(ExamplePrivacy(noise_multiplier=NOISE_MULTIPLIER), num_examples, num_examples, 100, NOISE_MULTIPLIER)
+    return DpSgdParameters(
+        ExamplePrivacy(noise_multiplier=NOISE_MULTIPLIER), num_examples, num_examples, 100, NOISE_MULTIPLIER
+    )
 
 
-def _private_model(known: Digits, included_N: Tensor, seed: int, noise: Noise) -> nn.Module:
-    module, members = network(seed), included_N.nonzero()[:, 0].tolist()
+def _private_model(known: Digits, included_N: Tensor, seed: int, noise: GaussianNoise) -> nn.Module:
+    module, members = make_network(seed), included_N.nonzero()[:, 0].tolist()
 
     def losses(trained: Any, ids_B: Tensor) -> Tensor:
         return _losses(known, trained, ids_B)
 
     data = Batches(members, len(members), torch.tensor, torch.device("cpu"))
     terms, optimizer = private_terms(len(members)), torch.optim.SGD(module.parameters(), lr=6.0)
-    dp_sgd = DpSgd(module, data, losses, losses, terms, OnePass(module), None, noise)
+    dp_sgd = DpSgd(module, data, losses, losses, terms, GhostClipper(module), None, noise)
     for step, indices in dp_sgd.begin(Progress())[1]:
         dp_sgd.differentiate(step, indices)
         optimizer.step()

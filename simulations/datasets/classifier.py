@@ -15,7 +15,7 @@ with explain_imports():
     from torch.utils.data import TensorDataset
 
 from ...client_sdk.tasks.torch_task import TorchTask
-from .images import CLASSES, Labelled, images
+from .images import CLASSES, LabelledImages, load_images
 
 
 def classifier(*, source: str, hidden: Sequence[int] = (200, 200)) -> TorchTask:
@@ -28,7 +28,7 @@ def classifier(*, source: str, hidden: Sequence[int] = (200, 200)) -> TorchTask:
     Raises:
         ConfigError: the images are not there.
     """
-    found = images(source)
+    found = load_images(source)
     widths = [found.train.pixels_NP.shape[1], *hidden]
 
     def model() -> nn.Module:
@@ -48,7 +48,7 @@ def classifier(*, source: str, hidden: Sequence[int] = (200, 200)) -> TorchTask:
     )
 
 
-def _dataset(images: Labelled) -> TensorDataset:
+def _dataset(images: LabelledImages) -> TensorDataset:
     return TensorDataset(torch.from_numpy(images.pixels_NP), torch.from_numpy(images.labels_N))
 
 

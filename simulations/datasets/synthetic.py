@@ -16,7 +16,7 @@ from ...client_sdk.training.schedule import batches, learning_rate, must_stop, p
 
 FEATURES, CLASSES = 60, 10
 TEST_SHARE = 0.1
-MOST_EXAMPLES = 4000  # of one device; the paper's sizes have a long tail
+MAX_EXAMPLES = 4000  # of one device; the paper's sizes have a long tail
 
 Reals = npt.NDArray[np.float64]
 Arrays = dict[str, npt.NDArray[Any]]
@@ -34,7 +34,7 @@ def devices(*, alpha: float = 1.0, beta: float = 1.0, count: int = 30, seed: int
     """
     rng = np.random.default_rng(seed)
     deviation_F = np.arange(1, FEATURES + 1) ** -0.6
-    sizes = np.minimum(rng.lognormal(4, 2, count).astype(int) + 50, MOST_EXAMPLES)
+    sizes = np.minimum(rng.lognormal(4, 2, count).astype(int) + 50, MAX_EXAMPLES)
     made = {}
     for number, size in enumerate(sizes, 1):
         label_mean, feature_mean = rng.normal(0, alpha**0.5), rng.normal(0, beta**0.5)

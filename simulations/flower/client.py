@@ -10,18 +10,18 @@ with explain_imports():
     from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp
 
-from ...client_sdk.rounds.validation import checked_measurement, checked_result
-from ...client_sdk.task import Task, TrainingJob, job_seed, trained
+from ...client_sdk.rounds.validation import validate_measurement, validate_result
+from ...client_sdk.task import Task, TrainingJob, job_seed, train_model
 from ...core import configuration
 from ...errors import BudgetExhausted, PolicyRefused, TooFewExamples
 from ...plan import ExamplePrivacy, LocalTraining
-from .records import model_of, record_of
+from .records import model_of, to_record
 
 ONE_EPOCH = LocalTraining(epochs=1)
-SPENT = "foedus-privacy"
+PRIVACY_STATE_KEY = "foedus-privacy"
 
 
-def partition_of(context: Context) -> str:
+def get_partition_id(context: Context) -> str:
     """The number of the node's partition, where it has one."""
     return str(context.node_config.get("partition-id", context.node_id))
 
@@ -33,7 +33,7 @@ def client_app(
     privacy: ExamplePrivacy | None = None,
     rounds: int = 1,
     seed: int = 0,
-    site: Callable[[Context], str] = partition_of,
+    site: Callable[[Context], str] = get_partition_id,
 ) -> ClientApp:
     """A ClientApp that trains and evaluates the task, under this or any other strategy.
 
@@ -70,9 +70,9 @@ def client_app(
             privacy=privacy,
             rounds=rounds,
         )
-        result = checked_result(trained(mine, model_of(arrays, mine.layout()), job))
+        result = validate_result(train_model(mine, model_of(arrays, mine.layout()), job))
         metrics = MetricRecord({**result.metrics, "num-examples": result.num_examples})
-        return Message(RecordDict({"arrays": record_of(result.model, arrays), "metrics": metrics}), reply_to=message)
+        return Message(RecordDict({"arrays": to_record(result.model, arrays), "metrics": metrics}), reply_to=message)
 
     @app.evaluate()
     def evaluate(message: Message, context: Context) -> Message:
@@ -81,7 +81,7 @@ def client_app(
                 "metrics have no noise, so that none leave", hint="start(…, evaluate_fn=…) measures too"
             )
         mine = task_in(context)
-        measured = checked_measurement(mine.evaluate(model_of(message.content["arrays"], mine.layout())))
+        measured = validate_measurement(mine.evaluate(model_of(message.content["arrays"], mine.layout())))
         if not measured.num_examples:  # Flower's own strategies divide by it
             raise TooFewExamples(f"task {mine.name!r} has no held-out examples here")
         metrics = MetricRecord({**measured.metrics, "num-examples": measured.num_examples})
@@ -104,10 +104,10 @@ def _spend_a_round(context: Context, rounds: int) -> None:
     Raises:
         BudgetExhausted: it has taken part in as many as were planned.
     """
-    spent = int(context.state[SPENT]["rounds"]) if SPENT in context.state else 0
+    spent = int(context.state[PRIVACY_STATE_KEY]["rounds"]) if PRIVACY_STATE_KEY in context.state else 0
     if spent >= rounds:
         raise BudgetExhausted(
             f"this node has trained {spent} private rounds of run {context.run_id}, which is all that were planned",
             hint="plan more rounds from the start: client_app(…, rounds=…)",
         )
-    context.state[SPENT] = ConfigRecord({"rounds": spent + 1})
+    context.state[PRIVACY_STATE_KEY] = ConfigRecord({"rounds": spent + 1})

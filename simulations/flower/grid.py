@@ -17,7 +17,7 @@ FIRST_NODE = 1000
 TaskIdentity.run_id = TaskIdentity.node_id = TaskIdentity.task_id = 1
 
 
-def honest(_node: int, reply: Message) -> Message:
+def deliver_unchanged(_node: int, reply: Message) -> Message:
     """The reply as it is."""
     return reply
 
@@ -26,7 +26,7 @@ class InProcessGrid(Grid):
     """``num_nodes`` nodes that run ``app``; ``spoil(index, reply)`` makes the reply that arrives."""
 
     def __init__(
-        self, app: ClientApp, num_nodes: int, spoil: Callable[[int, Message], Message | None] = honest
+        self, app: ClientApp, num_nodes: int, spoil: Callable[[int, Message], Message | None] = deliver_unchanged
     ) -> None:
         self.app = app
         self.spoil = spoil

@@ -16,10 +16,10 @@ from ...core.extras import explain_imports
 with explain_imports():
     from flwr.app import Array, ArrayRecord, RecordDict
 
-from ...client_sdk.rounds.validation import checked_result
+from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import LocalResult
 from ...errors import InvalidUpdate, LayoutMismatch
-from ...layout import Layout, Role, TensorSpec, layout_of
+from ...layout import Layout, Role, TensorSpec, infer_layout
 from ...modelfile import Model
 
 Arrays = dict[str, npt.NDArray[Any]]
@@ -41,8 +41,8 @@ def model_of(record: ArrayRecord, layout: Layout | None = None) -> Model:
         LayoutMismatch: a tensor is missing or has another shape.
         ConfigError: an array has a dtype that no model can have.
     """
-    arrays = decoded(record)
-    layout = layout or layout_of(arrays)
+    arrays = decode_arrays(record)
+    layout = layout or infer_layout(arrays)
     missing = [tensor.name for tensor in layout.tensors if tensor.name not in arrays]
     if missing:
         raise LayoutMismatch(f"tensor {missing[0]!r} is missing")
@@ -53,7 +53,7 @@ def model_of(record: ArrayRecord, layout: Layout | None = None) -> Model:
     return Model.of(layout, arrays, frozen)
 
 
-def record_of(model: Model, received: ArrayRecord) -> ArrayRecord:
+def to_record(model: Model, received: ArrayRecord) -> ArrayRecord:
     """The model in the names, order and dtypes of the arrays it was made from; what is not trained is as received."""
     arrays = model.arrays()
     with np.errstate(over="ignore"):
@@ -62,7 +62,7 @@ def record_of(model: Model, received: ArrayRecord) -> ArrayRecord:
         )
 
 
-def result_of(content: RecordDict, sent: Model, weighted_by: str) -> LocalResult:
+def parse_result(content: RecordDict, sent: Model, weighted_by: str) -> LocalResult:
     """A reply to ``sent``, whatever a stranger has put into it.
 
     Raises:
@@ -70,7 +70,7 @@ def result_of(content: RecordDict, sent: Model, weighted_by: str) -> LocalResult
     """
     if len(content.array_records) != 1:
         raise InvalidUpdate(f"the reply has {len(content.array_records)} ArrayRecords, expected one")
-    arrays = decoded(next(iter(content.array_records.values())))
+    arrays = decode_arrays(next(iter(content.array_records.values())))
     for tensor in sent.layout.tensors:
         if tensor.role is not Role.FROZEN and tensor.name in arrays:
             dtype = arrays[tensor.name].dtype
@@ -78,11 +78,11 @@ def result_of(content: RecordDict, sent: Model, weighted_by: str) -> LocalResult
                 raise LayoutMismatch(f"tensor {tensor.name!r} has dtype {dtype}, expected {tensor.dtype}")
     with np.errstate(over="ignore"):  # what overflows is refused as not finite
         model = Model.of(sent.layout, arrays, sent.frozen)
-    num_examples, metrics = told(content, weighted_by)
-    return checked_result(LocalResult(model=model, num_examples=num_examples, num_steps=0, metrics=metrics))
+    num_examples, metrics = parse_metrics(content, weighted_by)
+    return validate_result(LocalResult(model=model, num_examples=num_examples, num_steps=0, metrics=metrics))
 
 
-def told(content: RecordDict, weighted_by: str) -> tuple[int, Mapping[str, float]]:
+def parse_metrics(content: RecordDict, weighted_by: str) -> tuple[int, Mapping[str, float]]:
     """Number of examples and metrics of a reply; metrics that are lists or not finite are left out.
 
     Raises:
@@ -96,7 +96,7 @@ def told(content: RecordDict, weighted_by: str) -> tuple[int, Mapping[str, float
     return int(count), metrics
 
 
-def decoded(record: ArrayRecord) -> Arrays:
+def decode_arrays(record: ArrayRecord) -> Arrays:
     """The record's arrays by name.
 
     Raises:

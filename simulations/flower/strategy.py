@@ -19,9 +19,9 @@ from ...client_sdk.task import LocalResult
 from ...errors import ConfigError, FoedusError, TooFewUpdates
 from ...layout import Layout
 from ...server.optimizers import FedAvg, ServerOptimizer
-from ...server.rounds.sampling import middle, weighted_mean
-from ..inprocess.step import Rounds
-from .records import model_of, record_of, result_of, told
+from ...server.rounds.sampling import median_metrics, weighted_mean
+from ..inprocess.step import ModelUpdater
+from .records import model_of, parse_metrics, parse_result, to_record
 
 PLAIN = FedAvg()
 
@@ -45,7 +45,7 @@ class FoedusStrategy(flower.FedAvg):
         aggregator: such as ``foedus.aggregators.rule("median")``.
         optimizer: one of ``foedus.server.optimizers``.
         layout: which tensors are trainable, which buffers; such as ``task.layout()``, or of a torch module
-            ``foedus.client_sdk.training.conversion.layout_of_module(module)``. None: floats are trainable,
+            ``foedus.client_sdk.training.conversion.module_to_layout(module)``. None: floats are trainable,
             running means
             too, and integers counters.
         reference_node: the id of the node by whose update the rule "fltrust" measures the others.
@@ -99,7 +99,9 @@ class FoedusStrategy(flower.FedAvg):
         if server_round == 1:
             if messages:
                 self._require(len(messages) - (reference is not None))
-            self._rounds = Rounds(self.aggregator, self.optimizer, None if reference is None else self.name(reference))
+            self._rounds = ModelUpdater(
+                self.aggregator, self.optimizer, None if reference is None else self.name(reference)
+            )
         self._sent, self._model = arrays, model_of(arrays, self.layout)
         return messages
 
@@ -112,7 +114,7 @@ class FoedusStrategy(flower.FedAvg):
         answered = self._answered(replies)
         for node, content in answered.items():
             try:
-                results[node] = result_of(content, self._model, self.weighted_by_key)
+                results[node] = parse_result(content, self._model, self.weighted_by_key)
                 contents[node] = content
             except FoedusError as error:
                 log.warning("node %s is left out of round %d: %s", node, server_round, error)
@@ -124,14 +126,14 @@ class FoedusStrategy(flower.FedAvg):
         for node, reason in made.left_out.items():
             log.warning("node %s is left out of round %d: %s", node, server_round, reason)
         counted = [content for node, content in contents.items() if node not in made.left_out]
-        return record_of(made.model, self._sent), self.train_metrics_aggr_fn(counted, self.weighted_by_key)
+        return to_record(made.model, self._sent), self.train_metrics_aggr_fn(counted, self.weighted_by_key)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """What the nodes have measured, as one; None if that is nothing."""
         contents = []
         for node, content in self._answered(replies).items():
             try:
-                told(content, self.weighted_by_key)
+                parse_metrics(content, self.weighted_by_key)
                 contents.append(content)
             except FoedusError as error:
                 log.warning("node %s is left out of evaluation %d: %s", node, server_round, error)
@@ -159,9 +161,9 @@ class FoedusStrategy(flower.FedAvg):
 
     def _means(self, contents: list[RecordDict], weighted_by: str) -> MetricRecord:
         most = self.aggregator.max_examples or sys.maxsize
-        return MetricRecord(weighted_mean([told(content, weighted_by) for content in contents], most))
+        return MetricRecord(weighted_mean([parse_metrics(content, weighted_by) for content in contents], most))
 
     def _evaluations(self, contents: list[RecordDict], weighted_by: str) -> MetricRecord:
         if self.aggregator.rule.f == 0:
             return self._means(contents, weighted_by)
-        return MetricRecord(middle([told(content, weighted_by) for content in contents]))
+        return MetricRecord(median_metrics([parse_metrics(content, weighted_by) for content in contents]))

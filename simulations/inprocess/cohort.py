@@ -6,16 +6,16 @@ from collections.abc import Collection
 
 from ...errors import ConfigError
 from ...plan import Plan
-from ...server.rounds.sampling import select
+from ...server.rounds.sampling import sample_uniform
 
 
-def cohort_of(plan: Plan, sites: Collection[str], round: int) -> tuple[str, ...]:
+def sample_cohort(plan: Plan, sites: Collection[str], round: int) -> tuple[str, ...]:
     """The sites that foedus' server would ask.
 
     Raises:
         ConfigError: there are fewer sites than a round needs.
     """
-    drawn = select(plan.cohort, sites, seed=plan.seed, round=round, always=plan.aggregator.reference)
+    drawn = sample_uniform(plan.cohort, sites, seed=plan.seed, round=round, always=plan.aggregator.reference)
     if drawn is None:
         raise ConfigError(f"a round needs {plan.cohort.sites_needed} sites, and there are {len(sites)}")
     return drawn.cohort

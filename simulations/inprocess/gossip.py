@@ -8,19 +8,19 @@ from typing import Protocol
 
 import numpy as np
 
-from ...aggregators.gossip.means import united
-from ...aggregators.gossip.mixing import exchanged, mixing
-from ...aggregators.gossip.state import JOINING, State
-from ...aggregators.gossip.topology import planned, visited
-from ...client_sdk.gossip.model_store import model_of, values_of
+from ...aggregators.gossip.means import merge_models
+from ...aggregators.gossip.mixing import create_gossip_method, simulate_exchange
+from ...aggregators.gossip.state import JOINING, GossipState
+from ...aggregators.gossip.topology import build_graph, choose_cyclic_site
+from ...client_sdk.gossip.model_store import flatten_model, unflatten_model
 from ...client_sdk.task import LocalResult
 from ...modelfile import Model
 from ...plan import Plan
-from ...server.validation import require_gossipable
+from ...server.validation import validate_gossip_plan
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Models:
+class RoundModels:
     """What a round leaves.
 
     Attributes:
@@ -40,31 +40,40 @@ class Training(Protocol):
         ...
 
 
-def gossip_rounds(plan: Plan, initial: Model, sites: Sequence[str], train: Training) -> Iterator[Models]:
+def gossip_rounds(plan: Plan, initial: Model, sites: Sequence[str], train: Training) -> Iterator[RoundModels]:
     """Every site trains, sends and mixes, as the plan's table ``gossip`` says; its topology is not "leader".
 
     Raises:
         ConfigError: the plan cannot be done by gossip.
     """
-    require_gossipable(plan)
+    validate_gossip_plan(plan)
     settings = plan.gossip
     assert settings is not None  # noqa: S101  (it is a gossip plan)
     if settings.mixing == "masked":  # to the same mean, where nothing is lost
         settings = settings.model_copy(update={"mixing": "average"})
-    method = mixing(settings)
-    states = dict.fromkeys(sites, State(values_of(initial)))
+    method = create_gossip_method(settings)
+    states = dict.fromkeys(sites, GossipState(flatten_model(initial)))
     if settings.topology == "cyclic":
-        states = dict.fromkeys(sites, JOINING) | {visited(sites, plan.seed, 1): State(values_of(initial))}
+        states = dict.fromkeys(sites, JOINING) | {
+            choose_cyclic_site(sites, plan.seed, 1): GossipState(flatten_model(initial))
+        }
     counters = dict.fromkeys(sites, initial.counters_C)
     for number in range(1, plan.rounds + 1):
-        models = {site: model_of(initial, state, counters[site]) for site, state in states.items() if state.ready}
+        models = {
+            site: unflatten_model(initial, state, counters[site]) for site, state in states.items() if state.ready
+        }
         for site, result in train(models, number).items():
-            states[site], counters[site] = states[site].trained(values_of(result.model)), result.model.counters_C
-        states = exchanged(method, states, planned(settings, sites, plan.seed, number))
-        mean = State(united({site: state.whole for site, state in states.items()}))
-        common = model_of(initial, mean, np.max(list(counters.values()), axis=0))
+            states[site], counters[site] = (
+                states[site].apply_training(flatten_model(result.model)),
+                result.model.counters_C,
+            )
+        states = simulate_exchange(method, states, build_graph(settings, sites, plan.seed, number))
+        mean = GossipState(merge_models({site: state.whole for site, state in states.items()}))
+        common = unflatten_model(initial, mean, np.max(list(counters.values()), axis=0))
         if settings.unites and number == plan.rounds:
-            yield Models(common, dict.fromkeys(sites, common))
+            yield RoundModels(common, dict.fromkeys(sites, common))
         else:
-            own = {site: model_of(initial, state, counters[site]) for site, state in states.items() if state.ready}
-            yield Models(common, own)
+            own = {
+                site: unflatten_model(initial, state, counters[site]) for site, state in states.items() if state.ready
+            }
+            yield RoundModels(common, own)

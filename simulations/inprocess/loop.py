@@ -11,20 +11,20 @@ import numpy as np
 
 from ...aggregators.registry import aggregator_for
 from ...client_sdk.rounds.evaluation import evaluate_task
-from ...client_sdk.rounds.validation import checked_result
-from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed, trained
+from ...client_sdk.rounds.validation import validate_result
+from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed, train_model
 from ...modelfile import Model
 from ...plan import Plan
 from ...privacy.evaluation import clamp_metrics, decode_metrics, encode_metrics
-from ...server.optimizers import optimizer_for
-from ...server.rounds.sampling import over_sites
+from ...server.optimizers import build_optimizer
+from ...server.rounds.sampling import aggregate_metrics
 from ..history import History, Round
-from .cohort import cohort_of
-from .gossip import Models, Training, gossip_rounds
-from .step import Rounds
+from .cohort import sample_cohort
+from .gossip import RoundModels, Training, gossip_rounds
+from .step import ModelUpdater
 
 
-def can_be_untimed(plan: Plan) -> bool:
+def can_run_untimed(plan: Plan) -> bool:
     """Whether rounds follow from each other alone, and the server needs no records for them."""
     merged_by_rule = plan.gossip is not None and plan.gossip.topology == "leader"
     return not (plan.coordinator == "asynchronous" or plan.protection != "none" or plan.site_privacy or merged_by_rule)
@@ -54,7 +54,7 @@ def run_untimed(plan: Plan, tasks: Mapping[str, Task], *, vectorised: bool = Fal
 def _training(plan: Plan, tasks: Mapping[str, Task], vectorised: bool) -> Training:
     vectorised = vectorised and any(hasattr(task, "train_data") for task in tasks.values())
     if vectorised:
-        from .vectorised import trained_together  # needs torch, which tasks of arrays do without
+        from .vectorised import train_vectorised  # needs torch, which tasks of arrays do without
 
     def train(models: Mapping[str, Model], number: int) -> dict[str, LocalResult]:
         jobs = {
@@ -69,17 +69,21 @@ def _training(plan: Plan, tasks: Mapping[str, Task], vectorised: bool) -> Traini
             )
             for site in models
         }
-        done = trained_together(tasks, models, jobs) if vectorised else {}
-        return {site: checked_result(done.get(site) or trained(tasks[site], models[site], jobs[site])) for site in jobs}
+        done = train_vectorised(tasks, models, jobs) if vectorised else {}
+        return {
+            site: validate_result(done.get(site) or train_model(tasks[site], models[site], jobs[site])) for site in jobs
+        }
 
     return train
 
 
-def _server_rounds(plan: Plan, model: Model, sites: Sequence[str], train: Training) -> Iterator[Models]:
-    steps = Rounds(aggregator_for(plan.aggregator), optimizer_for(plan.server_optimizer), plan.aggregator.reference)
+def _server_rounds(plan: Plan, model: Model, sites: Sequence[str], train: Training) -> Iterator[RoundModels]:
+    steps = ModelUpdater(
+        aggregator_for(plan.aggregator), build_optimizer(plan.server_optimizer), plan.aggregator.reference
+    )
     for number in range(1, plan.rounds + 1):
-        model = steps.step(model, train(dict.fromkeys(cohort_of(plan, sites, number), model), number)).model
-        yield Models(model, dict.fromkeys(sites, model))
+        model = steps.step(model, train(dict.fromkeys(sample_cohort(plan, sites, number), model), number)).model
+        yield RoundModels(model, dict.fromkeys(sites, model))
 
 
 def _evaluated(plan: Plan, tasks: Mapping[str, Task], models: Mapping[str, Model]) -> dict[str, float]:
@@ -88,5 +92,5 @@ def _evaluated(plan: Plan, tasks: Mapping[str, Task], models: Mapping[str, Model
     if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated
         metrics = decode_metrics(np.sum([encode_metrics(*answer, names) for answer in answers], axis=0), names)
     else:
-        metrics = over_sites(plan, answers)
+        metrics = aggregate_metrics(plan, answers)
     return clamp_metrics(metrics, plan.evaluation)

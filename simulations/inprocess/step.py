@@ -13,11 +13,11 @@ from tempfile import mkdtemp
 from ...aggregators.aggregator import Aggregator
 from ...client_sdk.rounds.encoding import update_blocks
 from ...client_sdk.task import LocalResult
-from ...core.files import never_forcing, storing
+from ...core.files import disable_fsync, storage_errors
 from ...errors import ProtocolError, TooFewUpdates
 from ...modelfile import Model, ModelFile, write_model
-from ...server.model_update.selection import draw_seed, why_left_out
-from ...server.model_update.step import States, judged_step
+from ...server.model_update.selection import draw_seed, explain_exclusion
+from ...server.model_update.step import PreviousStates, run_aggregation_step
 from ...server.model_update.update_file import UpdateFile, scan
 from ...server.optimizers import ServerOptimizer
 from ...server.storage.blobs import WrittenFile
@@ -31,7 +31,7 @@ class NextModel:
     left_out: Mapping[str, str]
 
 
-class Rounds:
+class ModelUpdater:
     """One run's rounds, one after the other.
 
     States of the rule and the optimizer lie in a temporary folder, which goes when this object does.
@@ -47,11 +47,11 @@ class Rounds:
         self.optimizer = optimizer
         self.reference_site = reference_site
         self._folder = Path(mkdtemp(prefix="foedus-rounds-"))
-        self._states = States()
+        self._states = PreviousStates()
         self._number = 0
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
 
-    @never_forcing()
+    @disable_fsync()
     def step(self, received: Model, results: Mapping[str, LocalResult], num_worthless: int = 0) -> NextModel:
         """Make the next model of what sites have trained from ``received``.
 
@@ -78,7 +78,7 @@ class Rounds:
             raise TooFewUpdates("no site has sent an update that can be used")
         if self.reference_site is not None and self.reference_site not in updates:
             raise TooFewUpdates(f"site {self.reference_site}, by which the others are measured, has sent no update")
-        made = judged_step(
+        made = run_aggregation_step(
             model,
             updates,
             {site: result.num_examples for site, result in results.items()},
@@ -91,9 +91,9 @@ class Rounds:
             reference_site=self.reference_site,
         )
         decision = made.decision
-        self._states = States(_path(made.step.state), _path(made.step.aggregator_state))
+        self._states = PreviousStates(_path(made.step.state), _path(made.step.aggregator_state))
         left_out |= {
-            site: why_left_out(self.aggregator.name, decision, index)
+            site: explain_exclusion(self.aggregator.name, decision, index)
             for index, site in enumerate(made.hearing.updates)
             if index not in decision.selected
         }
@@ -116,7 +116,7 @@ def _path(written: WrittenFile | None) -> Path | None:
 def _update(path: Path, received: Model, trained: Model) -> tuple[UpdateFile, str]:
     """Write what a site would upload; with its SHA-256."""
     digest = hashlib.sha256()
-    with storing(f"writing {path}"), path.open("wb") as file:
+    with storage_errors(f"writing {path}"), path.open("wb") as file:
         for block in update_blocks(received, trained):
             file.write(block)
             digest.update(block)

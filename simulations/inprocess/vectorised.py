@@ -21,21 +21,21 @@ from torch.func import functional_call, vmap
 from torch.utils._pytree import tree_map
 
 from ...client_sdk.task import LocalResult, Task, TrainingJob
-from ...client_sdk.tasks.torch_task import TorchTask, sized
+from ...client_sdk.tasks.torch_task import TorchTask, require_sized
 from ...client_sdk.training.conversion import load_model
 from ...client_sdk.training.optimizer import add_proximal_gradient, clip_factor, make_optimizer, set_learning_rate
 from ...client_sdk.training.rng import isolated_randomness
 from ...client_sdk.training.schedule import Indices, batches, learning_rate, planned_steps
-from ...client_sdk.training.trainer import Batches, mode
+from ...client_sdk.training.trainer import Batches, module_mode
 from ...layout import first_not_finite
 from ...modelfile import Model
 
-FEWEST_SITES = 3  # that are trained together: two are as fast one by one
-MOST_VALUES = 1 << 21  # of the models that are trained together: more do not stay in a processor's cache
+MIN_SITES = 3  # that are trained together: two are as fast one by one
+MAX_VALUES = 1 << 21  # of the models that are trained together: more do not stay in a processor's cache
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Work:
+class SiteJob:
     """What a site has to do in a round."""
 
     task: TorchTask
@@ -54,7 +54,7 @@ class Work:
         return (indices for _, indices in steps)
 
 
-def trained_together(
+def train_vectorised(
     tasks: Mapping[str, Task], models: Mapping[str, Model], jobs: Mapping[str, TrainingJob]
 ) -> dict[str, LocalResult]:
     """What comes of the sites that can be trained with others; the rest is left to be trained one by one.
@@ -63,13 +63,13 @@ def trained_together(
     have buffers; whose data, model or loss draw at random or cannot be computed for many at once; who diverge; and of
     whom there are too few with the same model, loss and learning rates.
     """
-    alike: defaultdict[Hashable, dict[str, Work]] = defaultdict(dict)
+    alike: defaultdict[Hashable, dict[str, SiteJob]] = defaultdict(dict)
     for site, job in jobs.items():
         task = tasks[site]
         if isinstance(task, TorchTask) and _is_plain(task, job):
-            examples = sized(task.train_data(), task.name)
+            examples = require_sized(task.train_data(), task.name)
             data = Batches(examples, job.training.batch_size, task.collate, task.checked_device)
-            work = Work(task, models[site], job, data)
+            work = SiteJob(task, models[site], job, data)
             rates = None if job.training.schedule == "constant" else work.num_steps  # what they hang on
             if work.num_steps:
                 alike[id(task.model), id(task.loss), rates][site] = work
@@ -86,22 +86,22 @@ def _is_plain(task: TorchTask, job: TrainingJob) -> bool:
     )
 
 
-def _attempted(works: Mapping[str, Work]) -> Iterator[tuple[str, LocalResult]]:
+def _attempted(works: Mapping[str, SiteJob]) -> Iterator[tuple[str, LocalResult]]:
     sites, of_sites = list(works), list(works.values())
-    at_once = max(1, MOST_VALUES // of_sites[0].received.layout.num_trainable)
+    at_once = max(1, MAX_VALUES // of_sites[0].received.layout.num_trainable)
     for start in range(0, len(sites), at_once):
         some = of_sites[start : start + at_once]
-        if len(some) >= FEWEST_SITES:
+        if len(some) >= MIN_SITES:
             yield from zip(sites[start:], _results(some), strict=False)
 
 
-def _results(works: Sequence[Work]) -> Sequence[LocalResult]:
+def _results(works: Sequence[SiteJob]) -> Sequence[LocalResult]:
     """The results of sites of one kind, or none."""
     module = works[0].task.fresh()
     load_model(module, works[0].received)
     if any(True for _ in module.buffers()) or any(value.dtype != torch.float32 for value in module.parameters()):
         return ()
-    with isolated_randomness(0, works[0].data.device), mode(module, training=True):
+    with isolated_randomness(0, works[0].data.device), module_mode(module, training=True):
         before = _generators()
         try:
             results = _trained(module, works)
@@ -121,7 +121,7 @@ def _generators() -> tuple[Hashable, ...]:
     return torch.get_rng_state().numpy().tobytes(), np.asarray(keys).tobytes(), position, random.getstate()
 
 
-def _trained(module: nn.Module, works: Sequence[Work]) -> list[LocalResult]:
+def _trained(module: nn.Module, works: Sequence[SiteJob]) -> list[LocalResult]:
     """Train as ``train_module`` does, with a row for each site in every parameter."""
     training, num_steps = works[0].job.training, [work.num_steps for work in works]
     received = [work.received.arrays() for work in works]
@@ -159,7 +159,7 @@ def _trained(module: nn.Module, works: Sequence[Work]) -> list[LocalResult]:
     ]
 
 
-def _batches(works: Sequence[Work], indices: Sequence[Indices | None]) -> Iterator[tuple[list[int], Any, int]]:
+def _batches(works: Sequence[SiteJob], indices: Sequence[Indices | None]) -> Iterator[tuple[list[int], Any, int]]:
     """The places of sites whose batches have the same size, those batches as one, and that size."""
     by_size: defaultdict[int, dict[int, Any]] = defaultdict(dict)
     for row, (work, of_site) in enumerate(zip(works, indices, strict=True)):

@@ -97,7 +97,7 @@ def by_key(keys_N: npt.ArrayLike) -> dict[str, Indices]:
     return {str(key): np.flatnonzero(inverse_N == number) for number, key in enumerate(keys)}
 
 
-def numbered(sites: Sequence[Indices]) -> dict[str, Indices]:
+def name_sites(sites: Sequence[Indices]) -> dict[str, Indices]:
     """The sites by the names "site-01", "site-02", …, whose order is theirs."""
     width = len(str(len(sites)))
     return {f"site-{number:0{width}}": indices for number, indices in enumerate(sites, 1)}

@@ -18,7 +18,7 @@ def log_chart(title: str, x_title: str, y_title: str, lines: Mapping[str, Points
     """One line per name on logarithmic axes, with its points marked and a tick at each."""
     xs, ys = _both(lines)
     low, high = min(1.0, *ys), max(ys)
-    to_x, to_y = _logarithmic(min(xs), max(xs), *ACROSS), _logarithmic(low, high, *UP)
+    to_x, to_y = _logarithmic(min(xs), max(xs), *X_RANGE), _logarithmic(low, high, *Y_RANGE)
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     ticks = [tick for power in powers for step in (1, 2, 3, 5) if low <= (tick := step * 10.0**power) <= high]
     return _drawn(title, x_title, y_title, lines, (to_x, sorted(set(xs))), (to_y, ticks), radius=2.5)
@@ -27,12 +27,12 @@ def log_chart(title: str, x_title: str, y_title: str, lines: Mapping[str, Points
 def line_chart(title: str, x_title: str, y_title: str, lines: Mapping[str, Points]) -> str:
     """One line per name on plain axes, of which the one across counts something."""
     xs, ys = _both(lines)
-    to_x, to_y = _linear(min(xs), max(xs), *ACROSS), _linear(min(ys), max(ys), *UP)
+    to_x, to_y = _linear(min(xs), max(xs), *X_RANGE), _linear(min(ys), max(ys), *Y_RANGE)
     x_axis, y_axis = (to_x, _round_figures(min(xs), max(xs), least=1)), (to_y, _round_figures(min(ys), max(ys)))
     return _drawn(title, x_title, y_title, lines, x_axis, y_axis, radius=0)
 
 
-ACROSS, UP = (LEFT, WIDTH - RIGHT), (HEIGHT - BOTTOM, TOP)
+X_RANGE, Y_RANGE = (LEFT, WIDTH - RIGHT), (HEIGHT - BOTTOM, TOP)
 
 Axis = tuple[Callable[[float], float], Iterable[float]]  # where a value lies, and which ones are named
 

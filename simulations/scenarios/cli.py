@@ -14,10 +14,10 @@ import click
 from ...core.files import write
 from ...core.output import echo, emit, escape, json_option, table
 from ...errors import EXIT_FAILED, ConfigError, FoedusError
-from .figures import figures_of
-from .outcome import Engine, Outcome, outcome_of
-from .settings import Scenario, read_scenario, shipped
-from .sites import sites_of
+from .figures import compute_figures
+from .outcome import CaseResult, Engine, run_case
+from .settings import Scenario, list_bundled, read_scenario
+from .sites import build_sites
 
 T = TypeVar("T")
 
@@ -57,22 +57,22 @@ def simulate(
     foedus simulate mine.toml --set plan.rounds=3 --report mine.html
     """
     if not scenarios and not all_of_them:
-        known = {name: read_scenario(name).title for name in shipped()}
+        known = {name: read_scenario(name).title for name in list_bundled()}
         emit(known, table(("SCENARIO", "WHAT IT SHOWS"), known.items()), as_json=as_json)
         return
     if report and not report.absolute().parent.is_dir():
         raise ConfigError(f"there is no folder {report.parent} for the report")
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch, not imported yet, is faster so with models this small
-    chosen = [read_scenario(name, changes, cases) for name in (shipped() if all_of_them else scenarios)]
+    chosen = [read_scenario(name, changes, cases) for name in (list_bundled() if all_of_them else scenarios)]
     if partition:
         tables, missing = _of_cases(chosen, _held)
         held = dict(tables) | missing
         emit(held, "\n\n".join(f"{escape(name)}\n{text}" for name, text in held.items()), as_json=as_json)
         return
 
-    def simulated(scenario: Scenario, name: str) -> Outcome:
-        outcome = outcome_of(scenario, name, engine)
-        figure, *_ = figures_of([outcome])
+    def simulated(scenario: Scenario, name: str) -> CaseResult:
+        outcome = run_case(scenario, name, engine)
+        figure, *_ = compute_figures([outcome])
         echo(escape(f"{_named(scenario, name)}: {figure.measure} {figure.measured}"), err=True)
         return outcome
 
@@ -84,7 +84,7 @@ def simulate(
 
         write(report, render(found, missing))
     by_scenario = groupby(found, lambda outcome: outcome.scenario)
-    figures = [figure for _, of_it in by_scenario for figure in figures_of(of_it)]
+    figures = [figure for _, of_it in by_scenario for figure in compute_figures(of_it)]
     rows = [(figure.scenario, *figure.row) for figure in figures]
     lines = [table(("SCENARIO", "CASE", "MEASURE", "PUBLISHED", "MEASURED"), rows)]
     lines += [escape(f"{name} was not simulated: {reason}") for name, reason in missing.items()]
@@ -103,7 +103,7 @@ def _named(scenario: Scenario, case: str) -> str:
 
 
 def _held(scenario: Scenario, name: str) -> tuple[str, str]:
-    holdings = sites_of(scenario.cases[name]).holdings
+    holdings = build_sites(scenario.cases[name]).holdings
     if holdings is None:
         return _named(scenario, name), "every site has examples of its own"
     return _named(scenario, name), f"labels differ by {holdings.mean_distance:.2f} on average\n{holdings.text()}"

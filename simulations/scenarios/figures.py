@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from .outcome import Outcome
+from .outcome import CaseResult
 from .settings import UNTIL_TARGET, Comparison
 
 
@@ -42,7 +42,7 @@ class Figure:
         return self.name, self.measure, "" if self.published is None else _short(self.published), self.measured
 
 
-def figures_of(outcomes: Iterable[Outcome]) -> list[Figure]:
+def compute_figures(outcomes: Iterable[CaseResult]) -> list[Figure]:
     """Those of the cases of one scenario, and then of its comparisons between them."""
     found = {outcome.name: outcome for outcome in outcomes}
     figures = [
@@ -52,7 +52,7 @@ def figures_of(outcomes: Iterable[Outcome]) -> list[Figure]:
     return figures + [_compared(found, c) for c in comparisons if c.case in found and c.to in found]
 
 
-def _compared(outcomes: dict[str, Outcome], how: Comparison) -> Figure:
+def _compared(outcomes: dict[str, CaseResult], how: Comparison) -> Figure:
     one, other = outcomes[how.case], outcomes[how.to]
     values = tuple(how.of(a, b) for a, b in zip(one.figures, other.figures, strict=False))
     sign = "−" if how.by == "difference" else "/"

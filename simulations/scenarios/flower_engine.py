@@ -18,18 +18,18 @@ from ...client_sdk.task import Task
 from ...errors import ConfigError, RoundFailed
 from ...modelfile import Model
 from ...plan import Plan
-from ...server.optimizers import optimizer_for
+from ...server.optimizers import build_optimizer
 from ..flower.client import client_app
 from ..flower.grid import InProcessGrid
 from ..flower.records import arrays_of, model_of
 from ..flower.strategy import FoedusStrategy
 from ..flower.telemetry import disable_telemetry
 from ..history import History, Round
-from ..inprocess.cohort import cohort_of
+from ..inprocess.cohort import sample_cohort
 from ..notices import attach_notices
-from ..simulation import planned_for
+from ..simulation import adapt_plan
 from .settings import Case
-from .sites import sites_of
+from .sites import build_sites
 
 ONE_CORE = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
 
@@ -64,7 +64,7 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
         raise ConfigError("the Flower engine has neither private nor masked evaluation", hint="use --engine inproc")
     text = case.model_dump_json(exclude={"fleet"})
     tasks = _tasks(text)
-    plan = planned_for(plan, tasks)
+    plan = adapt_plan(plan, tasks)
     model = next(iter(tasks.values())).initial(plan.seed)
     app = _named_app(plan, text)
     if not on_ray:
@@ -106,7 +106,7 @@ def _led(plan: Plan, model: Model, grid: Grid, num_sites: int) -> History:
     reference = plan.aggregator.reference
     strategy = FoedusStrategy(
         aggregator=aggregator_for(plan.aggregator),
-        optimizer=optimizer_for(plan.server_optimizer),
+        optimizer=build_optimizer(plan.server_optimizer),
         layout=model.layout,
         reference_node=None if reference is None else nodes[reference],
         name=names.__getitem__,
@@ -114,7 +114,7 @@ def _led(plan: Plan, model: Model, grid: Grid, num_sites: int) -> History:
     )
     arrays, rounds = arrays_of(model), list[Round]()
     for number in range(1, plan.rounds + 1):
-        cohort = cohort_of(plan, nodes, number)
+        cohort = sample_cohort(plan, nodes, number)
         asked = strategy.configure_train(number, arrays, ConfigRecord(), grid)
         of_cohort = [message for message in asked if names[message.metadata.dst_node_id] in cohort]
         made, _ = strategy.aggregate_train(number, grid.send_and_receive(of_cohort))
@@ -139,7 +139,7 @@ def _names(grid: Grid, num_sites: int) -> dict[int, str]:
 @lru_cache(maxsize=2)
 def _tasks(text: str) -> Mapping[str, Task]:
     """The tasks of a case, made once in each process."""
-    return sites_of(Case.model_validate_json(text)).tasks
+    return build_sites(Case.model_validate_json(text)).tasks
 
 
 def _site(text: str, context: Context) -> str:

@@ -12,13 +12,13 @@ from ..history import History
 from ..partitions import Holdings
 from ..simulation import run
 from .settings import UNTIL_TARGET, Case, Scenario
-from .sites import Sites, sites_of
+from .sites import CaseSites, build_sites
 
 Engine = Literal["inproc", "vectorised", "flower", "ray"]
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
-class Outcome:
+class CaseResult:
     """The runs of one case.
 
     Attributes:
@@ -41,7 +41,7 @@ class Outcome:
     @property
     def figures(self) -> list[float | None]:
         """What the case measures, of each run; None where the target was not reached, or nothing measured."""
-        return [figure(history, self.case.measure, self.case.plan.evaluation) for history in self.histories]
+        return [compute_figure(history, self.case.measure, self.case.plan.evaluation) for history in self.histories]
 
     @property
     def notices(self) -> list[Notice]:
@@ -61,7 +61,7 @@ class Outcome:
         }
 
 
-def outcome_of(scenario: Scenario, name: str, engine: Engine = "inproc") -> Outcome:
+def run_case(scenario: Scenario, name: str, engine: Engine = "inproc") -> CaseResult:
     """Simulate the case of this name.
 
     Raises:
@@ -70,13 +70,13 @@ def outcome_of(scenario: Scenario, name: str, engine: Engine = "inproc") -> Outc
     case, histories, holdings = scenario.cases[name], list[History](), None
     for number in range(case.repeats):
         seeded = case.model_copy(update={"plan": case.plan.model_copy(update={"seed": case.plan.seed + number})})
-        sites = sites_of(seeded)
+        sites = build_sites(seeded)
         holdings = holdings or sites.holdings
         histories.append(_run(seeded, sites, engine))
-    return Outcome(scenario=scenario, name=name, histories=tuple(histories), holdings=holdings)
+    return CaseResult(scenario=scenario, name=name, histories=tuple(histories), holdings=holdings)
 
 
-def _run(case: Case, sites: Sites, engine: Engine) -> History:
+def _run(case: Case, sites: CaseSites, engine: Engine) -> History:
     if engine in ("inproc", "vectorised"):
         return run(case.plan, sites.tasks, case.fleet, vectorised=engine == "vectorised")
     try:
@@ -88,7 +88,7 @@ def _run(case: Case, sites: Sites, engine: Engine) -> History:
     return run_in_flower(case, on_ray=engine == "ray")
 
 
-def figure(history: History, measure: str, evaluation: Evaluation) -> float | None:
+def compute_figure(history: History, measure: str, evaluation: Evaluation) -> float | None:
     """One run's figure: a metric of the last model, or "rounds" or "seconds" until the target is reached."""
     if measure not in UNTIL_TARGET:
         curve = history.curve(measure)

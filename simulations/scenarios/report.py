@@ -10,11 +10,11 @@ import jinja2
 
 from ... import __version__
 from .chart import line_chart
-from .figures import figures_of
-from .outcome import Outcome
+from .figures import compute_figures
+from .outcome import CaseResult
 
 
-def render(outcomes: Sequence[Outcome], missing: Mapping[str, str]) -> str:
+def render(outcomes: Sequence[CaseResult], missing: Mapping[str, str]) -> str:
     """The page.
 
     Args:
@@ -31,7 +31,7 @@ def render(outcomes: Sequence[Outcome], missing: Mapping[str, str]) -> str:
         scenarios=[
             (
                 scenario,
-                [figure.row for figure in figures_of(of_it)],
+                [figure.row for figure in compute_figures(of_it)],
                 _learning(of_it),
                 _pictures(of_it),
                 _list_notices(of_it),
@@ -43,11 +43,11 @@ def render(outcomes: Sequence[Outcome], missing: Mapping[str, str]) -> str:
     )
 
 
-def _list_notices(outcomes: Sequence[Outcome]) -> list[str]:
+def _list_notices(outcomes: Sequence[CaseResult]) -> list[str]:
     return list(dict.fromkeys(notice.text for outcome in outcomes for notice in outcome.notices))
 
 
-def _learning(outcomes: Sequence[Outcome]) -> str:
+def _learning(outcomes: Sequence[CaseResult]) -> str:
     """The watched metric of each case's first run, by round, or by seconds where they are what counts."""
     metric = outcomes[0].case.plan.evaluation.metric
     over: Literal["round", "seconds"] = "seconds" if outcomes[0].case.measure == "seconds" else "round"
@@ -56,7 +56,7 @@ def _learning(outcomes: Sequence[Outcome]) -> str:
     return line_chart("", over, metric, drawn) if drawn else ""
 
 
-def _pictures(outcomes: Sequence[Outcome]) -> dict[str, str]:
+def _pictures(outcomes: Sequence[CaseResult]) -> dict[str, str]:
     """Who held what, each partition once, with the first case that has it."""
     first: dict[str, str] = {}
     for outcome in outcomes:

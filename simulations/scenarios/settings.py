@@ -20,8 +20,8 @@ from ...errors import ConfigError
 from ...plan import NonNegative, Plan, Positive
 from ..virtual.fleet import Fleet
 
-SHIPPED = Path(__file__).parent
-OF_ALL_CASES = ("title", "source", "note", "comparisons")
+BUNDLED_FOLDER = Path(__file__).parent
+SCENARIO_KEYS = ("title", "source", "note", "comparisons")
 UNTIL_TARGET = ("rounds", "seconds")  # what a case may measure beside metrics
 
 
@@ -127,9 +127,9 @@ class Scenario(Settings):
     comparisons: tuple[Comparison, ...] = ()
 
 
-def shipped() -> list[str]:
+def list_bundled() -> list[str]:
     """The scenarios that come with foedus."""
-    return sorted(path.stem for path in SHIPPED.glob("*.toml"))
+    return sorted(path.stem for path in BUNDLED_FOLDER.glob("*.toml"))
 
 
 def read_scenario(source: str, changes: Collection[str] = (), only: Collection[str] = ()) -> Scenario:
@@ -143,9 +143,9 @@ def read_scenario(source: str, changes: Collection[str] = (), only: Collection[s
     Raises:
         ConfigError: there is none, or it is not valid.
     """
-    path = SHIPPED / f"{source}.toml" if source in shipped() else Path(source)
+    path = BUNDLED_FOLDER / f"{source}.toml" if source in list_bundled() else Path(source)
     if path.stem == source and not path.exists():
-        raise ConfigError(f"there is no scenario {source!r}", hint=nearest(source, shipped()))
+        raise ConfigError(f"there is no scenario {source!r}", hint=nearest(source, list_bundled()))
     tables = configuration.read_toml(path)
     changed = [parse_toml(change, repr(change[:80]), hint="such as 'plan.rounds = 3'") for change in changes]
     cases = tables.pop("cases", {"": {}})
@@ -153,7 +153,7 @@ def read_scenario(source: str, changes: Collection[str] = (), only: Collection[s
         raise ConfigError(f"{path}: cases: expected one table for each case", hint="start each with [cases.NAME]")
     _require_cases(only, cases, path.stem)
     wanted = {name: case for name, case in cases.items() if not only or name in only}
-    whole = {key: tables.pop(key) for key in OF_ALL_CASES if key in tables}
+    whole = {key: tables.pop(key) for key in SCENARIO_KEYS if key in tables}
     base = {"plan": dict.fromkeys(("name", "task"), configuration.make_name(path.stem))}
     merged = {name: _merged(base, tables, case, *changed) for name, case in wanted.items()}
     for case in merged.values():

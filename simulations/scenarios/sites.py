@@ -16,11 +16,11 @@ from ...client_sdk.task_source import load_attribute
 from ...core.name_lookup import require_parameters
 from ...errors import ConfigError
 from ..attacks import Malicious, attack
-from ..attacks.eavesdropping import overheard
+from ..attacks.eavesdropping import eavesdrop
 from ..partitions import Holdings, dirichlet, iid, quantities, shards
-from ..partitions.partitioners import Indices, numbered
+from ..partitions.partitioners import Indices, name_sites
 from .settings import Attack, Case, Partition
-from .stragglers import straggling
+from .stragglers import add_stragglers
 
 if TYPE_CHECKING:
     from ...client_sdk.tasks.torch_task import TorchTask
@@ -29,14 +29,14 @@ LABEL_FLIP = "label-flip"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Sites:
+class CaseSites:
     """What every site trains, by its name, and who holds what, where examples have labels."""
 
     tasks: Mapping[str, Task]
     holdings: Holdings | None = None
 
 
-def sites_of(case: Case) -> Sites:
+def build_sites(case: Case) -> CaseSites:
     """Make the sites; a function of the case alone.
 
     Raises:
@@ -46,13 +46,13 @@ def sites_of(case: Case) -> Sites:
     if isinstance(made, Mapping):
         if case.partition:
             raise ConfigError(f"{case.task} gives every site its task", hint="leave out [partition]")
-        sites = Sites(made, _held(made))
+        sites = CaseSites(made, _held(made))
     elif case.partition is None:
         raise ConfigError(f"{case.task} gives one task", hint="say in [partition] how its examples are shared")
     else:
         sites = _shared(made, case.partition, case.attack, case.plan.seed)
     if case.stragglers:
-        slow = straggling(sites.tasks, case.plan, share=case.stragglers.share, dropped=case.stragglers.dropped)
+        slow = add_stragglers(sites.tasks, case.plan, share=case.stragglers.share, dropped=case.stragglers.dropped)
         sites = replace(sites, tasks=slow)
     if case.attack is None or (case.attack.name == LABEL_FLIP and case.partition):
         return sites
@@ -71,27 +71,27 @@ def _made(case: Case) -> TorchTask | Mapping[str, Task]:
 def _held(tasks: Mapping[str, Task]) -> Holdings | None:
     if not all(hasattr(task, "train_data") for task in tasks.values()):
         return None
-    from ..parts import holdings_of
+    from ..parts import count_labels
 
-    return holdings_of(cast("Mapping[str, TorchTask]", tasks))
+    return count_labels(cast("Mapping[str, TorchTask]", tasks))
 
 
-def _shared(task: TorchTask, partition: Partition, attack: Attack | None, seed: int) -> Sites:
-    from ..parts import View, labels_of, parts_of
+def _shared(task: TorchTask, partition: Partition, attack: Attack | None, seed: int) -> CaseSites:
+    from ..parts import SiteTransform, labels_of, split_task
 
     labels_N = labels_of(task)
-    sites = numbered(_partitioned(labels_N, partition, np.random.default_rng(seed)))
+    sites = name_sites(_partitioned(labels_N, partition, np.random.default_rng(seed)))
     flipping = _liars(sites, attack) if attack and attack.name == LABEL_FLIP else []
     num_classes = len(np.unique(labels_N))
     views = {
-        name: View(
+        name: SiteTransform(
             variance=(partition.sigma or 0.0) * number / partition.sites,
             flipped=num_classes if name in flipping else 0,
             seed=seed + number,
         )
         for number, name in enumerate(sites, 1)
     }
-    return Sites(parts_of(task, sites, views), Holdings.of(labels_N, sites))
+    return CaseSites(split_task(task, sites, views), Holdings.of(labels_N, sites))
 
 
 def _partitioned(labels_N: npt.ArrayLike, how: Partition, rng: np.random.Generator) -> list[Indices]:
@@ -112,7 +112,7 @@ def _attacked(tasks: Mapping[str, Task], how: Attack, seed: int) -> dict[str, Ta
     if how.name == LABEL_FLIP:
         raise ConfigError("only the labels of examples that a partition shares can be flipped")
     liars = _liars(tasks, how)
-    honest = {name: overheard(task, name, seed) for name, task in tasks.items() if name not in liars}
+    honest = {name: eavesdrop(task, name, seed) for name, task in tasks.items() if name not in liars}
     lying = {
         name: Malicious(
             tasks[name],

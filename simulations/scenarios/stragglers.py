@@ -7,15 +7,15 @@ from dataclasses import replace
 from functools import cache
 from random import Random
 
-from ...client_sdk.dpsgd.calibration import settled
-from ...client_sdk.task import LocalResult, Task, TrainingJob, terms, trained
+from ...client_sdk.dpsgd.calibration import resolve_privacy
+from ...client_sdk.task import LocalResult, Task, TrainingJob, dp_sgd_parameters, train_model
 from ...modelfile import Model
 from ...plan import Plan
-from ..inprocess.cohort import cohort_of
-from ..task_wrapper import Altered
+from ..inprocess.cohort import sample_cohort
+from ..task_wrapper import TaskWrapper
 
 
-def straggling(tasks: Mapping[str, Task], plan: Plan, *, share: float, dropped: bool) -> dict[str, Task]:
+def add_stragglers(tasks: Mapping[str, Task], plan: Plan, *, share: float, dropped: bool) -> dict[str, Task]:
     """The sites' tasks, if in each round the same share of its cohort is slow, drawn anew.
 
     Slow sites get to 1, 2, … or all of the planned epochs, each as likely, and send what they have; or, ``dropped``, an
@@ -24,24 +24,24 @@ def straggling(tasks: Mapping[str, Task], plan: Plan, *, share: float, dropped: 
 
     @cache
     def slow(round: int) -> list[str]:
-        cohort = cohort_of(plan, tasks, round)
+        cohort = sample_cohort(plan, tasks, round)
         return Random(f"foedus/slow/{plan.seed}/{round}").sample(cohort, int(share * len(cohort)))
 
     def of(task: Task) -> Task:
         def train(received: Model, job: TrainingJob) -> LocalResult:
             if job.site not in slow(job.round):
-                return trained(task, received, job)
+                return train_model(task, received, job)
             if dropped:
                 return LocalResult(model=received, num_examples=0, num_steps=0)
             epochs = Random(f"foedus/epochs/{job.seed}").randint(1, job.training.epochs or 1)
-            planned = terms(task, job)
+            planned = dp_sgd_parameters(task, job)
             partly = replace(
                 job,
                 training=job.training.model_copy(update={"epochs": epochs}),
-                privacy=settled(planned) if planned else None,  # the noise of all epochs, however few are done
+                privacy=resolve_privacy(planned) if planned else None,  # the noise of all epochs, however few are done
             )
-            return trained(task, received, partly)
+            return train_model(task, received, partly)
 
-        return Altered(task, train)
+        return TaskWrapper(task, train)
 
     return {name: of(task) for name, task in tasks.items()}

@@ -22,20 +22,20 @@ from types import TracebackType
 from typing import Any, Self
 
 from ...client_sdk.task import Task
-from ...core.files import never_forcing, private_folder
+from ...core.files import disable_fsync, private_folder
 from ...errors import ConfigError, Deadlock, ServerUnreachable
 from ...modelfile import Model, ModelFile, model_sha256, write_model
 from ...plan import Plan
 from ...server.config import Aggregation, ServerConfig, ServerHome
-from ...server.rounds.peers import united
+from ...server.rounds.peers import list_merged
 from ...server.storage.records import Run, RunState
-from ...server.validation import accepted_plan, require_model_for
-from .fleet import AT_ONCE, Fleet
+from ...server.validation import prepare_plan, validate_initial_model
+from .fleet import INSTANT_FLEET, Fleet
 from .loop import LoopClock, VirtualLoop, run_virtually
-from .peer_transport import FEDERATION, PostOffice
-from .server import Server
-from .site import Site, carrying
-from .timed_run import Stint, TimedRun
+from .peer_transport import FEDERATION, PeerNetwork
+from .server import VirtualServer
+from .site import VirtualSite, carrying
+from .timed_run import Activity, TimedRun
 
 CONFIG = ServerConfig(federation=FEDERATION, address="virtual:1", aggregation=Aggregation(threads=1))
 
@@ -43,7 +43,7 @@ CONFIG = ServerConfig(federation=FEDERATION, address="virtual:1", aggregation=Ag
 def run_in_time(
     plan: Plan,
     tasks: Mapping[str, Task],
-    fleet: Fleet = AT_ONCE,
+    fleet: Fleet = INSTANT_FLEET,
     *,
     seed: int = 0,
     initial: Model | None = None,
@@ -84,14 +84,14 @@ class VirtualFederation:
     """
 
     def __init__(
-        self, tasks: Mapping[str, Task], fleet: Fleet = AT_ONCE, *, seed: int = 0, config: ServerConfig = CONFIG
+        self, tasks: Mapping[str, Task], fleet: Fleet = INSTANT_FLEET, *, seed: int = 0, config: ServerConfig = CONFIG
     ) -> None:
         if not tasks:
             raise ConfigError("a federation has at least one site")
         self.tasks, self.fleet, self.seed, self.config = dict(tasks), fleet, seed, config
-        self.server: Server | None = None
-        self.stints: list[Stint] = []
-        self._sites: dict[str, Site] = {}
+        self.server: VirtualServer | None = None
+        self.stints: list[Activity] = []
+        self._sites: dict[str, VirtualSite] = {}
         self._num_runs = 0
         self._background: set[asyncio.Task[None]] = set()
         self._left_open = ExitStack()
@@ -102,13 +102,13 @@ class VirtualFederation:
             raise ConfigError("a virtual federation needs a virtual loop", hint="begin with run_virtually(main())")
         self._loop, self._started = loop, asyncio.Event()
         self._failure: asyncio.Future[None] = loop.create_future()
-        self._left_open.enter_context(never_forcing())
+        self._left_open.enter_context(disable_fsync())
         self._folder = Path(self._left_open.enter_context(TemporaryDirectory(prefix="foedus-virtual-")))
-        server, office = self._start(), PostOffice(self._folder / "post", carrying(self._sites))
+        server, office = self._start(), PeerNetwork(self._folder / "post", carrying(self._sites))
         for name, task in self.tasks.items():
-            server.enrol(name, office.post(name).card.signing_key)
+            server.enrol(name, office.attach(name).record.signing_key)
             machine, folder = self.fleet.machine(name, self.seed), private_folder(self._folder / "sites" / name)
-            site = Site(name, task, machine, self.seed, server.clock, folder, office, self._begin, self.stints)
+            site = VirtualSite(name, task, machine, self.seed, server.clock, folder, office, self._begin, self.stints)
             site.meet(server)
             self._sites[name] = site
             self._begin(site.live())
@@ -137,12 +137,12 @@ class VirtualFederation:
             raise ServerUnreachable("the server is down")
         if plan.protection != "none" or plan.evaluation.protection != "none":
             raise ConfigError("simulated sites take part in no secure sums", hint='take protection "none"')
-        plan, blobs = accepted_plan(plan), self.server.fed.blobs
+        plan, blobs = prepare_plan(plan), self.server.fed.blobs
         task = next((task for task in self.tasks.values() if task.name == plan.task), None)
         if task is None:
             raise ConfigError(f"no site has a task {plan.task!r}")
         model = write_model(blobs.scratch("submitted"), initial or task.initial(plan.seed))
-        require_model_for(plan, model.path)
+        validate_initial_model(plan, model.path)
         sha256 = model.digest()
         blobs.adopt(model.path, sha256)
         self._num_runs += 1
@@ -175,7 +175,7 @@ class VirtualFederation:
             if self._loop.time() >= ends:
                 await self.server.runs.stop(id)
                 continue
-            over = asyncio.ensure_future(self.server.runs.over(id))
+            over = asyncio.ensure_future(self.server.runs.wait(id))
             stuck = asyncio.ensure_future(self._loop.stuck())
             left = None if ends == float("inf") else ends - self._loop.time()
             await asyncio.wait({over, stuck, self._failure}, timeout=left, return_when=asyncio.FIRST_COMPLETED)
@@ -218,10 +218,10 @@ class VirtualFederation:
         server = self._start()
         for site in self._sites.values():
             site.meet(server)
-        server.take_up()
+        server.recover()
 
-    def _start(self) -> Server:
-        self.server = Server(ServerHome(self._folder), self.config, LoopClock(self._loop))
+    def _start(self) -> VirtualServer:
+        self.server = VirtualServer(ServerHome(self._folder), self.config, LoopClock(self._loop))
         self._started.set()
         return self.server
 
@@ -237,12 +237,12 @@ class VirtualFederation:
         if not task.cancelled() and (error := task.exception()) is not None and not self._failure.done():
             self._failure.set_exception(error)
 
-    def _timed(self, server: Server, run: Run) -> TimedRun:
+    def _timed(self, server: VirtualServer, run: Run) -> TimedRun:
         last = server.fed.rounds.last(run.id)
         sha256 = last.latest[0] if last else run.initial_sha256
         model = ModelFile.open(server.fed.blobs.path(sha256)).read()
-        if last is not None and (holders := server.fed.gossip.holders(run.id, last.number + 1)):
-            model = self.own_models(run.id)[min(united(server.fed, run, last) or holders)]
+        if last is not None and (holders := server.fed.gossip.list_holders(run.id, last.number + 1)):
+            model = self.own_models(run.id)[min(list_merged(server.fed, run, last) or holders)]
             sha256 = model_sha256(model)
         return TimedRun(
             run=run,

@@ -54,7 +54,7 @@ class Line:
         return self.latency_seconds + num_bytes / self.up_bytes_per_second
 
 
-NO_LINE = Line()  # nothing takes any time on it
+INSTANT_LINE = Line()  # nothing takes any time on it
 CABLE = Line(12.5e6, 2.5e6, 0.01)  # 100 and 20 Mbit/s
 DSL = Line(2e6, 0.5e6, 0.02)  # 16 and 4 Mbit/s
 MOBILE = Line(1e6, 0.25e6, 0.05)  # 8 and 2 Mbit/s
@@ -78,7 +78,7 @@ class Machine:
     """
 
     step_seconds: float = 0.0
-    line: Line = NO_LINE
+    line: Line = INSTANT_LINE
     drop_out: float = 0.0
     away_seconds: float = 60.0
     on_seconds: float = math.inf
@@ -97,7 +97,7 @@ class Machine:
             yield random.expovariate(1 / self.on_seconds), off
 
 
-NO_MACHINE = Machine()
+INSTANT_MACHINE = Machine()
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ class Fleet:
         ConfigError: a share or a factor that cannot be.
     """
 
-    typical: Machine = NO_MACHINE
+    typical: Machine = INSTANT_MACHINE
     spread: float = 0.0
     stragglers: float = 0.0
     straggler_factor: float = 10.0
@@ -132,16 +132,16 @@ class Fleet:
         """A site's machine."""
         if site in self.named:
             return self.named[site]
-        random = chance(seed, site, "machine")
+        random = make_rng(seed, site, "machine")
         seconds = self.typical.step_seconds * math.exp(self.spread * random.gauss(0, 1))
         if random.random() < self.stragglers:
             seconds *= self.straggler_factor
         return replace(self.typical, step_seconds=seconds, line=random.choice(self.lines or (self.typical.line,)))
 
 
-AT_ONCE = Fleet()
+INSTANT_FLEET = Fleet()
 
 
-def chance(seed: int, site: str, what: str) -> Random:
+def make_rng(seed: int, site: str, what: str) -> Random:
     """What decides about one thing at one site, whatever else is drawn."""
     return Random(f"foedus/fleet/{seed}/{site}/{what}")

@@ -12,11 +12,11 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...client_sdk.peers.transport import Arrival, Arrivals
-from ...core.files import sha256_file, storing
+from ...core.files import sha256_file, storage_errors
 from ...errors import AccessDenied, MessageTooLarge, NotFound, StaleRound
-from ...privacy.peers.envelopes import Exchange
-from ...privacy.peers.records import PeerCard, signed_card
-from ...privacy.secagg.crypto.keys import fresh_secret, public_key
+from ...privacy.peers.envelopes import ExchangeId
+from ...privacy.peers.records import PeerRecord, sign_peer_record
+from ...privacy.secagg.crypto.keys import generate_secret, public_key
 from ...privacy.secrets import Secret
 
 FEDERATION: Final = "simulated"
@@ -24,13 +24,13 @@ FEDERATION: Final = "simulated"
 Carry = Callable[[str, str, int], Awaitable[bool]]
 
 
-async def at_once(_sender: str, _receiver: str, _num_bytes: int) -> bool:
+async def deliver_instantly(_sender: str, _receiver: str, _num_bytes: int) -> bool:
     """Every parcel arrives, and takes no time."""
     return True
 
 
 @dataclass(slots=True)
-class PostOffice:
+class PeerNetwork:
     """Where the sites of one simulation send and fetch.
 
     Attributes:
@@ -40,45 +40,45 @@ class PostOffice:
     """
 
     folder: Path
-    carry: Carry = at_once
-    _posts: dict[str, SimulatedPost] = field(default_factory=dict)
+    carry: Carry = deliver_instantly
+    _posts: dict[str, SimulatedPeerTransport] = field(default_factory=dict)
 
-    def post(self, site: str) -> SimulatedPost:
+    def attach(self, site: str) -> SimulatedPeerTransport:
         """The post of a site; after a restart of the site the same, with what has arrived."""
         if site not in self._posts:
-            self._posts[site] = SimulatedPost(self, site)
+            self._posts[site] = SimulatedPeerTransport(self, site)
         return self._posts[site]
 
 
 @dataclass(slots=True)
-class SimulatedPost:
+class SimulatedPeerTransport:
     """One site's ``Post``; ``signer`` is the key that signs for it."""
 
-    office: PostOffice
+    office: PeerNetwork
     site: str
-    card: PeerCard = field(init=False)
+    record: PeerRecord = field(init=False)
     signer: Ed25519PrivateKey = field(init=False)
     _private: Secret = field(init=False)
-    _members: dict[Exchange, tuple[frozenset[str], int]] = field(default_factory=dict)
+    _members: dict[ExchangeId, tuple[frozenset[str], int]] = field(default_factory=dict)
     _arrivals: Arrivals = field(default_factory=Arrivals)
 
     def __post_init__(self) -> None:
-        self.signer, self._private = Ed25519PrivateKey.generate(), fresh_secret()
+        self.signer, self._private = Ed25519PrivateKey.generate(), generate_secret()
         keys = self.signer.public_key().public_bytes_raw(), public_key(self._private)
-        self.card = signed_card(self.signer, FEDERATION, PeerCard(self.site, 1, "", *keys))
+        self.record = sign_peer_record(self.signer, FEDERATION, PeerRecord(self.site, 1, "", *keys))
 
     def private_key(self, exchange_key: bytes) -> Secret:
         """As ``Post``."""
-        if exchange_key != self.card.exchange_key:
+        if exchange_key != self.record.exchange_key:
             raise NotFound(f"{self.site!r} has no such key")
         return self._private
 
-    def expect(self, exchange: Exchange, members: Mapping[str, PeerCard], max_bytes: int) -> frozenset[str]:
+    def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
         """As ``Post``; everybody is believed."""
         self._members[exchange] = frozenset(members), max_bytes
         return frozenset(members)
 
-    async def send(self, exchange: Exchange, receiver: str, path: Path) -> None:
+    async def send(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
         """As ``Post``; what the receiver does not expect yet waits for it."""
         members, max_bytes = self._members.get(exchange, (frozenset(), 0))
         if self._arrivals.is_over(exchange):
@@ -89,7 +89,7 @@ class SimulatedPost:
         if num_bytes > max_bytes:
             raise MessageTooLarge(f"a parcel has {num_bytes} bytes, at most {max_bytes} are taken")
         copy = self.office.folder / receiver / exchange.run / f"{exchange.round}.{exchange.attempt}" / self.site
-        with storing(f"sending {path}"):
+        with storage_errors(f"sending {path}"):
             copy.parent.mkdir(parents=True, exist_ok=True)
             sent = copy.with_name(f"{self.site}~{os.urandom(4).hex()}")
             shutil.copyfile(path, sent)
@@ -97,9 +97,9 @@ class SimulatedPost:
             sent.unlink()
             return
         sent.replace(copy)
-        self.office.post(receiver).receive(Arrival(exchange, self.site, sha256_file(copy), copy))
+        self.office.attach(receiver).receive(Arrival(exchange, self.site, sha256_file(copy), copy))
 
-    async def send_again(self, exchange: Exchange, receiver: str, path: Path) -> None:
+    async def send_again(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
         """As ``Post``."""
         await self.send(exchange, receiver, path)
 
@@ -110,11 +110,11 @@ class SimulatedPost:
         else:
             self._arrivals.add(arrival)
 
-    def arrived(self, exchange: Exchange) -> tuple[Arrival, ...]:
+    def arrived(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
         """As ``Post``."""
-        return self._arrivals.of(exchange)
+        return self._arrivals.get(exchange)
 
-    def arrivals(self, exchange: Exchange) -> AsyncIterator[Arrival]:
+    def arrivals(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
         """As ``Post``."""
         return self._arrivals.follow(exchange)
 

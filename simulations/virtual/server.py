@@ -11,16 +11,16 @@ from ...errors import NotFound
 from ...modelfile import Model, ModelFile
 from ...privacy.pki.identity import Identity
 from ...protos.messages import Hello, Receipt, UploadHeader
-from ...server.analytics.runner import Queries
-from ...server.assembly import assembled
+from ...server.analytics.runner import QueryRunner
+from ...server.assembly import build_federation
 from ...server.config import ServerConfig, ServerHome
 from ...server.federation import Federation
 from ...server.gossip.relay import Relay
 from ...server.rounds.assignments import may_fetch
 from ...server.rounds.suspension import suspend_distrusted
-from ...server.rounds.uploads import Intake
-from ...server.runs import Runs
-from ...server.services.site_messages import Conversation
+from ...server.rounds.uploads import UploadReceiver
+from ...server.runs import RunManager
+from ...server.services.site_messages import SessionHandler
 from ...server.sessions import LiveSession
 from ...server.storage.database import Store
 
@@ -28,7 +28,7 @@ MODELS_KEPT = 32
 
 
 @dataclass(slots=True, eq=False)
-class Server:
+class VirtualServer:
     """What a process of ``foedus server up`` would hold.
 
     Raises:
@@ -40,17 +40,17 @@ class Server:
     clock: Clock
     store: Store = field(init=False)
     fed: Federation = field(init=False)
-    runs: Runs = field(init=False)
-    intake: Intake = field(init=False)
-    conversation: Conversation = field(init=False)
+    runs: RunManager = field(init=False)
+    intake: UploadReceiver = field(init=False)
+    conversation: SessionHandler = field(init=False)
     _models: OrderedDict[str, Model] = field(default_factory=OrderedDict)
 
     def __post_init__(self) -> None:
         private_folder(self.home.database.parent)
         self.store = Store(self.home.database)
-        self.fed = assembled(self.home, self.config, self.clock, self.store)
-        self.runs, self.intake = Runs(self.fed), Intake(self.fed)
-        self.conversation = Conversation(self.fed, Queries(self.fed), Relay(self.fed))
+        self.fed = build_federation(self.home, self.config, self.clock, self.store)
+        self.runs, self.intake = RunManager(self.fed), UploadReceiver(self.fed)
+        self.conversation = SessionHandler(self.fed, QueryRunner(self.fed), Relay(self.fed))
 
     def enrol(self, site: str, signing_key: bytes) -> None:
         """Make a site a member; its name stands for the key of its certificate."""
@@ -79,7 +79,7 @@ class Server:
                 self._models.popitem(last=False)
         return self._models[sha256]
 
-    async def take(self, site: str, header: UploadHeader, update: bytes) -> Receipt:
+    async def receive_update(self, site: str, header: UploadHeader, update: bytes) -> Receipt:
         """An update, all of it at once; the decision about it."""
         begun = await self.intake.begin(site, header)
         if isinstance(begun, Receipt):
@@ -91,7 +91,7 @@ class Server:
         finally:
             self.intake.abandon(begun)
 
-    def take_up(self) -> None:
+    def recover(self) -> None:
         """Go on with whatever was under way, as a server does that starts."""
         suspend_distrusted(self.fed)
         self.runs.recover()

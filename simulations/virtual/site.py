@@ -17,16 +17,16 @@ from random import Random
 from typing import Any
 
 from ... import __version__
-from ...client_sdk.gossip.merge_ledger import MergeLedger, merge_ledger
-from ...client_sdk.gossip.model_store import States
+from ...client_sdk.gossip.merge_ledger import MergeLedger, open_merge_ledger
+from ...client_sdk.gossip.model_store import GossipStore
 from ...client_sdk.gossip.peer import Peer
 from ...client_sdk.rounds.encoding import update_blocks
 from ...client_sdk.rounds.evaluation import evaluate_task
-from ...client_sdk.rounds.job import Job, failure, training_job
+from ...client_sdk.rounds.job import Job, build_refusal, build_training_job
 from ...client_sdk.rounds.task_thread import run_task_code
-from ...client_sdk.rounds.validation import checked_result
-from ...client_sdk.storage.local_buffers import keep_local_buffers, with_local_buffers
-from ...client_sdk.task import LocalResult, Measurement, Task, trained
+from ...client_sdk.rounds.validation import validate_result
+from ...client_sdk.storage.local_buffers import restore_local_buffers, save_local_buffers
+from ...client_sdk.task import LocalResult, Measurement, Task, train_model
 from ...core.clock import Clock, ManualClock
 from ...errors import NotApproved, NotFound, StaleRound, StoreError
 from ...modelfile import Model
@@ -44,10 +44,10 @@ from ...protos.messages import (
     Work,
 )
 from ...server.sessions import LiveSession
-from .fleet import Machine, chance
-from .peer_transport import FEDERATION, Carry, PostOffice
-from .server import Server
-from .timed_run import Doing, Stint
+from .fleet import Machine, make_rng
+from .peer_transport import FEDERATION, Carry, PeerNetwork
+from .server import VirtualServer
+from .timed_run import Activity, ActivityKind
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class VirtualHands:
         turn: waits until the site has time for its data.
     """
 
-    site: Site
+    site: VirtualSite
     order: Assignment
     turn: Callable[[], AbstractAsyncContextManager[object]]
 
@@ -81,23 +81,25 @@ class VirtualHands:
     async def permit(self) -> None:
         """As ``Hands``; nor does a policy."""
 
-    async def measure(self, model: Model) -> Measurement:
+    async def evaluate(self, model: Model) -> Measurement:
         """As ``Hands``."""
         async with self.turn():
             return await self.site.measure(self.order, model)
 
 
-def virtual_peer(site: str, office: PostOffice, folder: Path, clock: Clock, say: Callable[[SiteMessage], None]) -> Peer:
+def virtual_peer(
+    site: str, office: PeerNetwork, folder: Path, clock: Clock, say: Callable[[SiteMessage], None]
+) -> Peer:
     """A site's part in gossip runs, with its models and merge ledgers under ``folder``."""
-    post = office.post(site)
+    post = office.attach(site)
 
     def ledger(run: str) -> MergeLedger:
-        return merge_ledger(folder / "merges", FEDERATION, run, site, post.signer, clock)
+        return open_merge_ledger(folder / "merges", FEDERATION, run, site, post.signer, clock)
 
-    return Peer(site, post, States(folder / "gossip"), say, cache(ledger))
+    return Peer(site, post, GossipStore(folder / "gossip"), say, cache(ledger))
 
 
-def carrying(sites: Mapping[str, Site]) -> Carry:
+def carrying(sites: Mapping[str, VirtualSite]) -> Carry:
     """How parcels go between sites: up the sender's line, then down the receiver's, as by way of the relay."""
 
     async def carry(sender: str, receiver: str, num_bytes: int) -> bool:
@@ -114,7 +116,7 @@ Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 
 @dataclass(slots=True, eq=False)
-class Site:
+class VirtualSite:
     """A site that does what it is asked, one thing after the other.
 
     When its machine is gone, so is whatever it was doing: the server asks for that again once it is back.
@@ -137,17 +139,17 @@ class Site:
     seed: int
     clock: Clock
     folder: Path
-    office: PostOffice
+    office: PeerNetwork
     spawn: Spawn
-    stints: list[Stint]
+    stints: list[Activity]
     _present: bool = False
-    _server: Server | None = None
+    _server: VirtualServer | None = None
     _session: LiveSession | None = None
     _connected: asyncio.Event = field(default_factory=asyncio.Event)
     _dropped_out: asyncio.Event = field(default_factory=asyncio.Event)
     _jobs: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
     _desk: asyncio.Lock = field(default_factory=asyncio.Lock)
-    _lines: dict[Doing, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+    _lines: dict[ActivityKind, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     _orders: dict[Work, Assignment] = field(default_factory=dict)  # of gossip runs, the newest for each work
     _peer: Peer = field(init=False)
     _luck: Random = field(init=False)
@@ -155,13 +157,13 @@ class Site:
     _progress: int = 0
 
     def __post_init__(self) -> None:
-        self._luck = chance(self.seed, self.name, "work")
-        self._parcel_luck = chance(self.seed, self.name, "parcels")
+        self._luck = make_rng(self.seed, self.name, "work")
+        self._parcel_luck = make_rng(self.seed, self.name, "parcels")
         self._peer = self._started()
 
     async def live(self) -> None:
         """Come and go, as the machine does, until it has left for good."""
-        periods = self.machine.periods(chance(self.seed, self.name, "periods"))
+        periods = self.machine.periods(make_rng(self.seed, self.name, "periods"))
         while True:
             self._present = True
             self._connect()
@@ -193,10 +195,10 @@ class Site:
     def own_model(self, run: str) -> Model | None:
         """Its model of a gossip run, if it has one."""
         with suppress(NotFound):
-            return self._peer.states.model(run)
+            return self._peer.store.load_model(run)
         return None
 
-    def meet(self, server: Server | None) -> None:
+    def meet(self, server: VirtualServer | None) -> None:
         """Another server has taken the place of the one before, or none; what the site is doing goes on."""
         self._hang_up("the server is gone")
         self._server = server
@@ -209,7 +211,7 @@ class Site:
     def _connect(self) -> None:
         if self._server is None or not self._present:
             return
-        card = self.office.post(self.name).card.to_bytes()
+        card = self.office.attach(self.name).record.to_bytes()
         hello = Hello(__version__, (TaskOffer(self.task.name, ""),), self.clock.now(), card)
         try:
             self._session = self._server.welcome(self.name, hello)
@@ -257,7 +259,7 @@ class Site:
             self._orders[work] = order
         if work.phase is Phase.UNITE and work in self._jobs:
             if before is not None and before.peers == order.peers:
-                self._peer.tell_again(order)
+                self._peer.report_arrivals(order)
             else:
                 self._jobs.pop(work).cancel()  # another site may lead now
         if work not in self._jobs:
@@ -269,7 +271,7 @@ class Site:
             if work.phase is Phase.UNITE:  # sites wait for each other, and do other work meanwhile
                 async with self._desk:
                     pass  # what they were asked to do before is done
-                await self._peer.unite(order, VirtualHands(self, order, lambda: self._desk))
+                await self._peer.merge(order, VirtualHands(self, order, lambda: self._desk))
                 return
             async with self._desk:
                 if order.peers is not None:
@@ -279,7 +281,7 @@ class Site:
         except (NotFound, StaleRound):
             pass  # the round went on without this site while it was away
         except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-            await self._say(failure(work, error))
+            await self._say(build_refusal(work, error))
         finally:
             if self._jobs.get(work) is asyncio.current_task():
                 del self._jobs[work]
@@ -298,8 +300,8 @@ class Site:
         def moved(steps: int) -> None:
             pace.advance(steps * self.machine.step_seconds)
 
-        job = replace(training_job(Job(order), self.name, None, moved), clock=pace)
-        result = checked_result(await run_task_code(trained, self.task, model, job))
+        job = replace(build_training_job(Job(order), self.name, None, moved), clock=pace)
+        result = validate_result(await run_task_code(train_model, self.task, model, job))
         await self._spend(order, "train", result.num_steps * self.machine.step_seconds)
         return result
 
@@ -307,7 +309,7 @@ class Site:
         received = await self.fetch(order)
         result = await self.train(order, received)
         if order.local_buffers:
-            keep_local_buffers(result.model, self.folder, order.work)
+            save_local_buffers(result.model, self.folder, order.work)
         update = b"".join(update_blocks(received, result.model))
         header = UploadHeader(
             run=order.work.run,
@@ -341,10 +343,10 @@ class Site:
         model = server.model(self.name, order.model_sha256)
         await self._spend(order, "download", self.machine.line.down_seconds(order.model_bytes), order.model_bytes)
         if order.local_buffers and order.privacy is None:
-            return with_local_buffers(model, self.folder, order.work)
+            return restore_local_buffers(model, self.folder, order.work)
         return model
 
-    async def carry(self, doing: Doing, num_bytes: int) -> None:
+    async def carry(self, doing: ActivityKind, num_bytes: int) -> None:
         """Let a parcel take its time on the site's line, which carries one after the other each way."""
         line, order = self.machine.line, next(reversed(self._orders.values()))
         async with self._lines[doing]:
@@ -355,7 +357,7 @@ class Site:
         """Whether something that it has sent to another site is lost."""
         return self._parcel_luck.random() < self.machine.line.loss
 
-    async def _spend(self, order: Assignment, doing: Doing, seconds: float, num_bytes: int = 0) -> None:
+    async def _spend(self, order: Assignment, doing: ActivityKind, seconds: float, num_bytes: int = 0) -> None:
         """Let time pass, with a sign of life often enough for the deadline."""
         left, beat = seconds, order.deadline_seconds / BEATS_IN_DEADLINE
         while left > beat:
@@ -363,9 +365,9 @@ class Site:
             left -= beat
             self._progress += 1
             if self._server is not None and self._session is not None:
-                self._server.conversation.hear(self._session, Heartbeat(order.work, self._progress))
+                self._server.conversation.handle(self._session, Heartbeat(order.work, self._progress))
         await asyncio.sleep(left)
-        self.stints.append(Stint(self.name, doing, self.clock.monotonic(), seconds, num_bytes))
+        self.stints.append(Activity(self.name, doing, self.clock.monotonic(), seconds, num_bytes))
 
     def drops_out(self) -> bool:
         """Whether the work is lost, and the site with it."""
@@ -373,7 +375,7 @@ class Site:
             self._dropped_out.set()
         return self._dropped_out.is_set()
 
-    async def _line(self) -> tuple[Server, LiveSession]:
+    async def _line(self) -> tuple[VirtualServer, LiveSession]:
         """The server and this site's session, once there are such."""
         while self._server is None or self._session is None:
             await self._connected.wait()
@@ -383,17 +385,17 @@ class Site:
         """Say something that the server asks for again, should it have missed it."""
         if self._server is not None and self._session is not None:
             with suppress(StaleRound):
-                self._server.conversation.hear(self._session, message)
+                self._server.conversation.handle(self._session, message)
 
     async def _say(self, message: SiteMessage) -> None:
         server, session = await self._line()
-        server.conversation.hear(session, message)
+        server.conversation.handle(session, message)
 
     async def _send(self, header: UploadHeader, update: bytes) -> None:
         while True:
             server, _ = await self._line()
             try:
-                await server.take(self.name, header, update)
+                await server.receive_update(self.name, header, update)
                 return
             except StoreError:
                 if server is self._server:

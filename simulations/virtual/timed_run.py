@@ -9,22 +9,22 @@ from typing import Literal
 from ...modelfile import Model
 from ...server.storage.records import Round, Run
 
-Doing = Literal["download", "train", "upload", "evaluate"]
+ActivityKind = Literal["download", "train", "upload", "evaluate"]
 
 
 @dataclass(frozen=True, slots=True)
-class Stint:
+class Activity:
     """What a site did for a while, and the virtual time when it was done."""
 
     site: str
-    doing: Doing
+    doing: ActivityKind
     ended: float
     seconds: float
     num_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class TimeToTarget:
     """When a run was good enough for the first time, and what all lines had carried by then, both ways."""
 
     round: int
@@ -50,19 +50,19 @@ class TimedRun:
     model: Model
     model_sha256: str
     seconds: float
-    stints: tuple[Stint, ...]
+    stints: tuple[Activity, ...]
 
-    def reached(self, value: float) -> Reached | None:
+    def reached(self, value: float) -> TimeToTarget | None:
         """When the metric that the plan watches was as good as ``value`` for the first time; None if it never was."""
         evaluation = self.run.plan.evaluation.model_copy(update={"target": value})
         for round in self.rounds:
             measured = round.evaluation_metrics.get(evaluation.metric)
             if measured is not None and round.finished is not None and evaluation.reached(measured):
-                carried = num_bytes(self.stints, until=round.finished)
-                return Reached(round.number, round.finished - self.run.created, carried)
+                carried = count_bytes(self.stints, until=round.finished)
+                return TimeToTarget(round.number, round.finished - self.run.created, carried)
         return None
 
 
-def num_bytes(stints: Iterable[Stint], *, until: float = float("inf")) -> int:
+def count_bytes(stints: Iterable[Activity], *, until: float = float("inf")) -> int:
     """What was carried in whole by a time."""
     return sum(stint.num_bytes for stint in stints if stint.ended <= until)

@@ -20,7 +20,7 @@ from foedus.errors import (
     StaleRound,
     TokenRefused,
 )
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.privacy.pki import anonymous
 from foedus.privacy.pki import certificates as c
@@ -501,7 +501,7 @@ async def test_a_download_ends_when_its_site_is_suspended_and_a_fetch_when_its_o
     async with loopback(tmp_path) as local:
         site = local.site("a")
         await site.connect()
-        run = await local.submit(plan(cohort={"count": 1}), Model.of(layout_of(arrays), arrays))
+        run = await local.submit(plan(cohort={"count": 1}), Model.of(infer_layout(arrays), arrays))
         order = await site.hear("assignment")
         eve = operations_pb2_grpc.OperationsStub(local.open(local.member("operator", "eve")))
         streams = [

@@ -114,7 +114,7 @@ async def test_wrong_later_words_end_the_session_and_nothing_else(tmp_path, mess
         with pytest.raises(error, match=reason):
             await site.hear("assignment")
         while len(local.fed.sessions):
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         await site.connect()
         run = await local.submit(plan(cohort={"count": 1}))
         assert (await site.upload(await site.hear("assignment"), update_bytes(1.0))).accepted
@@ -131,7 +131,7 @@ async def test_a_hundred_thousand_tiny_messages_are_cut_off_early(tmp_path):
         with pytest.raises(FoedusError):  # which one depends on whether gRPC was reading or writing
             await flood.hear("assignment")
         while local.fed.sessions.get("flood") is not None:
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         assert flood.outgoing.qsize() > 50_000
         flood.channel = local.open(flood.credentials)  # gRPC may have given up the old connection
         with pytest.raises(RateLimited, match=r"0\.01 calls per second"):

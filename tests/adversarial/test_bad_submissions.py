@@ -9,7 +9,7 @@ import struct
 import numpy as np
 import pytest
 from foedus.errors import ConfigError, CorruptTransfer, MessageTooLarge, NotFound, ProtocolError, RunStateError
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model, write_model
 from foedus.protos.v1 import common_pb2, operations_pb2
 from loopback import loopback, plan, toy_model, typed
@@ -42,7 +42,7 @@ def whole(model, **changes):
 
 def nan_model(tmp):
     arrays = {"w": np.array([1, np.nan], np.float32)}
-    return write_model(tmp / "nan", Model.of(layout_of(arrays), arrays)).path.read_bytes()
+    return write_model(tmp / "nan", Model.of(infer_layout(arrays), arrays)).path.read_bytes()
 
 
 HUGE_HEADER = struct.pack("<Q", 2**62) + b"{}"

@@ -87,7 +87,7 @@ async def test_an_old_worthless_update_and_a_better_lie_after_it_disarm_no_buffe
             assert (await sites[name].upload(order, update(HONEST[name]))).accepted
         shown = await local.ended(run)
         assert shown.state == "finished", shown.reason
-        assert local.fed.participations.worthless(run, 2) == ["eve"]
+        assert local.fed.participations.list_invalid(run, 2) == ["eve"]
         trained = local.model(shown.last_sha256).trainable_D[0]
         assert 2 * min(HONEST.values()) <= trained <= 2 * max(HONEST.values())
 
@@ -110,7 +110,7 @@ async def test_what_turns_out_worthless_after_the_close_is_late(tmp_path, late):
         assert not (await upload)[-1].receipt.accepted
         (part,) = [p for p in (await local.show(run)).rounds[0].participations if p.site == "eve"]
         assert part.verdict == "late"
-        assert local.fed.participations.worthless(run, 1) == []
+        assert local.fed.participations.list_invalid(run, 1) == []
 
 
 async def test_the_fast_ones_do_not_close_a_round_before_its_reference_is_in(tmp_path):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from by_definition import geometry
 from foedus.aggregators.geometry import Geometry
-from foedus.aggregators.preaggregation import Bucketing, NearestNeighbourMixing, mixed
+from foedus.aggregators.preaggregation import Bucketing, NearestNeighbourMixing, mix_geometry
 from foedus.errors import ConfigError, TooFewUpdates
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,7 +19,7 @@ def test_the_geometry_is_that_of_the_mixed_rows(n: int, num_references: int, see
         mix_MN = step.mix(n, seen, seed)
         assert len(mix_MN) == step.num_mixed(n)
         np.testing.assert_allclose(mix_MN.sum(axis=1), 1)
-        found = mixed(seen, mix_MN)
+        found = mix_geometry(seen, mix_MN)
         assert found.num_references == num_references
         np.testing.assert_allclose(
             found.squared_PP, geometry(mix_MN @ updates_ND, references_RD).squared_PP, atol=1e-12
@@ -54,7 +54,7 @@ def test_a_far_row_leaves_no_trace_in_mixtures_it_is_not_part_of(far: float) -> 
     squared_PP[5] = squared_PP[:, 5] = far**2
     squared_PP[5, 5] = 0
     mix_MN = np.kron(np.eye(3), np.full((1, 2), 0.5))  # the far row in the last bucket
-    found = mixed(Geometry(squared_PP), mix_MN).squared_PP
+    found = mix_geometry(Geometry(squared_PP), mix_MN).squared_PP
     expected_PP = geometry(mix_MN @ updates_ND).squared_PP
     clean = [0, 1, 3]
     np.testing.assert_allclose(found[np.ix_(clean, clean)], expected_PP[np.ix_(clean, clean)], atol=1e-13)
@@ -68,7 +68,7 @@ def test_equal_mixtures_with_an_infinite_row_in_them_are_equal() -> None:
     squared_PP = geometry(np.array([[0.0], [1], [2]])).squared_PP
     squared_PP[2] = squared_PP[:, 2] = np.inf
     squared_PP[2, 2] = 0
-    found = mixed(Geometry(squared_PP), np.array([[0.5, 0, 0.5], [0.5, 0, 0.5], [0, 0.5, 0.5]])).squared_PP
+    found = mix_geometry(Geometry(squared_PP), np.array([[0.5, 0, 0.5], [0.5, 0, 0.5], [0, 0.5, 0.5]])).squared_PP
     np.testing.assert_array_equal(
         found, [[0, 0, np.inf, np.inf]] * 2 + [[np.inf, np.inf, 0, np.inf]] + [[np.inf] * 3 + [0]]
     )
@@ -76,7 +76,9 @@ def test_equal_mixtures_with_an_infinite_row_in_them_are_equal() -> None:
 
 def test_mixing_equal_updates_and_one_alone() -> None:
     seen = geometry(np.ones((4, 2)))
-    np.testing.assert_allclose(mixed(seen, Bucketing().mix(4, None, 0)).squared_PP, [[0, 0, 2], [0, 0, 2], [2, 2, 0]])
+    np.testing.assert_allclose(
+        mix_geometry(seen, Bucketing().mix(4, None, 0)).squared_PP, [[0, 0, 2], [0, 0, 2], [2, 2, 0]]
+    )
     np.testing.assert_array_equal(NearestNeighbourMixing(0).mix(1, geometry(np.ones((1, 2))), 0), [[1]])
 
 

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from by_definition import combined, geometry, uniform
 from foedus.aggregators.decision import Decision
-from foedus.aggregators.geometry import within_reach
-from foedus.aggregators.preaggregation import NearestNeighbourMixing, in_buckets, mixed
-from foedus.aggregators.protocols import DistanceRule, PlainRule, expecting
+from foedus.aggregators.geometry import clip_to_radius
+from foedus.aggregators.preaggregation import NearestNeighbourMixing, bucket_matrix, mix_geometry
+from foedus.aggregators.protocols import DistanceRule, PlainRule, replace_f
 from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.aggregators.rules.centered_clipping import CenteredClipping
 from foedus.aggregators.rules.coordinatewise import MeanAroundMedian, Median, TrimmedMean
@@ -121,7 +121,7 @@ def test_weiszfeld_steps(name: str, key: str, start: str, iterations: int, smoot
     case, expected = CASES[name], CASES[name]["expect"][key]
     counts_N = np.array(expected.get("weights", uniform(case["n"])))
     shares_P = np.append(counts_N / counts_N.sum(), 0)
-    points = within_reach(geometry(rows(case)).squared_PP, case["n"], np.inf)
+    points = clip_to_radius(geometry(rows(case)).squared_PP, case["n"], np.inf)
     weights_P = np.append(np.zeros(case["n"]), 1) if start == "zero" else shares_P
     for _ in range(iterations):
         weights_P = weiszfeld_step(np.sqrt(points.squared_distances(weights_P)), shares_P, smoothing)
@@ -168,7 +168,7 @@ def test_nearest_neighbour_mixing(name: str) -> None:
     mix_NN = NearestNeighbourMixing(case["f"]).mix(case["n"], seen, 0)
     mixed_ND = mix_NN @ rows(case)
     np.testing.assert_allclose(mixed_ND, expected["rows"], rtol=1e-12, atol=1e-15)
-    np.testing.assert_allclose(mixed(seen, mix_NN).squared_PP, geometry(mixed_ND).squared_PP, atol=1e-11)
+    np.testing.assert_allclose(mix_geometry(seen, mix_NN).squared_PP, geometry(mixed_ND).squared_PP, atol=1e-11)
     for rule, key in ((Median(), "then_median"), (TrimmedMean(case["f"]), "then_trimmed_mean")):
         np.testing.assert_allclose(_value(rule, mixed_ND), expected[key], rtol=1e-12, atol=1e-15)
     np.testing.assert_allclose(mixed_ND.mean(axis=0), expected["then_mean"], rtol=1e-12, atol=1e-15)
@@ -177,7 +177,7 @@ def test_nearest_neighbour_mixing(name: str) -> None:
 @pytest.mark.parametrize("name", CASES)
 def test_bucketing(name: str) -> None:
     case, expected = CASES[name], CASES[name]["expect"]["bucketing_s2"]
-    mix_MN = in_buckets(np.array(expected["perm"]), 2)
+    mix_MN = bucket_matrix(np.array(expected["perm"]), 2)
     np.testing.assert_allclose(mix_MN @ rows(case), expected["rows"], rtol=1e-13)
 
 
@@ -195,9 +195,9 @@ def test_what_is_left_of_updates_that_are_not_finite() -> None:
     case, expected = SPECIAL["nonfinite"], SPECIAL["nonfinite"]["expect"]
     kept = [index for index in range(len(case["rows"])) if index not in case["dropped"]]
     updates_ND, f = rows(case)[kept], case["f_after"]
-    assert kept[_decision(expecting(Krum(case["f"]), f), updates_ND).selected[0]] == expected["krum_index_in_original"]
-    np.testing.assert_array_equal(_value(expecting(Median(case["f"]), f), updates_ND), expected["median"])
-    trimmed_D = _value(expecting(TrimmedMean(case["f"]), f), updates_ND)
+    assert kept[_decision(replace_f(Krum(case["f"]), f), updates_ND).selected[0]] == expected["krum_index_in_original"]
+    np.testing.assert_array_equal(_value(replace_f(Median(case["f"]), f), updates_ND), expected["median"])
+    trimmed_D = _value(replace_f(TrimmedMean(case["f"]), f), updates_ND)
     np.testing.assert_allclose(trimmed_D, expected["trimmed_mean_k0"], rtol=1e-13)
 
 

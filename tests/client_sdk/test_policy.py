@@ -2,7 +2,7 @@ from dataclasses import replace
 from datetime import time
 
 import pytest
-from foedus.client_sdk.policy import Policy, WorkRequest, check, policy_toml, within
+from foedus.client_sdk.policy import Policy, WorkRequest, check, format_policy_toml, is_within_hours
 from foedus.core.configuration import load
 from foedus.errors import ConfigError, PolicyRefused, error_classes
 from hypothesis import assume, given
@@ -79,13 +79,13 @@ def test_hours_agree_with_walking_round_the_clock(start, end, now):
         moment = (moment + 1) % 1440
     hours = f"{start // 60:02}:{start % 60:02}-{end // 60:02}:{end % 60:02}"
     assert policy(hours=hours).hours == hours
-    assert within(hours, time(now // 60, now % 60, 59)) == (now in inside)
+    assert is_within_hours(hours, time(now // 60, now % 60, 59)) == (now in inside)
 
 
 def test_hours_until_midnight():
-    assert within("20:00-24:00", time(23, 59))
-    assert not within("20:00-24:00", time(0, 0))
-    assert not within("20:00-24:00", time(19, 59))
+    assert is_within_hours("20:00-24:00", time(23, 59))
+    assert not is_within_hours("20:00-24:00", time(0, 0))
+    assert not is_within_hours("20:00-24:00", time(19, 59))
 
 
 @pytest.mark.parametrize(
@@ -118,9 +118,9 @@ def test_a_budget_that_no_task_would_ever_be_held_against_is_refused():
 
 def test_the_written_policy_reads_back_as_default_deny(tmp_path):
     path = tmp_path / "policy.toml"
-    path.write_text(policy_toml({}))
+    path.write_text(format_policy_toml({}))
     assert load(Policy, path) == Policy()
-    path.write_text(policy_toml({"heart": CODE, "lung.v2": "any"}))
+    path.write_text(format_policy_toml({"heart": CODE, "lung.v2": "any"}))
     loaded = load(Policy, path)
     assert {name: task.code_sha256 for name, task in loaded.tasks.items()} == {"heart": CODE, "lung.v2": "any"}
     # Every commented suggestion is valid once it is uncommented.

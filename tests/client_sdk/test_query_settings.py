@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from foedus.client_sdk.analytics.responder import require_allowed
 from foedus.client_sdk.policy import Policy, QuerySettings
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.core.configuration import load
 from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
 from foedus.privacy.analytics.query import Query
@@ -80,11 +80,11 @@ def test_a_budget_is_of_all_answers_together():
 def test_what_was_spent_is_kept_and_entered_once(tmp_path):
     gauss = DiscreteGaussianSum(l2_sensitivity=1.5, site_variance=2.0, num_sites=4, num_coordinates=25)
     skellam = SkellamSum(l2_sensitivity=1.5, l1_sensitivity=2.0, variance=9.0)
-    store = SumStore.open(tmp_path)
+    store = SecAggStore.open(tmp_path)
     for sid, event in ((b"a", gauss), (b"b", skellam), (b"a", gauss), (b"a", skellam), (b"c", NoiselessRelease())):
         store.spend(sid, event)
     store.close()
-    store = SumStore.open(tmp_path)
+    store = SecAggStore.open(tmp_path)
     assert store.spent() == [gauss, skellam, NoiselessRelease()]
     assert store.spent(beside=b"b") == [gauss, NoiselessRelease()]
     store.close()

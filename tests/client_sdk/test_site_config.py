@@ -1,7 +1,7 @@
 import tomllib
 
 import pytest
-from foedus.client_sdk.config import SiteConfig, TaskEntry, site_toml, toml_value
+from foedus.client_sdk.config import SiteConfig, TaskEntry, format_site_toml, format_toml_value
 from foedus.client_sdk.home import Credentials, SiteHome
 from foedus.core.configuration import load
 from foedus.errors import ConfigError
@@ -51,10 +51,10 @@ def test_mistakes_are_named(read, text, message):
 
 def test_a_written_site_reads_back(read):
     odd = TaskEntry(entry='odd "folder"\\t.py:task')
-    config = read(site_toml("berlin", "hearts", "h:1", {"heart": odd, "a.b": TaskEntry(entry="m:t")}))
+    config = read(format_site_toml("berlin", "hearts", "h:1", {"heart": odd, "a.b": TaskEntry(entry="m:t")}))
     assert config.tasks["heart"].entry == 'odd "folder"\\t.py:task'
     assert config.tasks["a.b"].entry == "m:t"
-    assert read(site_toml("berlin", "hearts", "h:1", {})).tasks == {}
+    assert read(format_site_toml("berlin", "hearts", "h:1", {})).tasks == {}
 
 
 text = st.text(st.characters(exclude_categories=["Cs"]))
@@ -68,13 +68,13 @@ values = st.recursive(
 @given(st.dictionaries(text, values))
 def test_any_parameters_survive_being_written(parameters):
     entry = TaskEntry(entry="m:t", parameters=parameters)
-    written = tomllib.loads(site_toml("berlin", "hearts", "h:1", {"heart": entry}))
+    written = tomllib.loads(format_site_toml("berlin", "hearts", "h:1", {"heart": entry}))
     assert SiteConfig.model_validate(written).tasks["heart"] == entry
 
 
 def test_what_toml_cannot_hold_is_refused():
     with pytest.raises(ConfigError, match="None cannot be written"):
-        toml_value({"x": [None]})
+        format_toml_value({"x": [None]})
 
 
 def test_a_home_is_private_and_says_when_it_is_not_enrolled(tmp_path):

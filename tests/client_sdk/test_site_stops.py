@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from foedus.client_sdk.site import until_left
+from foedus.client_sdk.site import serve_and_drain
 from foedus.simulations.virtual.loop import run_virtually
 
 
@@ -14,7 +14,7 @@ def stopped_after(*cancelled_at: float, leaving_seconds: float = 0.0, limit_seco
 
     async def main() -> float:
         serving = asyncio.create_task(asyncio.Event().wait())
-        site = asyncio.create_task(until_left(serving, lambda: asyncio.sleep(leaving_seconds), limit_seconds))
+        site = asyncio.create_task(serve_and_drain(serving, lambda: asyncio.sleep(leaving_seconds), limit_seconds))
         for moment in cancelled_at:
             await asyncio.sleep(moment - asyncio.get_running_loop().time())
             site.cancel()
@@ -39,6 +39,6 @@ def test_what_breaks_a_site_is_seen() -> None:
 
     async def main() -> None:
         with pytest.raises(OSError, match="no disk"):
-            await until_left(asyncio.create_task(broken()), lambda: asyncio.sleep(0), 1.0)
+            await serve_and_drain(asyncio.create_task(broken()), lambda: asyncio.sleep(0), 1.0)
 
     run_virtually(main())

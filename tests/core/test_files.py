@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from foedus.core.files import replacing
+from foedus.core.files import atomic_write
 
 
 def test_two_who_write_a_file_at_the_same_time_do_not_meet(tmp_path):
     """As a thread does whose work was called off, and the one that was started instead."""
     path = tmp_path / "model"
-    with replacing(path) as one:
+    with atomic_write(path) as one:
         one.write(b"first, ")
-        with replacing(path) as other:
+        with atomic_write(path) as other:
             other.write(b"the same")
         assert path.read_bytes() == b"the same"
         one.write(b"and whole")
@@ -21,6 +21,6 @@ def test_two_who_write_a_file_at_the_same_time_do_not_meet(tmp_path):
 
 def test_what_was_not_written_whole_does_not_appear(tmp_path):
     path = tmp_path / "model"
-    with pytest.raises(TypeError), replacing(path) as file:
+    with pytest.raises(TypeError), atomic_write(path) as file:
         file.writelines([b"half", None])
     assert not [*tmp_path.iterdir()]

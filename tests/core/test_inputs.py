@@ -22,7 +22,7 @@ from foedus.privacy.analytics.query import Query
 from foedus.protos.invitation import Invitation, read_invitation
 from foedus.server.commands.roster_signing import read_roster_key
 from foedus.server.config import ServerConfig
-from foedus.server.validation import accepted_plan
+from foedus.server.validation import prepare_plan
 from foedus.simulations.scenarios.settings import read_scenario
 
 PLAN = 'name = "trial"\ntask = "toy"\nrounds = 4  # größer\n\n[training]\nepochs = 1\n'
@@ -98,9 +98,9 @@ def test_errors_name_the_cause(tmp_path, old, new, expected):
 
 
 def test_count_too_large_for_an_assignment_is_refused_at_submission():
-    assert accepted_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32 - 1}"))).training.batch_size == 2**32 - 1
+    assert prepare_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32 - 1}"))).training.batch_size == 2**32 - 1
     with pytest.raises(ConfigError, match=r"training\.batch_size is 4294967296"):
-        accepted_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32}")))
+        prepare_plan(Plan(**tomllib.loads(f"{PLAN}batch_size = {2**32}")))
 
 
 def test_limits_ignore_strings_comments_and_long_arrays():

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import yaml
-from foedus.client_sdk.cluster.elastic.scheduler import PORT, allocation
+from foedus.client_sdk.cluster.elastic.scheduler import PORT, detect_allocation
 from foedus.client_sdk.cluster_settings import ClusterSettings
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy" / "cluster"
@@ -40,7 +40,7 @@ def test_the_client_finds_its_machines_and_the_agents_the_client() -> None:
     set_name = documents("jobset.yaml")[0]["metadata"]["name"]
     for spec in jobs.values():
         place = {entry["name"]: entry["value"] for entry in spec["template"]["spec"]["containers"][0]["env"]}
-        found = allocation({**place, "JOB_COMPLETION_INDEX": "0"})
+        found = detect_allocation({**place, "JOB_COMPLETION_INDEX": "0"})
         assert found is not None
         assert found.machines == num_pods == sum(one["parallelism"] for one in jobs.values())
         assert found.address == f"{set_name}-client-0-0.{set_name}:{PORT}"
@@ -188,6 +188,6 @@ def test_the_ray_script_says_where_the_client_is_as_it_is_read() -> None:
     }
     assert constants["PORT"] == PORT
     names = re.findall(r'"(NODE_RANK|NNODES|MASTER_ADDR|MASTER_PORT|LOCAL_WORLD_SIZE)": ', source)
-    found = allocation(dict.fromkeys(names, "3"))
+    found = detect_allocation(dict.fromkeys(names, "3"))
     assert found is not None
     assert (found.index, found.machines, found.address, found.processes) == (3, 3, "3:3", 3)

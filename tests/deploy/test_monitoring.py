@@ -19,13 +19,13 @@ DURATION = re.compile(r"\d+[smhd]")
 def labels_by_metric() -> dict[str, set[str]]:
     """Every metric as the documentation names it, from the live registry."""
     metrics = new_metrics("0")
-    metrics.phase_ended("collect", 1)
-    metrics.update_decided("accepted")
-    metrics.left_out("krum", 1)
-    metrics.site_stands("a", 0.5)
-    metrics.site_seen("a", 1)
-    metrics.certificate_issued("a", 1)
-    metrics.rpc_ended("x", 1)
+    metrics.record_phase("collect", 1)
+    metrics.count_update("accepted")
+    metrics.count_excluded("krum", 1)
+    metrics.set_rejection_rate("a", 0.5)
+    metrics.set_last_seen("a", 1)
+    metrics.set_certificate_expiry("a", 1)
+    metrics.record_rpc("x", 1)
     found: dict[str, set[str]] = {}
     for family in metrics.registry.collect():
         if family.name.startswith("foedus_"):

@@ -11,7 +11,7 @@ import pytest
 from foedus.aggregators import registry as lookup
 from foedus.plan import AggregatorPlan, Plan
 from foedus.server.config import Reputation
-from foedus.server.validation import require_coherent
+from foedus.server.validation import validate_plan
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "robust-aggregation.md").read_text()
 ROWS = {
@@ -36,7 +36,7 @@ def test_with_the_keys_of_a_plan_that_it_takes(name: str) -> None:
 
 @pytest.mark.parametrize("block", PLANS, ids=[block["aggregator"]["name"] for block in PLANS])
 def test_each_plan_that_is_shown_can_work(block: dict[str, object]) -> None:
-    require_coherent(Plan.model_validate({"name": "n", "task": "t", "rounds": 1, "training": {"steps": 1}, **block}))
+    validate_plan(Plan.model_validate({"name": "n", "task": "t", "rounds": 1, "training": {"steps": 1}, **block}))
 
 
 def test_the_settings_that_are_shown_exist() -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from foedus.aggregators.gossip.choco import Choco
-from foedus.aggregators.gossip.state import Link, State
-from foedus.aggregators.gossip.topology import planned
+from foedus.aggregators.gossip.state import GossipState, Link
+from foedus.aggregators.gossip.topology import build_graph
 from foedus.aggregators.gossip.weights import spectral_gap
 from foedus.plan import Gossip
 from gossip_rounds import names
@@ -36,7 +36,7 @@ def test_so_many_rounds_bring_sites_together(topology: str, ten: str, hundred: s
     for count, rounds in ((10, int(ten)), (100, int(hundred))):
         members = names(count)
         changes = topology in ("groups", "one-peer-exponential")
-        graphs = [planned(settings, members, 0, round + 1) for round in range(rounds if changes else 1)]
+        graphs = [build_graph(settings, members, 0, round + 1) for round in range(rounds if changes else 1)]
         left = (1 - spectral_gap(graphs, members)) ** rounds
         assert left < 0.01
         if rounds > 1:
@@ -48,6 +48,6 @@ def test_so_many_rounds_bring_sites_together(topology: str, ten: str, hundred: s
 
 def test_so_much_is_sent() -> None:
     model_D = np.random.default_rng(0).standard_normal(10_000).astype(np.float32)
-    state = State(model_D, links={"other": Link(0 * model_D, 0 * model_D, 1)})
+    state = GossipState(model_D, links={"other": Link(0 * model_D, 0 * model_D, 1)})
     num_bytes = sum(part.nbytes for part in Choco(0.1, 0.1).outgoing(state, "other").arrays().values())
     assert dict(METHODS)["choco"] == f"{num_bytes / model_D.nbytes:.0%} of a model"

@@ -6,7 +6,7 @@ import re
 import tomllib
 from pathlib import Path
 
-from foedus.client_sdk.policy import Policy, SumSettings
+from foedus.client_sdk.policy import Policy, SecAggSettings
 from foedus.plan import Plan, SecureAggregation
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "secure-aggregation.md").read_text()
@@ -27,8 +27,8 @@ def test_every_plan_key_is_explained() -> None:
 
 
 def test_the_policy_shows_the_defaults() -> None:
-    assert Policy.model_validate(POLICY).secure == SumSettings()
-    assert set(POLICY["secure"]) == set(SumSettings.model_fields)
+    assert Policy.model_validate(POLICY).secure == SecAggSettings()
+    assert set(POLICY["secure"]) == set(SecAggSettings.model_fields)
 
 
 def test_troubleshooting_codes_exist() -> None:

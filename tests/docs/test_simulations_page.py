@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from foedus.simulations.scenarios.settings import read_scenario
-from foedus.simulations.scenarios.sites import sites_of
+from foedus.simulations.scenarios.sites import build_sites
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "simulation.md"
 
@@ -24,4 +24,4 @@ def test_the_scenario_can_be_simulated(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text(found)
     scenario = read_scenario(str(path))
-    assert [len(sites_of(case).tasks) for case in scenario.cases.values()] == [20, 20, 20]
+    assert [len(build_sites(case).tasks) for case in scenario.cases.values()] == [20, 20, 20]

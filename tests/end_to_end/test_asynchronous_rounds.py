@@ -136,7 +136,7 @@ async def test_an_old_update_that_is_worthless_counts_against_its_site(tmp_path)
         assert not (await liar.upload(old, update_bytes(np.nan))).accepted
         assert (await a.upload(fresh, update_bytes(1.0))).accepted
         assert (await local.ended(run)).state == "finished"
-        standings = {site: local.fed.registry.standing(site) for site in ("a", "liar")}
+        standings = {site: local.fed.registry.get_reputation(site) for site in ("a", "liar")}
         assert {site: (s.rounds_judged, s.rejection_rate > 0) for site, s in standings.items()} == {
             "a": (2, False),
             "liar": (1, True),
@@ -342,7 +342,7 @@ async def test_what_comes_after_the_buffer_has_closed_is_for_the_next_model(tmp_
         monkeypatch.undo()
         raise DiskFull("no room for the model")
 
-    monkeypatch.setattr(synchronous, "plain_step", full)
+    monkeypatch.setattr(synchronous, "run_plain_step", full)
     async with loopback(tmp_path) as local:
         a, b = await connected(local, "a", "b")
         run = await local.submit(buffered(rounds=2, size=1))

@@ -44,6 +44,6 @@ async def test_a_site_that_was_enrolled_when_none_was_dialled_is_dialled_and_goe
                 await asyncio.sleep(0.1)
             assert certificates.serves_peers(home.certificate.read_bytes())
             exchange = await trial.exchange(anna, berlin)
-            await anna.post.send(exchange, "berlin", tmp_path / "state")
-            assert [arrival.sender for arrival in berlin.post.arrived(exchange)] == ["anna"]
-            assert not trial.local.fed.inbox.parcels(exchange.run, exchange.round).exists()
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
+            assert [arrival.sender for arrival in berlin.peer_transport.arrived(exchange)] == ["anna"]
+            assert not trial.local.fed.inbox.relay_folder(exchange.run, exchange.round).exists()

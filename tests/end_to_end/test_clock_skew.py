@@ -27,7 +27,7 @@ async def test_a_wrong_clock_is_measured(tmp_path, monkeypatch, wrong_seconds, o
     found = {finding.name: finding for finding in findings}
     assert found["server"].ok
     clock = found["clock"]
-    assert (clock.ok, bool(clock.mend)) == (ok, not ok), clock
+    assert (clock.ok, bool(clock.hint)) == (ok, not ok), clock
     assert side in clock.detail
     assert "give or take" in clock.detail
     assert abs(abs(wrong_seconds) - float(clock.detail.split()[0])) < 60

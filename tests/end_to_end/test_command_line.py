@@ -12,14 +12,14 @@ import pytest
 from click.testing import CliRunner
 from foedus import cli
 from foedus.aggregators.compute.kernel_compiled import best_kernel
-from foedus.cli import NOUNS, root
+from foedus.cli import COMMANDS, root
 from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.site import Site
 from foedus.core.clock import SystemClock
 from foedus.modelfile import ModelFile, write_model
 from foedus.server.commands.init import initialise
-from foedus.server.storage.audit_log import verify_journal
+from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import Store
 from loopback import loopback, toy_model, update_bytes
 from shell import Shell
@@ -52,7 +52,7 @@ ALL = list(commands(root))
 
 
 def test_every_noun_is_there():
-    assert {path[0] for path in ALL if path} == set(NOUNS)
+    assert {path[0] for path in ALL if path} == set(COMMANDS)
     assert len(ALL) > 25
 
 
@@ -111,7 +111,7 @@ async def test_a_whole_run(tmp_path):
         await shell.run("run", "watch", id)  # a run that has ended: exit 0 at once
         await shell.refused(2, "RunStateError", "run", "stop", id, "--yes")
     store = Store(local.home.database)
-    assert verify_journal(store)[0] > 5
+    assert verify_audit_log(store)[0] > 5
     store.close()
 
 
@@ -221,15 +221,15 @@ async def test_members(tmp_path):
         assert found["key_sha256"][:8] in out + err
         site = asyncio.create_task(Site.from_home(tmp_path / "berlin").serve())
         while not len(local.fed.sessions):
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         assert [s["connected"] for s in await shell.json("server", "sites", "ls") if s["name"] == "berlin"] == [True]
         assert (await shell.json("server", "sites", "suspend", "berlin"))["state"] == "suspended"
         while len(local.fed.sessions):
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         assert not site.done()  # it waits, and is back as soon as it is approved again
         assert (await shell.json("server", "sites", "approve", "berlin"))["state"] == "active"
         while not len(local.fed.sessions):
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         await shell.run("server", "sites", "revoke", "berlin", code=130)
         assert (await shell.json("server", "sites", "revoke", "berlin", "--yes"))["state"] == "revoked"
         site.cancel()
@@ -249,7 +249,7 @@ async def test_members(tmp_path):
         error = await Shell(tmp_path, folder).refused(5, "AccessDenied", "server", "status")
         assert error["message"] == "Status is not for site callers"
 
-        drained = asyncio.create_task(local.server.drained())
+        drained = asyncio.create_task(local.server.wait_for_drain())
         assert await shell.json("server", "drain") == {}
         await asyncio.wait_for(drained, 20)
 

@@ -10,7 +10,7 @@ from foedus.protos.channel import MAX_MESSAGE_BYTES
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import operations_pb2
 from foedus.server.commands.report import render
-from foedus.server.commands.run_format import details
+from foedus.server.commands.run_format import describe_run
 from foedus.server.operator import fetch, show
 from foedus.server.storage.records import RunState
 from loopback import loopback, plan, toy_model
@@ -61,7 +61,7 @@ async def test_many_rounds_of_many_sites(tmp_path):
         assert [round.number for round in shown.rounds] == list(range(1, 401))
         assert {len(round.participations) for round in shown.rounds} == {40}
         assert (shown.round, shown.last_sha256) == (399, sha256)  # the newest that has a model
-        assert "site-19" in render(details(shown))
+        assert "site-19" in render(describe_run(shown))
         (event,) = [event async for event in stub.WatchRun(operations_pb2.RunRequest(run=run))]
         assert (event.run.state, event.run.round) == ("stopped", 399)
         assert await fetch(stub, run, "last", tmp_path / "out") == sha256

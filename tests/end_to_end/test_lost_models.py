@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.server.storage.records import RunState
 from loopback import loopback, plan, toy_model, update_bytes
@@ -11,7 +11,7 @@ from loopback import loopback, plan, toy_model, update_bytes
 
 def other_model():
     arrays = {"w": np.ones(4, np.float32)}
-    return Model.of(layout_of(arrays), arrays)
+    return Model.of(infer_layout(arrays), arrays)
 
 
 async def test_a_lost_model_stops_no_other_run(tmp_path):

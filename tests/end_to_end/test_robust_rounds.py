@@ -19,7 +19,7 @@ from foedus.protos.messages import Refusal
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.commands.report import render
-from foedus.server.commands.run_format import details
+from foedus.server.commands.run_format import describe_run
 from foedus.server.services.gauges import observe_sites
 from loopback import RawSite, loopback, plan, typed
 from real_sites import TASK, enrolled, serving
@@ -162,7 +162,7 @@ async def test_a_claim_of_no_examples_is_no_disguise_where_it_costs_no_say(tmp_p
         assert shown.state == "finished", shown.reason
         assert left_out(shown) == expected
         assert parts(shown)["eve"].weight == 0
-        assert local.fed.registry.standing("eve").rejection_rate == pytest.approx(0.1 if "eve" in expected else 0)
+        assert local.fed.registry.get_reputation("eve").rejection_rate == pytest.approx(0.1 if "eve" in expected else 0)
 
 
 async def test_a_metric_that_one_site_alone_reports_stops_nothing(tmp_path):
@@ -191,7 +191,7 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
             event = await local.happened(run, "round_committed")
             shown = await local.ended(run)
         assert "left out: eve (score " in event.detail
-        data = details(shown)
+        data = describe_run(shown)
         (told,) = [p for p in data["rounds"][0]["participations"] if p["site"] == "eve"]
         others = [p["score"] for p in data["rounds"][0]["participations"] if p["site"] != "eve"]
         assert (told["verdict"], told["code"], told["reason"]) == ("rejected", "LeftOut", "mda left it out")
@@ -298,8 +298,8 @@ async def test_a_worthless_update_is_refused_and_the_rule_expects_one_liar_less(
         assert receipts[4].code == "InvalidUpdate"
         shown = await local.ended(run)
         np.testing.assert_allclose(trained(local, shown), ROWS_ND[:4].mean(axis=0), rtol=1e-6)  # untrimmed
-        assert local.fed.registry.standing("e").rejection_rate == pytest.approx(0.1)
-        assert local.fed.registry.standing("a").rounds_judged == 1
+        assert local.fed.registry.get_reputation("e").rejection_rate == pytest.approx(0.1)
+        assert local.fed.registry.get_reputation("a").rounds_judged == 1
 
 
 @pytest.mark.adversarial
@@ -312,7 +312,7 @@ async def test_more_worthless_updates_than_the_rule_withstands_end_the_round(tmp
         assert shown.state == "failed"
         assert "2 of 5 updates are worthless, median is to withstand 1" in shown.reason
         assert shown.last_sha256 == shown.initial_sha256
-        assert local.fed.registry.standing("d").rounds_judged == 0  # nothing was committed
+        assert local.fed.registry.get_reputation("d").rounds_judged == 0  # nothing was committed
 
 
 async def test_without_its_reference_a_round_is_tried_again(tmp_path):
@@ -460,7 +460,7 @@ async def test_a_site_that_is_rejected_too_often_is_suspended_by_the_server(tmp_
             await answered(sites, rows, round)
         assert (await local.ended(run)).state == "finished"
         assert local.fed.registry.member("site", "e").state == "active"
-        assert local.fed.registry.standing("e").rejection_rate == 0.75
+        assert local.fed.registry.get_reputation("e").rejection_rate == 0.75
     # A server that was killed between the round and the suspension finds the site when it starts.
     lower = {**reputation, "suspend_above": 0.7, "after_rounds": 2}
     async with loopback(tmp_path, reputation=lower) as local:
@@ -478,7 +478,7 @@ async def test_without_a_threshold_nobody_is_suspended(tmp_path):
         for round in (1, 2):
             await answered(sites, [*ROWS_ND[:4], HUGE], round)
         assert (await local.ended(run)).state == "finished"
-        assert local.fed.registry.standing("e").rejection_rate == 1.0
+        assert local.fed.registry.get_reputation("e").rejection_rate == 1.0
         assert local.fed.registry.member("site", "e").state == "active"
 
 

@@ -16,17 +16,17 @@ from foedus.client_sdk.task import Task, TrainingJob, job_seed
 from foedus.errors import ConfigError
 from foedus.examples.heart.attacker import ATTACKS
 from foedus.examples.heart.attacker import task_for as attacker_for
-from foedus.examples.heart.baseline import heart_plan, quality
-from foedus.examples.heart.data import HOSPITALS, together, training_and_test
-from foedus.examples.heart.demo import ATTACKER, plan_for, run
-from foedus.examples.heart.scaling import scaling_of
+from foedus.examples.heart.baseline import evaluate_model, heart_plan
+from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
+from foedus.examples.heart.demo import ATTACKER, build_plan, run
+from foedus.examples.heart.scaling import fit_scaling
 from foedus.examples.heart.task import initial_model, task_for
 from foedus.modelfile import Model
 from foedus.plan import Plan
 
 TASKS: dict[str, Task] = {hospital: task_for(hospital=hospital) for hospital in HOSPITALS}
-SCALING = scaling_of(together([training_and_test(hospital, 0)[0] for hospital in HOSPITALS]))
-NUM_TRAINING = sum(len(training_and_test(hospital, 0)[0]) for hospital in HOSPITALS)
+SCALING = fit_scaling(pool_patients([split_patients(hospital, 0)[0] for hospital in HOSPITALS]))
+NUM_TRAINING = sum(len(split_patients(hospital, 0)[0]) for hospital in HOSPITALS)
 
 
 def trained(task: Task, received: Model | None = None, site: str = "s") -> Any:
@@ -60,25 +60,25 @@ def test_these_push_the_model_back(name: str) -> None:
 
 
 def test_an_unknown_attack_is_met_with_the_nearest() -> None:
-    for make in (lambda: attacker_for(attack="lable-flip"), lambda: plan_for(None, "lable-flip", None)):
+    for make in (lambda: attacker_for(attack="lable-flip"), lambda: build_plan(None, "lable-flip", None)):
         with pytest.raises(ConfigError, match="no attack 'lable-flip'") as caught:
             make()
         assert caught.value.hint == "did you mean label-flip?"
 
 
 def test_without_attack_or_rule_the_plan_is_the_example_s() -> None:
-    assert plan_for(None, None, None) == heart_plan()
-    assert plan_for(None, None, "mean") == heart_plan()
-    assert plan_for(3, None, None).rounds == 3
-    assert plan_for(None, None, None).protection == "masks"
+    assert build_plan(None, None, None) == heart_plan()
+    assert build_plan(None, None, "mean") == heart_plan()
+    assert build_plan(3, None, None).rounds == 3
+    assert build_plan(None, None, None).protection == "masks"
 
 
 def test_under_attack_five_sites_are_waited_for_and_one_may_lie() -> None:
-    plan = plan_for(None, "ipm", "multi-krum")
+    plan = build_plan(None, "ipm", "multi-krum")
     assert (plan.cohort.minimum, plan.aggregator.name, plan.aggregator.f) == (5, "multi-krum", 1)
     assert (plan.aggregator.weighting, plan.protection) == (None, "none")
-    assert plan_for(None, "ipm", "mean").aggregator == heart_plan().aggregator
-    assert plan_for(None, None, "krum").aggregator.f == 0
+    assert build_plan(None, "ipm", "mean").aggregator == heart_plan().aggregator
+    assert build_plan(None, None, "krum").aggregator.f == 0
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_under_attack_five_sites_are_waited_for_and_one_may_lie() -> None:
     ],
 )
 def test_every_rule_that_five_sites_suffice_for_fits(name: str) -> None:
-    assert plan_for(None, "ipm", name).aggregator.name == name
+    assert build_plan(None, "ipm", name).aggregator.name == name
 
 
 @pytest.mark.parametrize(
@@ -127,14 +127,14 @@ def federated(tasks: dict[str, Task], plan: Plan) -> Model:
 
 @pytest.fixture(scope="module")
 def honest_accuracy() -> float:
-    return quality(federated(TASKS, heart_plan()), split=0).accuracy
+    return evaluate_model(federated(TASKS, heart_plan()), split=0).accuracy
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["median", "geometric-median", "centered-clipping"])
 def test_other_rules_hold_as_well(name: str, honest_accuracy: float) -> None:
     tasks = {**TASKS, ATTACKER: attacker_for(attack="ipm")}
-    accuracy = quality(federated(tasks, plan_for(None, "ipm", name)), split=0).accuracy
+    accuracy = evaluate_model(federated(tasks, build_plan(None, "ipm", name)), split=0).accuracy
     assert accuracy >= honest_accuracy - 0.02
 
 

@@ -9,30 +9,30 @@ import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError
-from foedus.examples.heart.coordinated import coordinated
+from foedus.examples.heart.coordinated import switch_coordinator
 from foedus.examples.heart.data import HOSPITALS
-from foedus.examples.heart.demo import plan_for, run
+from foedus.examples.heart.demo import build_plan, run
 from foedus.plan import Gossip
 
 
 def test_a_model_is_made_of_half_the_hospitals_updates_and_each_trains_as_often() -> None:
-    example = plan_for(None, None, None)
-    plan = coordinated(example, "asynchronous", 4)
+    example = build_plan(None, None, None)
+    plan = switch_coordinator(example, "asynchronous", 4)
     assert plan.buffer is not None
     assert (plan.buffer.size, plan.rounds) == (2, 2 * example.rounds)
-    assert coordinated(example, "synchronous", 4) == example
+    assert switch_coordinator(example, "synchronous", 4) == example
 
 
 def test_hospitals_gossip_without_the_server_combining_anything() -> None:
-    plan = coordinated(plan_for(None, None, None), "gossip", 4)
+    plan = switch_coordinator(build_plan(None, None, None), "gossip", 4)
     assert (plan.coordinator, plan.protection, plan.gossip) == ("gossip", "none", Gossip(topology="ring"))
     with pytest.raises(ConfigError, match=r"leave \[aggregator\] out"):
-        coordinated(plan_for(None, "ipm", "median"), "gossip", 5)
+        switch_coordinator(build_plan(None, "ipm", "median"), "gossip", 5)
 
 
 @pytest.mark.parametrize(("aggregator", "size"), [("mean", 2), ("median", 3), ("multi-krum", 5)])
 def test_a_robust_rule_has_as_many_updates_as_it_needs(aggregator: str, size: int) -> None:
-    plan = coordinated(plan_for(None, "ipm", aggregator), "asynchronous", 5)
+    plan = switch_coordinator(build_plan(None, "ipm", aggregator), "asynchronous", 5)
     assert plan.buffer is not None
     assert plan.buffer.size == size
 

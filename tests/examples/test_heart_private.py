@@ -11,20 +11,20 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError
 from foedus.examples import heart
-from foedus.examples.heart.baseline import heart_plan, quality, simulated
+from foedus.examples.heart.baseline import evaluate_model, heart_plan, train_federated
 from foedus.examples.heart.data import HOSPITALS
-from foedus.examples.heart.demo import plan_for, run
+from foedus.examples.heart.demo import build_plan, run
 
 
 def test_privacy_costs_hardly_any_accuracy() -> None:
     plan = heart_plan("private_plan")
-    without = simulated(0, plan.model_copy(update={"privacy": None}))
+    without = train_federated(0, plan.model_copy(update={"privacy": None}))
     # By chance alone it moves by .01 or so from run to run.
-    assert quality(simulated(0, plan), 0).accuracy > quality(without, 0).accuracy - 0.06
+    assert evaluate_model(train_federated(0, plan), 0).accuracy > evaluate_model(without, 0).accuracy - 0.06
 
 
 def test_the_private_plan_is_masked_and_evaluates_privately() -> None:
-    plan = plan_for(None, None, None, private=True)
+    plan = build_plan(None, None, None, private=True)
     assert plan == heart_plan("private_plan")
     assert (plan.protection, plan.evaluation.protection) == ("masks", "masks")
     assert plan.evaluation.privacy.target_epsilon == 8

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from eager_sites import hurry, serve
-from foedus.client_sdk.secagg.files import SumFiles
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.files import SecAggFiles
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.core import logs
 
 ORDERS = Path(sys.argv[1]) / "kill-at"
@@ -31,26 +31,26 @@ def kill_at(order: str) -> None:
 
 
 def count_states() -> None:
-    real = SumStore.keep
+    real = SecAggStore.save
 
-    def counted(self: SumStore, state: Any, before: Any) -> None:
+    def counted(self: SecAggStore, state: Any, before: Any) -> None:
         kill_at(f"{state.stage.name} before")
         real(self, state, before)
         kill_at(f"{state.stage.name} after")
 
-    SumStore.keep = counted  # type: ignore[method-assign]
+    SecAggStore.save = counted  # type: ignore[method-assign]
 
 
 def count_files() -> None:
-    real = SumFiles.create
+    real = SecAggFiles.create
 
     @contextmanager
-    def counted(self: SumFiles, sid: bytes, name: str) -> Iterator[BinaryIO]:
+    def counted(self: SecAggFiles, sid: bytes, name: str) -> Iterator[BinaryIO]:
         with real(self, sid, name) as file:
             yield file
             kill_at(f"file {name}")
 
-    SumFiles.create = counted  # type: ignore[method-assign]
+    SecAggFiles.create = counted  # type: ignore[method-assign]
 
 
 if __name__ == "__main__":

@@ -12,8 +12,8 @@ from itertools import count
 from pathlib import Path
 
 import numpy as np
-from foedus.client_sdk.secagg.store import SumStore
-from foedus.layout import layout_of
+from foedus.client_sdk.secagg.store import SecAggStore
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.plan import AggregatorPlan, Cohort, SecureAggregation
 from foedus.protos.v1 import operations_pb2
@@ -67,7 +67,7 @@ def secure_plan(trial, *, rounds=1, minimum=5, deadline_seconds=60.0, **fields):
 def initial(start):
     """A model of its own for each run: two sums from one model are refused."""
     arrays = {"w": np.full(4, start, np.float32)}
-    return Model.of(layout_of(arrays), arrays)
+    return Model.of(infer_layout(arrays), arrays)
 
 
 def attempts(trial, run):
@@ -92,7 +92,7 @@ def trained(trial):
 
 def kept(trial, site, run, round=1):
     """A site's state in a round."""
-    store = SumStore.open(trial.folder / site / "sums")
+    store = SecAggStore.open(trial.folder / site / "sums")
     try:
         return store.find(run, round)
     finally:

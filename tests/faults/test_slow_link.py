@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from foedus.client_sdk.diagnostics.doctor import examine
-from foedus.client_sdk.diagnostics.doctor_peers import refused
+from foedus.client_sdk.diagnostics.doctor_peers import probe_peer
 from foedus.client_sdk.task_source import load_task
 from foedus.core.clock import SystemClock
 from foedus.protos.address import split_address
@@ -29,8 +29,10 @@ async def test_peer_is_dialled_at_600_ms(tmp_path, proxies):
         peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial,
         connected(trial.homes["berlin"]) as berlin,
     ):
-        with proxies.Proxy(split_address(berlin.post.card.address)[1], latency_seconds=ONE_WAY_SECONDS) as proxy:
-            assert await refused(trial.homes["anna"].credentials(), "berlin", f"127.0.0.1:{proxy.port}") == ""
+        with proxies.Proxy(
+            split_address(berlin.peer_transport.record.address)[1], latency_seconds=ONE_WAY_SECONDS
+        ) as proxy:
+            assert await probe_peer(trial.homes["anna"].credentials(), "berlin", f"127.0.0.1:{proxy.port}") == ""
 
 
 @pytest.mark.slow

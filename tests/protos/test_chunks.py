@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 from foedus.protos.chunks import (
-    Piece,
+    ChunkView,
     decode_chunk,
     decode_parcel,
     decode_upload,
     encode_chunk,
     encode_upload_chunk,
-    upload_bytes,
+    serialise_upload,
 )
 from foedus.protos.v1 import common_pb2, peers_pb2, transfer_pb2
 from google.protobuf.message import DecodeError
@@ -34,7 +34,7 @@ def test_an_upload_chunk_is_byte_for_byte_the_message(offset: int, data: bytes) 
     for kind in (transfer_pb2.UploadMessage, peers_pb2.ParcelMessage):
         message = kind(chunk=common_pb2.Chunk(offset=offset, data=data))
         assert encode_upload_chunk(offset, data) == message.SerializeToString()
-        assert upload_bytes(message) == upload_bytes(message.SerializeToString())
+        assert serialise_upload(message) == serialise_upload(message.SerializeToString())
 
 
 def test_a_megabyte_too() -> None:
@@ -51,7 +51,7 @@ def test_what_was_encoded_is_read_back_as_a_view(offset: int, data: bytes) -> No
     assert (piece.offset, bytes(piece.data)) == (offset, data)
     for decode in (decode_upload, decode_parcel):
         piece = decode(encode_upload_chunk(offset, data))
-        assert isinstance(piece, Piece)
+        assert isinstance(piece, ChunkView)
         assert (piece.offset, bytes(piece.data)) == (offset, data)
 
 
@@ -73,7 +73,7 @@ def test_any_bytes_mean_what_protobuf_says(message: bytes) -> None:
             continue
         found = decode(message)
         chunk = expected if kind is common_pb2.Chunk else expected.chunk
-        if isinstance(found, Piece):
+        if isinstance(found, ChunkView):
             assert (found.offset, bytes(found.data)) == (chunk.offset, chunk.data)
         else:
             assert found == expected

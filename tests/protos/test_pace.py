@@ -1,5 +1,5 @@
 from foedus.protos.channel import CHUNK_BYTES
-from foedus.protos.pace import FIRST_BYTES, Pace
+from foedus.protos.pace import FIRST_BYTES, ChunkSizer
 
 
 class Line:
@@ -7,7 +7,7 @@ class Line:
 
     def __init__(self, bytes_per_second: float) -> None:
         self.seconds, self.rate = 0.0, bytes_per_second
-        self.pace = Pace(monotonic=lambda: self.seconds)
+        self.pace = ChunkSizer(monotonic=lambda: self.seconds)
 
     def send(self) -> int:
         size = self.pace.next_bytes()

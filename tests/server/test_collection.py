@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
-from foedus.server.collection import Collection, Decision, State
+from foedus.server.collection import Collection, CollectionDecision, CollectionState
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -33,7 +33,7 @@ class CollectionMachine(RuleBasedStateMachine):
 
     @rule(site=st.sampled_from(SITES))
     def alive(self, site):
-        self.collection.alive(site, self.now)
+        self.collection.keep_alive(site, self.now)
         if site in self.asked - self.accepted - self.out:
             self.lives[site] = self.now
 
@@ -55,15 +55,15 @@ class CollectionMachine(RuleBasedStateMachine):
         assert self.collection.accepted == self.accepted <= self.asked
         waiting = still - silent
         if self.indispensable not in {None, *self.accepted, *waiting}:
-            expected = State.MISSED
+            expected = CollectionState.MISSED
         elif len(self.accepted) >= self.target and self.indispensable not in waiting:
-            expected = State.MET
+            expected = CollectionState.MET
         elif not waiting:
-            expected = State.MET if len(self.accepted) >= self.quorum else State.MISSED
+            expected = CollectionState.MET if len(self.accepted) >= self.quorum else CollectionState.MISSED
         else:
-            expected = State.MISSED if len(self.accepted | waiting) < self.quorum else State.OPEN
+            expected = CollectionState.MISSED if len(self.accepted | waiting) < self.quorum else CollectionState.OPEN
         assert decision.state is expected
-        if expected is State.OPEN:
+        if expected is CollectionState.OPEN:
             assert decision.wait_until == min(self.lives[site] for site in waiting) + DEADLINE
             assert decision.wait_until > self.now
 
@@ -80,32 +80,32 @@ def collection(*sites, target=2, quorum=1):
 def test_silence_begins_exactly_at_the_deadline():
     found = collection("a", "b")
     found.settle("a", accepted=True)
-    assert found.decide(math.nextafter(DEADLINE, 0)) == Decision(State.OPEN, frozenset(), DEADLINE)
-    assert found.decide(DEADLINE) == Decision(State.MET, frozenset("b"))
+    assert found.decide(math.nextafter(DEADLINE, 0)) == CollectionDecision(CollectionState.OPEN, frozenset(), DEADLINE)
+    assert found.decide(DEADLINE) == CollectionDecision(CollectionState.MET, frozenset("b"))
 
 
 def test_who_was_asked_first_and_moved_last_is_silent_last():
     found = collection("a", "b")
-    found.alive("a", 5.0)
-    assert found.decide(DEADLINE) == Decision(State.OPEN, frozenset("b"), 5.0 + DEADLINE)
+    found.keep_alive("a", 5.0)
+    assert found.decide(DEADLINE) == CollectionDecision(CollectionState.OPEN, frozenset("b"), 5.0 + DEADLINE)
 
 
 def test_a_hopeless_collection_ends_before_the_deadline():
     found = collection("a", "b", target=2, quorum=2)
     found.settle("a", accepted=False)
-    assert found.decide(0.0).state is State.MISSED
+    assert found.decide(0.0).state is CollectionState.MISSED
 
 
 def test_who_was_not_asked_is_not_waited_for():
     found = collection("a")
-    found.alive("stranger", 1.0)
+    found.keep_alive("stranger", 1.0)
     assert found.open_sites == {"a"}
 
 
 @pytest.mark.parametrize("quorum", [0, 1])
 def test_nobody_asked_is_over_at_once(quorum):
     assert collection(target=0 if not quorum else 1, quorum=quorum).decide(0.0).state is (
-        State.MISSED if quorum else State.MET
+        CollectionState.MISSED if quorum else CollectionState.MET
     )
 
 
@@ -114,9 +114,9 @@ def test_a_site_that_only_claims_progress_cannot_hold_a_round_beyond_its_end() -
     collection.ask(["honest", "liar"], 0.0)
     collection.settle("honest", accepted=True)
     for now in range(1, 30):
-        collection.alive("liar", float(now))
-        assert collection.decide(float(now)).state is State.OPEN
+        collection.keep_alive("liar", float(now))
+        assert collection.decide(float(now)).state is CollectionState.OPEN
         assert collection.decide(float(now)).wait_until <= 30.0
-    collection.alive("liar", 30.0)
+    collection.keep_alive("liar", 30.0)
     decision = collection.decide(30.0)
-    assert (decision.state, decision.silent) == (State.MET, {"liar"})
+    assert (decision.state, decision.silent) == (CollectionState.MET, {"liar"})

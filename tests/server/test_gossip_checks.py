@@ -6,7 +6,7 @@ import pytest
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
-from foedus.server.validation import require_coherent
+from foedus.server.validation import validate_plan
 
 GOSSIP = {
     "name": "heart",
@@ -19,7 +19,7 @@ GOSSIP = {
 
 
 def test_a_plain_one_is_taken():
-    require_coherent(validate(Plan, GOSSIP, "a test"))
+    validate_plan(validate(Plan, GOSSIP, "a test"))
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_a_plain_one_is_taken():
 )
 def test_what_needs_a_model_at_the_server_is_refused(changes, told):
     with pytest.raises(ConfigError, match=told):
-        require_coherent(validate(Plan, {**GOSSIP, **changes}, "a test"))
+        validate_plan(validate(Plan, {**GOSSIP, **changes}, "a test"))
 
 
 @pytest.mark.parametrize("changes", [{"gossip": None}, {"coordinator": "synchronous"}])

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 from foedus.plan import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi, ServerOptimizerPlan
-from foedus.server.optimizers import ServerOptimizer, optimizer_for
+from foedus.server.optimizers import ServerOptimizer, build_optimizer
 
 Reference = Callable[[float, list[float]], float]
 
@@ -79,7 +79,7 @@ def _deltas(rounds: int, size: int) -> np.ndarray:
 @pytest.mark.parametrize(("plan", "reference"), CASES, ids=NAMES)
 def test_matches_the_paper(plan: ServerOptimizerPlan, reference: Reference) -> None:
     w_D, deltas_RD = np.random.default_rng(1).standard_normal(50).astype(np.float32), _deltas(8, 50)
-    got_D, _ = _run(optimizer_for(plan), w_D, deltas_RD)
+    got_D, _ = _run(build_optimizer(plan), w_D, deltas_RD)
     expected_D = [reference(float(w), [float(d) for d in deltas]) for w, deltas in zip(w_D, deltas_RD.T, strict=True)]
     np.testing.assert_allclose(got_D, expected_D, rtol=0, atol=2e-6)
 
@@ -104,14 +104,14 @@ def _corrects_bias(w: float, deltas: list[float]) -> float:
 @pytest.mark.parametrize("wrong", [_squares_m, _corrects_bias])
 def test_the_classic_errors_are_told_apart(wrong: Reference) -> None:
     deltas_RD = _deltas(8, 50)
-    got_D, _ = _run(optimizer_for(CASES[2][0]), np.zeros(50, np.float32), deltas_RD)
+    got_D, _ = _run(build_optimizer(CASES[2][0]), np.zeros(50, np.float32), deltas_RD)
     wrong_D = [wrong(0.0, [float(d) for d in deltas]) for deltas in deltas_RD.T]
     assert np.abs(got_D - wrong_D).max() > 0.01
 
 
 @pytest.mark.parametrize("plan", [plan for plan, _ in CASES], ids=NAMES)
 def test_coordinates_do_not_see_each_other_nor_change_their_inputs(plan: ServerOptimizerPlan) -> None:
-    optimizer, w_D, deltas_RD = optimizer_for(plan), np.linspace(-1, 1, 37, dtype=np.float32), _deltas(4, 37)
+    optimizer, w_D, deltas_RD = build_optimizer(plan), np.linspace(-1, 1, 37, dtype=np.float32), _deltas(4, 37)
     w_D.setflags(write=False)
     deltas_RD.setflags(write=False)
     whole_D, states = _run(optimizer, w_D, deltas_RD)
@@ -123,7 +123,7 @@ def test_coordinates_do_not_see_each_other_nor_change_their_inputs(plan: ServerO
 
 @pytest.mark.parametrize("plan", [plan for plan, _ in CASES[2:]], ids=NAMES[2:])
 def test_the_second_moment_starts_at_tau_squared_and_stays_positive(plan: ServerOptimizerPlan) -> None:
-    optimizer = optimizer_for(plan)
+    optimizer = build_optimizer(plan)
     assert optimizer.initial_states == (0.0, pytest.approx(1e-4))
     _, (_, v_D) = _run(optimizer, np.zeros(50, np.float32), _deltas(50, 50))
     assert (v_D > 0).all()
@@ -131,14 +131,14 @@ def test_the_second_moment_starts_at_tau_squared_and_stays_positive(plan: Server
 
 def test_the_plan_sets_every_parameter() -> None:
     for plan, _ in CASES:
-        optimizer = optimizer_for(plan)
+        optimizer = build_optimizer(plan)
         for key, value in plan.model_dump().items():
             assert getattr(optimizer, key) == value
 
 
 def test_overflow_comes_back_as_infinity() -> None:
     w_D, (_, v_D) = _run(
-        optimizer_for(FedAdam(name="fedadam")), np.zeros(1, np.float32), np.full((1, 1), 3e38, np.float32)
+        build_optimizer(FedAdam(name="fedadam")), np.zeros(1, np.float32), np.full((1, 1), 3e38, np.float32)
     )
     assert np.isinf(v_D[0])
     assert np.isfinite(w_D[0])

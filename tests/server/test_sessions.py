@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 from foedus.protos.messages import Hello, Outcome, Phase, Release, TaskOffer, Work
-from foedus.server.services.access import ALLOWED, Bucket
-from foedus.server.services.session import compatible
+from foedus.server.services.access import ALLOWED, TokenBucket
+from foedus.server.services.session import is_compatible
 from foedus.server.sessions import MAX_QUEUED, LiveSession, Sessions
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,9 +30,9 @@ def test_a_session_that_is_closing_is_not_asked():
     sessions, a, b = Sessions(), session("a", "heart"), session("b", "heart")
     sessions.open(a)
     sessions.open(b)
-    assert sessions.offering("heart") == ["a", "b"]
+    assert sessions.list_offering("heart") == ["a", "b"]
     a.end("the site was suspended")
-    assert sessions.offering("heart") == ["b"]
+    assert sessions.list_offering("heart") == ["b"]
 
 
 def test_a_newer_session_replaces_the_older_and_outlives_its_end():
@@ -43,7 +43,7 @@ def test_a_newer_session_replaces_the_older_and_outlives_its_end():
     assert drained(old) == [None]
     sessions.close(old)  # the old stream's end must not forget the new one
     assert sessions.get("a") is new
-    assert (sessions.offering("lung"), sessions.offering("heart"), len(sessions)) == (["a"], [], 1)
+    assert (sessions.list_offering("lung"), sessions.list_offering("heart"), len(sessions)) == (["a"], [], 1)
     sessions.close(new)
     assert (sessions.get("a"), len(sessions)) == (None, 0)
 
@@ -52,8 +52,8 @@ def test_offers_are_by_name():
     sessions = Sessions()
     for name in "cab":
         sessions.open(session(name, "heart", *(["lung"] if name == "b" else [])))
-    assert sessions.offering("heart") == ["a", "b", "c"]
-    assert sessions.offering("lung") == ["b"]
+    assert sessions.list_offering("heart") == ["a", "b", "c"]
+    assert sessions.list_offering("lung") == ["b"]
 
 
 @pytest.mark.adversarial
@@ -74,7 +74,7 @@ def test_sending_to_who_is_away_is_harmless():
 async def test_every_change_wakes_whoever_waits():
     sessions, found = Sessions(), session("a")
     for change in (lambda: sessions.open(found), lambda: sessions.close(found)):
-        waiting = asyncio.create_task(sessions.change())
+        waiting = asyncio.create_task(sessions.wait_for_change())
         await asyncio.sleep(0)
         assert not waiting.done()
         change()
@@ -83,24 +83,24 @@ async def test_every_change_wakes_whoever_waits():
 
 class TestBucket:
     def test_a_burst_then_the_rate(self):
-        bucket = Bucket(rate=2.0, burst=3, level=3, filled=0.0)
+        bucket = TokenBucket(rate=2.0, burst=3, level=3, filled=0.0)
         assert [bucket.take(0.0) for _ in range(4)] == [True, True, True, False]
         assert not bucket.take(0.25)
         assert bucket.take(0.5)
         assert not bucket.take(0.5)
 
     def test_it_never_fills_beyond_its_burst(self):
-        bucket = Bucket(rate=100.0, burst=2, level=2, filled=0.0)
+        bucket = TokenBucket(rate=100.0, burst=2, level=2, filled=0.0)
         assert [bucket.take(1e9) for _ in range(3)] == [True, True, False]
 
     def test_a_clock_that_is_set_back_locks_nobody_out(self):
-        bucket = Bucket(rate=1.0, burst=2, level=2, filled=10_000.0)
+        bucket = TokenBucket(rate=1.0, burst=2, level=2, filled=10_000.0)
         assert [bucket.take(5_000.0) for _ in range(3)] == [True, True, False]
         assert bucket.take(5_001.0)
 
     @given(st.floats(0.1, 100), st.integers(1, 50), st.lists(st.floats(0, 2), max_size=80))
     def test_no_schedule_beats_it(self, rate, burst, waits):
-        bucket, now, taken = Bucket(rate, burst, burst, 0.0), 0.0, 0
+        bucket, now, taken = TokenBucket(rate, burst, burst, 0.0), 0.0, 0
         for wait in waits:
             now += wait
             taken += bucket.take(now)
@@ -125,7 +125,7 @@ class TestBucket:
     ],
 )
 def test_versions(mine, theirs, accepted):
-    assert compatible(mine, theirs) is accepted
+    assert is_compatible(mine, theirs) is accepted
 
 
 def test_every_method_that_is_allowed_to_strangers_is_known():

@@ -15,7 +15,7 @@ import numpy as np
 from foedus import __version__
 from foedus.core.clock import Clock, ManualClock, SystemClock
 from foedus.core.configuration import load, validate
-from foedus.layout import Role, layout_of
+from foedus.layout import Role, infer_layout
 from foedus.modelfile import Model, ModelFile, write_model
 from foedus.plan import Plan
 from foedus.privacy.pki import certificates as c
@@ -36,7 +36,7 @@ from foedus.protos.v1 import (
     transfer_pb2_grpc,
 )
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.app import Server, running
+from foedus.server.app import Server, open_server
 from foedus.server.commands.init import initialise
 from foedus.server.config import ServerConfig, ServerHome
 from foedus.server.operator import show, submit
@@ -54,7 +54,7 @@ def toy_model() -> Model:
         "running": np.ones(2, np.float32),
         "seen": np.array([3], np.int64),
     }
-    return Model.of(layout_of(arrays, {"running": Role.BUFFER}), arrays)
+    return Model.of(infer_layout(arrays, {"running": Role.BUFFER}), arrays)
 
 
 def update_bytes(value: float, buffers: float = 1.0, counter: int = 3) -> bytes:
@@ -189,7 +189,7 @@ class Loopback:
         """Move a clock that was set by hand; whoever waits for answers to this work looks at it."""
         assert isinstance(self.fed.clock, ManualClock)
         self.fed.clock.advance(seconds)
-        self.fed.collector.look_again(work)
+        self.fed.collector.wake(work)
 
     def model(self, sha256: str) -> Model:
         return ModelFile.open(self.fed.blobs.path(sha256)).read()
@@ -207,7 +207,7 @@ async def loopback(folder: Path, clock: Clock | None = None, **settings: object)
         initialise(home.folder, federation="hearts", address="127.0.0.1:8443", listen=None, clock=SystemClock())
     values = {"listen": "127.0.0.1:0", "web": "127.0.0.1:0", "drain_seconds": 1.0, **settings}
     config = ServerConfig.model_validate({**load(ServerConfig, home.config).model_dump(), **values})
-    async with running(home, config, clock or LoadCompensatedClock()) as server:
+    async with open_server(home, config, clock or LoadCompensatedClock()) as server:
         found = Loopback(home, server, folder)
         (home.operator / "address").write_text(f"{found.address}\n")
         try:

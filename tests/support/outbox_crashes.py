@@ -9,7 +9,7 @@ from pathlib import Path
 
 import foedus.client_sdk.storage.outbox as outbox_module
 from foedus.client_sdk.storage import database as outbox_rows
-from foedus.client_sdk.storage.outbox import Outbox, Trained
+from foedus.client_sdk.storage.outbox import Outbox, UpdateMetadata
 from foedus.core import files
 from foedus.core.clock import ManualClock
 from foedus.protos.messages import Receipt
@@ -26,9 +26,15 @@ def life(folder: Path, say) -> None:
     say("opened")
     box.begin("run", 1, MODEL, 7)
     say("begun")
-    box.put("run", 1, MODEL, BLOCKS, Trained(layout_sha256=LAYOUT, num_examples=3, num_steps=4, metrics={"loss": 0.5}))
+    box.put(
+        "run",
+        1,
+        MODEL,
+        BLOCKS,
+        UpdateMetadata(layout_sha256=LAYOUT, num_examples=3, num_steps=4, metrics={"loss": 0.5}),
+    )
     say("put")
-    box.delivered("run", 1, MODEL, Receipt(True))
+    box.record_receipt("run", 1, MODEL, Receipt(True))
     say("delivered")
     box.release("run", 1)
     say("released")

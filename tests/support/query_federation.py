@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.client_sdk.config import RecordsEntry, records_toml
+from foedus.client_sdk.config import RecordsEntry, format_records_toml
 from foedus.client_sdk.home import SiteHome
 from foedus.privacy.analytics.query import Query
 from foedus.protos.v1 import operations_pb2
@@ -90,7 +90,7 @@ def add_records(home: SiteHome, ages: Sequence[object], sexes: Sequence[object],
     people = [f"p{number // 2}" for number in range(len(ages))]
     parameters = {"ages": list(ages), "sexes": list(sexes), "people": people}
     with home.config.open("a") as file:
-        file.write(records_toml(RecordsEntry(entry="records.py:records", parameters=parameters, person=person)))
+        file.write(format_records_toml(RecordsEntry(entry="records.py:records", parameters=parameters, person=person)))
 
 
 def asked(*questions: dict[str, Any], **outer: Any) -> Query:

@@ -55,7 +55,7 @@ async def serving(local, *homes):
     """The sites, connected."""
     sites = [asyncio.create_task(Site.from_home(home.path).serve()) for home in homes]
     while len(local.fed.sessions) < len(homes):
-        await local.fed.sessions.change()
+        await local.fed.sessions.wait_for_change()
     try:
         yield
     finally:

@@ -11,25 +11,25 @@ import os
 import time
 from collections.abc import Callable, Sequence
 
-from ...task import never
-from .control import Control, Ended
+from ...task import never_stop
+from .control import ControlStore, ExitCodes
 from .job_folder import JobFolder
 from .membership import Generation, Machine
-from .processes import RANK_COMMAND, RankPlace, RankProcesses
-from .store import LOST
+from .processes import RANK_COMMAND, RankEnv, RankProcesses
+from .store import STORE_LOST
 
 POLL_SECONDS = 0.1
-BEAT_SECONDS = 1.0
+HEARTBEAT_SECONDS = 1.0
 
 
-def take_part(
-    control: Control,
+def run_machine_agent(
+    control: ControlStore,
     store: str,
     machine: Machine,
     folder: JobFolder,
     *,
     keep_dumps: Callable[[int], None],
-    leaving: Callable[[], bool] = never,
+    leaving: Callable[[], bool] = never_stop,
     command: Sequence[str] = RANK_COMMAND,
 ) -> None:
     """Run this machine's share of each generation until the job is over or the store is lost; no rank survives.
@@ -52,14 +52,14 @@ def take_part(
                     control.leave(machine.id)
                     left = True
                 generation = control.generation()
-                if generation is None or not generation.ranks_of(machine.id):
+                if generation is None or not generation.find_ranks(machine.id):
                     return
             if time.monotonic() >= next_beat:
-                control.beat(machine.id)
-                next_beat = time.monotonic() + BEAT_SECONDS
+                control.send_heartbeat(machine.id)
+                next_beat = time.monotonic() + HEARTBEAT_SECONDS
             running.follow(control.generation())
             time.sleep(POLL_SECONDS)
-    except LOST:
+    except STORE_LOST:
         pass
     finally:
         running.stop()
@@ -70,7 +70,7 @@ class _Running:
 
     def __init__(
         self,
-        control: Control,
+        control: ControlStore,
         store: str,
         machine: Machine,
         folder: JobFolder,
@@ -91,7 +91,7 @@ class _Running:
             self.stop()
             self._start(generation)
         self._tell(generation.number)
-        if not self._dumped and self._ranks.processes and self._control.stacks_wanted(generation.number):
+        if not self._dumped and self._ranks.processes and self._control.is_dump_requested(generation.number):
             self._dumped = True
             self._ranks.ask_for_stacks()
 
@@ -104,9 +104,9 @@ class _Running:
         self._dumped = False
 
     def _start(self, generation: Generation) -> None:
-        ranks = generation.ranks_of(self._machine.id)
+        ranks = generation.find_ranks(self._machine.id)
         places = [
-            RankPlace(
+            RankEnv(
                 rank=rank,
                 world_size=generation.layout.num_ranks,
                 local_rank=rank - ranks.start,
@@ -123,7 +123,7 @@ class _Running:
         """Say it as soon as one rank has failed; the others are the client's to judge."""
         if self._told:
             return
-        ended = Ended(codes=self._ranks.codes())
-        if ended.well or any(ended.codes):
-            self._control.end(generation, self._machine.id, ended)
+        ended = ExitCodes(codes=self._ranks.codes())
+        if ended.succeeded or any(ended.codes):
+            self._control.report_exit(generation, self._machine.id, ended)
             self._told = True

@@ -17,12 +17,12 @@ from .membership import Generation, Machine
 
 READY_SECONDS = 0.05
 
-Order = Literal["save", "finish"]
-ORDERS = get_args(Order)
+StopMode = Literal["save", "finish"]
+STOP_MODES = get_args(StopMode)
 S = TypeVar("S", bound=Settings)
 
 
-class Failure(Settings):
+class RankFailure(Settings):
     """Why a rank could not go on.
 
     Attributes:
@@ -46,28 +46,28 @@ class Failure(Settings):
     frames: tuple[str, ...] = ()
 
 
-class Ended(Settings):
+class ExitCodes(Settings):
     """The exit codes of a machine's ranks in order, once all are 0 or one is not; None: still running."""
 
     codes: tuple[int | None, ...]
 
     @property
-    def well(self) -> bool:
+    def succeeded(self) -> bool:
         """Whether every rank has done its work."""
         return all(code == 0 for code in self.codes)
 
 
 @dataclass(slots=True)
-class Control:
+class ControlStore:
     """One connection to the store; each thread has its own (``again``), for a call that waits blocks the others."""
 
     store: Store
 
-    def again(self) -> Control:
+    def clone(self) -> ControlStore:
         """Another connection to the same store."""
-        return Control(self.store.clone())  # type: ignore[attr-defined]
+        return ControlStore(self.store.clone())  # type: ignore[attr-defined]
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """End this connection, even if an error's trace still holds it; the store closes with its last one."""
         del self.store
 
@@ -107,11 +107,11 @@ class Control:
         """Whether a machine will soon be gone."""
         return self.store.check([f"leaving/{machine}"])
 
-    def beat(self, machine: str) -> None:
+    def send_heartbeat(self, machine: str) -> None:
         """Say that a machine is alive."""
         self.store.add(f"beat/{machine}", 1)
 
-    def beats(self, machine: str) -> int:
+    def count_heartbeats(self, machine: str) -> int:
         """How often a machine has said so."""
         return self.store.add(f"beat/{machine}", 0)
 
@@ -148,14 +148,14 @@ class Control:
             time.sleep(READY_SECONDS)
             ready = self.store.add(f"ready/{generation}", 0)
 
-    def order(self, generation: int, order: Order) -> None:
+    def request_stop(self, generation: int, order: StopMode) -> None:
         """Ask the ranks to save and go ("save"), or to finish with the steps they have ("finish")."""
         self.store.set(f"order/{generation}", order)
 
-    def ordered(self, generation: int) -> Order | None:
+    def read_stop_request(self, generation: int) -> StopMode | None:
         """What was asked of the ranks."""
         text = self._text(f"order/{generation}")
-        return cast("Order", text) if text in ORDERS else None
+        return cast("StopMode", text) if text in STOP_MODES else None
 
     def report(self, generation: int, steps: int | None) -> None:
         """Say how many steps are done; None when no more will be."""
@@ -166,31 +166,31 @@ class Control:
         text = self._text(f"steps/{generation}")
         return int(text) if text else None
 
-    def fail(self, generation: int, failure: Failure) -> None:
+    def fail(self, generation: int, failure: RankFailure) -> None:
         """Say why a rank cannot go on."""
         self._put(f"failure/{generation}/{self.store.add(f'failures/{generation}', 1)}", failure)
 
-    def failures(self, generation: int) -> list[Failure]:
+    def failures(self, generation: int) -> list[RankFailure]:
         """What the ranks said, in that order."""
         found = (
-            self._find(f"failure/{generation}/{number}", Failure)
+            self._find(f"failure/{generation}/{number}", RankFailure)
             for number in range(1, self.store.add(f"failures/{generation}", 0) + 1)
         )
         return [failure for failure in found if failure is not None]
 
-    def end(self, generation: int, machine: str, ended: Ended) -> None:
+    def report_exit(self, generation: int, machine: str, ended: ExitCodes) -> None:
         """Say how a machine's ranks have ended."""
         self._put(f"ended/{generation}/{machine}", ended)
 
-    def ended(self, generation: int, machine: str) -> Ended | None:
+    def read_exit_codes(self, generation: int, machine: str) -> ExitCodes | None:
         """How a machine's ranks have ended."""
-        return self._find(f"ended/{generation}/{machine}", Ended)
+        return self._find(f"ended/{generation}/{machine}", ExitCodes)
 
     def ask_for_stacks(self, generation: int) -> None:
         """Let every rank write down where it is."""
         self.store.set(f"dump/{generation}", "")
 
-    def stacks_wanted(self, generation: int) -> bool:
+    def is_dump_requested(self, generation: int) -> bool:
         """Whether every rank is to write down where it is."""
         return self.store.check([f"dump/{generation}"])
 

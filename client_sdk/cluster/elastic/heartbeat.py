@@ -14,23 +14,23 @@ from pathlib import Path
 
 import torch
 
-from .control import Control, Order
+from .control import ControlStore, StopMode
 from .job_folder import JobFolder
-from .processes import RankPlace
-from .store import LOST
+from .processes import RankEnv
+from .store import STORE_LOST
 
-SECONDS = 0.2
-GONE = 75  # exit status (EX_TEMPFAIL) of a rank whose client or generation is gone
+POLL_SECONDS = 0.2
+EXIT_ORPHANED = 75  # exit status (EX_TEMPFAIL) of a rank whose client or generation is gone
 
 _PR_SET_PDEATHSIG = 1
 
 
-def die_with(parent: int) -> None:
+def exit_with_parent(parent: int) -> None:
     """Let the kernel kill this process when the one that started it ends, in whatever way. Linux alone has this."""
     if hasattr(ctypes.CDLL(None), "prctl"):
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
-        os._exit(GONE)
+        os._exit(EXIT_ORPHANED)
 
 
 def write_stacks_on_request(path: Path) -> None:
@@ -40,7 +40,7 @@ def write_stacks_on_request(path: Path) -> None:
 
 
 @dataclass(slots=True)
-class Lifeline:
+class RankHeartbeat:
     """Watches the store in a thread of its own, so that a training step costs nothing for it.
 
     Attributes:
@@ -48,11 +48,11 @@ class Lifeline:
         order: what was asked of the ranks; SIGTERM asks for "save".
     """
 
-    control: Control
-    place: RankPlace
+    control: ControlStore
+    place: RankEnv
     folder: JobFolder
     steps: int | None = None
-    order: Order | None = None
+    stop_mode: StopMode | None = None
     _told: int | None = field(default=None, init=False)
     _collectives_written: bool = field(default=False, init=False)
 
@@ -67,26 +67,26 @@ class Lifeline:
 
     def should_stop(self) -> bool:
         """Whether this rank was asked to stop; the ranks hear it at different times and have to agree."""
-        return self.order is not None
+        return self.stop_mode is not None
 
-    def _ask(self, order: Order) -> None:
-        self.order = order
+    def _ask(self, order: StopMode) -> None:
+        self.stop_mode = order
 
     def _watch(self) -> None:
         generation = self.place.generation
         while True:
             try:
                 if self.control.is_over(generation):
-                    os._exit(GONE)
-                self.order = self.control.ordered(generation) or self.order
+                    os._exit(EXIT_ORPHANED)
+                self.stop_mode = self.control.read_stop_request(generation) or self.stop_mode
                 if self.place.rank == 0 and self.steps != self._told:
                     self._told = self.steps
                     self.control.report(generation, self._told)
-                if not self._collectives_written and self.control.stacks_wanted(generation):
+                if not self._collectives_written and self.control.is_dump_requested(generation):
                     self._collectives_written = True
                     trace = torch._C._distributed_c10d._dump_fr_trace_json()  # type: ignore[attr-defined]
                     with suppress(OSError):
                         self.folder.collectives(self.place.rank).write_bytes(trace)
-            except LOST:
-                os._exit(GONE)
-            time.sleep(SECONDS)
+            except STORE_LOST:
+                os._exit(EXIT_ORPHANED)
+            time.sleep(POLL_SECONDS)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from ....core.configuration import Settings, validate_json
-from ....core.files import lock_folder, private_folder, storing, write_private
+from ....core.files import lock_folder, private_folder, storage_errors, write_private
 from ....core.logs import log_event
 from ....errors import StoreError
 from ....plan import ExamplePrivacy, LocalTraining
@@ -64,7 +64,7 @@ class LocalJob(Settings):
     checkpoint_key: str = ""
 
 
-class Result(Settings):
+class JobResult(Settings):
     """What a job gave, beside the trained model."""
 
     num_examples: int
@@ -108,20 +108,20 @@ class JobFolder:
         """
         return validate_json(LocalJob, (self.path / "job.json").read_text(), "job.json")
 
-    def commit(self, result: Result) -> None:
+    def commit(self, result: JobResult) -> None:
         """Give the result, whole or not at all; with it, the trained model counts."""
         write_private(self.path / "result.json", result.model_dump_json())
 
-    def result(self) -> Result | None:
+    def result(self) -> JobResult | None:
         """The result, if there is one."""
         try:
-            return validate_json(Result, (self.path / "result.json").read_text(), "result.json")
+            return validate_json(JobResult, (self.path / "result.json").read_text(), "result.json")
         except FileNotFoundError:
             return None
 
 
 @dataclass(frozen=True, slots=True)
-class Keeper:
+class DumpArchiver:
     """Keeps what a job's hung ranks were doing: a folder for each time under ``dumps``, the newest few of all jobs."""
 
     folder: JobFolder
@@ -134,7 +134,7 @@ class Keeper:
         found = [path for pattern in ("*.stacks", "*.collectives.json") for path in self.folder.path.glob(pattern)]
         try:
             private_folder(target)
-            with storing(f"keeping what the ranks were doing in {target}"):
+            with storage_errors(f"keeping what the ranks were doing in {target}"):
                 for path in found:
                     shutil.copyfile(path, target / path.name)
                     path.unlink()
@@ -156,7 +156,7 @@ def job_folder(under: Path) -> Iterator[JobFolder]:
     """
     private_folder(under)
     _sweep(under)
-    with storing(f"creating a folder in {under}"):
+    with storage_errors(f"creating a folder in {under}"):
         path = Path(tempfile.mkdtemp(prefix="job-", dir=under))
     lock = lock_folder(path, hint="this cannot be: the folder is new")
     try:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from ....core.logs import log_event
 from ...cluster_settings import ClusterSettings, ParallelLayout
-from .agent import take_part
-from .control import Control
-from .job_folder import JobFolder, Keeper, LocalJob, Result
+from .agent import run_machine_agent
+from .control import ControlStore
+from .job_folder import DumpArchiver, JobFolder, JobResult, LocalJob
 from .membership import Machine
 from .processes import RANK_COMMAND
 from .store import host_store
@@ -22,7 +22,7 @@ from .supervisor import Supervisor
 log = logging.getLogger(__name__)
 
 
-def this_machine(layout: ParallelLayout, settings: ClusterSettings) -> Machine:
+def describe_local_machine(layout: ParallelLayout, settings: ClusterSettings) -> Machine:
     """What this machine offers: as many processes as it is set to, or its part of the layout's."""
     processes = settings.processes_per_machine or -(-layout.num_ranks // settings.machines)
     return Machine(id=secrets.token_hex(8), host=socket.gethostname(), processes=processes)
@@ -36,7 +36,7 @@ def launch(
     report: Callable[[int], None],
     should_stop: Callable[[], bool],
     command: Sequence[str] = RANK_COMMAND,
-) -> Result | None:
+) -> JobResult | None:
     """Train or evaluate in as many processes as the job's layout says; all of them are gone when this returns.
 
     The result lies in ``folder``. None: the job was stopped before any rank was started.
@@ -47,18 +47,18 @@ def launch(
     """
     job = local.job
     store, address = host_store(job.settings.address)
-    control = Control(store)
+    control = ControlStore(store)
     del store  # it is the connections that keep it open
-    watching, acting = control.again(), control.again()
-    own = this_machine(job.layout, job.settings)
+    watching, acting = control.clone(), control.clone()
+    own = describe_local_machine(job.layout, job.settings)
     folder.write_job(local)
     control.publish_job(job.model_dump_json())
     control.join(own)
-    keep = Keeper(folder, dumps, f"{job.kind}-{secrets.token_hex(4)}")
+    keep = DumpArchiver(folder, dumps, f"{job.kind}-{secrets.token_hex(4)}")
 
     def run_agent() -> None:
         try:
-            take_part(acting, address, own, folder, keep_dumps=keep, command=command)
+            run_machine_agent(acting, address, own, folder, keep_dumps=keep, command=command)
         except OSError as error:
             log_event(log, "agent_failed", logging.ERROR, error)
 
@@ -70,4 +70,4 @@ def launch(
         control.close()
         agent.join()
         for connection in (control, watching, acting):
-            connection.hang_up()
+            connection.disconnect()

@@ -18,12 +18,12 @@ from ....errors import ConfigError
 from ...config import SiteConfig
 from ...home import SiteHome
 from ...task_source import require_code
-from .agent import take_part
-from .control import Control
-from .job_folder import ClusterJob, Keeper, LocalJob, job_folder
+from .agent import run_machine_agent
+from .control import ControlStore
+from .job_folder import ClusterJob, DumpArchiver, LocalJob, job_folder
 from .membership import Machine
 from .processes import RANK_COMMAND
-from .store import LOST, is_open, join_store
+from .store import STORE_LOST, is_open, join_store
 
 log = logging.getLogger(__name__)
 
@@ -63,11 +63,11 @@ class SiteMachine:
                 waiting = True
             else:
                 waiting = False
-                with suppress(LOST):  # the client has gone again
-                    self._take_part(Control(join_store(self.address)))
+                with suppress(STORE_LOST):  # the client has gone again
+                    self._take_part(ControlStore(join_store(self.address)))
             time.sleep(POLL_SECONDS)
 
-    def _take_part(self, control: Control) -> None:
+    def _take_part(self, control: ControlStore) -> None:
         text = control.job()
         if text is None or control.closed:
             return
@@ -81,10 +81,10 @@ class SiteMachine:
         machine = Machine(id=secrets.token_hex(8), host=socket.gethostname(), processes=self.processes)
         with job_folder(self.home.cluster / "jobs") as folder:
             folder.write_job(local)
-            keep = Keeper(folder, self.home.cluster / "dumps", f"{job.kind}-{machine.id}")
+            keep = DumpArchiver(folder, self.home.cluster / "dumps", f"{job.kind}-{machine.id}")
             control.join(machine)
             log_event(log, "job_joined", task=job.task, run=job.run, round=job.round)
-            take_part(
+            run_machine_agent(
                 control, self.address, machine, folder, keep_dumps=keep, leaving=self.leaving, command=self.command
             )
 
@@ -102,6 +102,6 @@ class SiteMachine:
         require_code(entry.entry, self.home.path, job.code_sha256)
         return LocalJob(job=job, entry=entry, base_folder=self.home.path)
 
-    def _until_closed(self, control: Control) -> None:
+    def _until_closed(self, control: ControlStore) -> None:
         while not (control.closed or self.leaving()):
             time.sleep(POLL_SECONDS)

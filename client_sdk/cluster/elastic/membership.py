@@ -17,7 +17,7 @@ class Machine(Settings):
     processes: int
 
 
-class Share(Settings):
+class MachineRanks(Settings):
     """How many ranks of a generation run on one machine."""
 
     machine: str
@@ -33,9 +33,9 @@ class Generation(Settings):
 
     number: int
     layout: ParallelLayout
-    shares: tuple[Share, ...]
+    shares: tuple[MachineRanks, ...]
 
-    def ranks_of(self, machine: str) -> range:
+    def find_ranks(self, machine: str) -> range:
         """The global ranks that run on a machine; empty if none do."""
         ends = list(accumulate(share.ranks for share in self.shares))
         for share, end in zip(self.shares, ends, strict=True):
@@ -43,17 +43,19 @@ class Generation(Settings):
                 return range(end - share.ranks, end)
         return range(0)
 
-    def machine_of(self, rank: int) -> str:
+    def find_machine(self, rank: int) -> str:
         """The machine on which a rank runs."""
-        return next(share.machine for share in self.shares if rank in self.ranks_of(share.machine))
+        return next(share.machine for share in self.shares if rank in self.find_ranks(share.machine))
 
 
-def least_replicas(layout: ParallelLayout) -> int:
+def min_replicas(layout: ParallelLayout) -> int:
     """How many replicas a layout can shrink to."""
     return 2 if layout.shard else 1
 
 
-def fit(layout: ParallelLayout, machines: Sequence[Machine]) -> tuple[ParallelLayout, tuple[Share, ...]] | None:
+def fit_layout(
+    layout: ParallelLayout, machines: Sequence[Machine]
+) -> tuple[ParallelLayout, tuple[MachineRanks, ...]] | None:
     """The widest layout that these machines can hold, and how its ranks are spread; None if they hold none.
 
     ``tp`` and ``pp`` cut the model and stay as they are; ``dp`` shrinks to what the machines allow, never above what
@@ -61,16 +63,16 @@ def fit(layout: ParallelLayout, machines: Sequence[Machine]) -> tuple[ParallelLa
     were shared because one device does not. A machine takes a multiple of ``tp`` ranks where enough machines can, so
     that the ranks that exchange the most are beside each other.
     """
-    together, least = layout.tp * layout.pp, least_replicas(layout)
+    together, least = layout.tp * layout.pp, min_replicas(layout)
     whole = [machine.processes // layout.tp * layout.tp for machine in machines]
     rooms = whole if sum(whole) >= least * together else [machine.processes for machine in machines]
     dp = min(layout.dp, sum(rooms) // together)
     if dp < least:
         return None
     left = dp * together
-    shares: list[Share] = []
+    shares: list[MachineRanks] = []
     for machine, room in zip(machines, rooms, strict=True):
         if taken := min(room, left):
-            shares.append(Share(machine=machine.id, ranks=taken))
+            shares.append(MachineRanks(machine=machine.id, ranks=taken))
             left -= taken
     return layout.model_copy(update={"dp": dp}), tuple(shares)

@@ -15,11 +15,11 @@ from pathlib import Path
 RANK_COMMAND = (sys.executable, "-P", "-m", "foedus.client_sdk.cluster.jobs.rank")
 
 # What belongs to the client alone: its own settings, and how it reaches the server.
-PRIVATE = ("FOEDUS_", "GRPC_")
+PRIVATE_ENV_PREFIXES = ("FOEDUS_", "GRPC_")
 
 
 @dataclass(frozen=True, slots=True)
-class RankPlace:
+class RankEnv:
     """Where one rank stands, told to it by its environment in torchrun's words."""
 
     rank: int
@@ -41,9 +41,9 @@ class RankPlace:
         }
 
     @staticmethod
-    def of(environment: Mapping[str, str]) -> RankPlace:
+    def from_environment(environment: Mapping[str, str]) -> RankEnv:
         """Read them."""
-        return RankPlace(
+        return RankEnv(
             rank=int(environment["RANK"]),
             world_size=int(environment["WORLD_SIZE"]),
             local_rank=int(environment["LOCAL_RANK"]),
@@ -60,7 +60,7 @@ class RankProcesses:
     processes: tuple[subprocess.Popen[bytes], ...]
 
     @staticmethod
-    def start(command: Sequence[str], folder: Path, places: Sequence[RankPlace]) -> RankProcesses:
+    def start(command: Sequence[str], folder: Path, places: Sequence[RankEnv]) -> RankProcesses:
         """Start one process for each place; what they write to stdout and stderr goes where the parent's goes."""
         shared = _shared_environment(len(places), _is_loopback(places[0].store) if places else False)
         return RankProcesses(
@@ -104,7 +104,7 @@ def _exit_code(pid: int) -> int | None:
 
 
 def _shared_environment(num_local: int, on_loopback: bool) -> dict[str, str]:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(PRIVATE)}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(PRIVATE_ENV_PREFIXES)}
     environment.setdefault("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // max(1, num_local))))
     environment.setdefault("TORCH_FR_BUFFER_SIZE", "2000")
     environment.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")

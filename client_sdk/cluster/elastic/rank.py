@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .heartbeat import Lifeline
+from .heartbeat import RankHeartbeat
 from .job_folder import JobFolder, LocalJob
 from .membership import Generation
-from .processes import RankPlace
+from .processes import RankEnv
 
 
 @dataclass(frozen=True, slots=True)
-class Rank:
+class RankContext:
     """One process among those that train together.
 
     Attributes:
@@ -22,8 +22,8 @@ class Rank:
         lifeline: to tell of progress and to hear of orders.
     """
 
-    place: RankPlace
+    env: RankEnv
     generation: Generation
     local: LocalJob
     folder: JobFolder
-    lifeline: Lifeline
+    heartbeat: RankHeartbeat

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ....errors import FoedusError, TaskFailed, error_classes
-from .control import Ended, Failure
+from .control import ExitCodes, RankFailure
 from .membership import Generation, Machine
 
 
 @dataclass(frozen=True, slots=True)
-class Cause:
+class FailureCause:
     """Why a generation has ended too early.
 
     Attributes:
@@ -28,7 +28,9 @@ class Cause:
     hung: bool = False
 
 
-def cause_of(generation: Generation, failures: Sequence[Failure], ended: Mapping[str, Ended]) -> Cause | None:
+def find_root_cause(
+    generation: Generation, failures: Sequence[RankFailure], ended: Mapping[str, ExitCodes]
+) -> FailureCause | None:
     """Why a generation has ended, as far as it is known yet.
 
     The first rank that says something of its own, or that is gone without a word, is the cause; one that only misses
@@ -46,17 +48,19 @@ def cause_of(generation: Generation, failures: Sequence[Failure], ended: Mapping
             return _at(generation, failure.rank, f"raised {failure.code} at {where}", (failure.code, where))
     told = {failure.rank for failure in failures}
     for machine, end in ended.items():
-        for rank, code in zip(generation.ranks_of(machine), end.codes, strict=True):
+        for rank, code in zip(generation.find_ranks(machine), end.codes, strict=True):
             if code and rank not in told:
                 return _at(generation, rank, _ending(code))
     for failure in failures:
         if failure.timed_out:
-            return Cause(f"rank {failure.rank} waited for others longer than collective_timeout_seconds", hung=True)
+            return FailureCause(
+                f"rank {failure.rank} waited for others longer than collective_timeout_seconds", hung=True
+            )
     return None
 
 
 @dataclass(slots=True)
-class Restarts:
+class RestartBudget:
     """Counts restarts of one job. A machine that joins or is lost is not charged to it.
 
     Attributes:
@@ -66,10 +70,10 @@ class Restarts:
 
     allowed: int
     used: int = 0
-    _last: Cause | None = field(default=None, init=False)
+    _last: FailureCause | None = field(default=None, init=False)
     _broken: set[tuple[str, int]] = field(default_factory=set, init=False)
 
-    def charge(self, task: str, cause: Cause) -> None:
+    def charge(self, task: str, cause: FailureCause) -> None:
         """Count a restart.
 
         Raises:
@@ -87,14 +91,14 @@ class Restarts:
         self.used += 1
         self._last = cause
 
-    def room_on(self, machine: Machine) -> Machine:
+    def exclude_broken_slots(self, machine: Machine) -> Machine:
         """The machine without the places whose rank was lost twice in a row; at least one is left."""
         broken = sum(1 for where, _ in self._broken if where == machine.id)
         return machine.model_copy(update={"processes": max(1, machine.processes - broken)})
 
 
 @dataclass(slots=True)
-class Pace:
+class StallDetector:
     """How ranks get on: they are stuck once no step is done in ten times their slowest one, and the timeout.
 
     Attributes:
@@ -118,7 +122,7 @@ class Pace:
         return self.steps is not None and now - self.moved > self.timeout_seconds + 10 * self._slowest
 
 
-def failure_of(error: BaseException, rank: int, frames: Sequence[str]) -> Failure:
+def classify_failure(error: BaseException, rank: int, frames: Sequence[str]) -> RankFailure:
     """What a rank says of an error. Only our own errors' sentences are passed on, for another's may quote the data."""
     text = f"{error} {error.__cause__ or ''}".lower()
     ours = isinstance(error, FoedusError)
@@ -126,7 +130,7 @@ def failure_of(error: BaseException, rank: int, frames: Sequence[str]) -> Failur
     backend = type(error).__module__.startswith("torch.distributed") or "gloo" in text or "nccl" in text
     late = backend and ("timed out" in text or "timeout" in text)
     deliberate = ours and not backend
-    return Failure(
+    return RankFailure(
         rank=rank,
         code=type(error).__name__,
         message=str(error) if deliberate else "",
@@ -138,9 +142,9 @@ def failure_of(error: BaseException, rank: int, frames: Sequence[str]) -> Failur
     )
 
 
-def _at(generation: Generation, rank: int, what: str, same_as: tuple[str, ...] | None = None) -> Cause:
-    machine = generation.machine_of(rank)
-    return Cause(f"rank {rank} {what}", (machine, rank - generation.ranks_of(machine).start), same_as)
+def _at(generation: Generation, rank: int, what: str, same_as: tuple[str, ...] | None = None) -> FailureCause:
+    machine = generation.find_machine(rank)
+    return FailureCause(f"rank {rank} {what}", (machine, rank - generation.find_ranks(machine).start), same_as)
 
 
 def _ending(code: int) -> str:

@@ -35,7 +35,7 @@ class Allocation:
     processes: int | None
 
 
-def allocation(environment: Mapping[str, str]) -> Allocation | None:
+def detect_allocation(environment: Mapping[str, str]) -> Allocation | None:
     """What the environment says, or None outside a scheduler.
 
     Slurm: the step's variables (``SLURM_NODEID`` is there under ``srun``). Kubernetes: torchrun's ``PET_…`` as a
@@ -63,7 +63,7 @@ def allocation(environment: Mapping[str, str]) -> Allocation | None:
     return None
 
 
-def settings_here(settings: ClusterSettings, found: Allocation | None) -> ClusterSettings:
+def apply_allocation(settings: ClusterSettings, found: Allocation | None) -> ClusterSettings:
     """The settings with what the scheduler says in the place of what ``site.toml`` leaves open."""
     if found is None or found.machines == 1:
         return settings
@@ -77,7 +77,7 @@ def settings_here(settings: ClusterSettings, found: Allocation | None) -> Cluste
     )
 
 
-def first_host(nodes: str) -> str:
+def parse_first_host(nodes: str) -> str:
     """The first of Slurm's compressed list of hosts: ``gpu[03-07,11],login1`` begins with ``gpu03``.
 
     Raises:
@@ -98,7 +98,7 @@ def _slurm(environment: Mapping[str, str]) -> Allocation:
     return Allocation(
         _number(environment, "SLURM_NODEID"),
         _number(environment, "SLURM_NNODES"),
-        f"{first_host(nodes)}:{port}",
+        f"{parse_first_host(nodes)}:{port}",
         int(gpus) if gpus.isdecimal() and int(gpus) else None,
     )
 

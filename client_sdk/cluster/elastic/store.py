@@ -15,7 +15,7 @@ OPEN_SECONDS = 2.0
 BACKLOG = 1024
 MAX_PORT = 65535
 
-LOST = DistError  # what every use of a store raises once its client is gone
+STORE_LOST = DistError  # what every use of a store raises once its client is gone
 
 
 def host_store(address: str) -> tuple[TCPStore, str]:

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from ....core.logs import log_event
 from ....errors import TaskFailed
 from ...cluster_settings import ParallelLayout
-from .control import Control, Ended, Failure, Order
-from .job_folder import ClusterJob, JobFolder, Result
-from .membership import Generation, Machine, Share, fit, least_replicas
-from .restarts import Cause, Pace, Restarts, cause_of
+from .control import ControlStore, ExitCodes, RankFailure, StopMode
+from .job_folder import ClusterJob, JobFolder, JobResult
+from .membership import Generation, Machine, MachineRanks, fit_layout, min_replicas
+from .restarts import FailureCause, RestartBudget, StallDetector, find_root_cause
 
 log = logging.getLogger(__name__)
 
@@ -25,34 +25,34 @@ DUMP_SECONDS = 2.0
 
 
 @dataclass(slots=True)
-class Roll:
+class LivenessTracker:
     """The machines that are alive, the client's own first, which cannot be lost."""
 
-    control: Control
+    control: ControlStore
     own: Machine
     _heard: dict[str, tuple[Machine, int, float]] = field(default_factory=dict, init=False)
 
-    def call(self) -> list[Machine]:
+    def poll(self) -> list[Machine]:
         """Who is there now."""
         now = time.monotonic()
         for machine in self.control.machines(after=len(self._heard)):
             self._heard[machine.id] = (machine, 0, now)
         for machine, beats, _ in list(self._heard.values()):
-            if (latest := self.control.beats(machine.id)) != beats:
+            if (latest := self.control.count_heartbeats(machine.id)) != beats:
                 self._heard[machine.id] = (machine, latest, now)
         others = [machine for machine, _, since in self._heard.values() if now - since < LOST_SECONDS]
         return [self.own, *(machine for machine in others if machine.id != self.own.id)]
 
 
 @dataclass(slots=True)
-class Life:
+class GenerationState:
     """A generation while it is watched: how it gets on, since when something is wrong, what was asked of it."""
 
     generation: Generation
-    pace: Pace
-    trouble_since: float | None = None
-    order: Order | None = None
-    ordered_at: float = 0.0
+    pace: StallDetector
+    first_failure_at: float | None = None
+    stop_mode: StopMode | None = None
+    stop_requested_at: float = 0.0
 
 
 class Supervisor:
@@ -71,7 +71,7 @@ class Supervisor:
 
     def __init__(
         self,
-        control: Control,
+        control: ControlStore,
         own: Machine,
         job: ClusterJob,
         folder: JobFolder,
@@ -81,11 +81,11 @@ class Supervisor:
     ) -> None:
         self._control, self._own, self._job, self._folder = control, own, job, folder
         self._report, self._should_stop, self._agent_lives = report, should_stop, agent_lives
-        self._roll = Roll(control, own)
-        self._restarts = Restarts(job.settings.max_restarts)
+        self._roll = LivenessTracker(control, own)
+        self._restarts = RestartBudget(job.settings.max_restarts)
         self._steps = 0
 
-    def run(self) -> Result | None:
+    def run(self) -> JobResult | None:
         """Let generations follow each other until one has brought the result; None if it was stopped before any.
 
         Raises:
@@ -127,9 +127,11 @@ class Supervisor:
                 return None
             time.sleep(POLL_SECONDS)
 
-    def _watch(self, generation: Generation) -> Cause | None:
+    def _watch(self, generation: Generation) -> FailureCause | None:
         """Until a generation is over. What is to be charged for is returned; a machine's coming or going is not."""
-        life = Life(generation, Pace(self._job.settings.collective_timeout_seconds, time.monotonic()))
+        life = GenerationState(
+            generation, StallDetector(self._job.settings.collective_timeout_seconds, time.monotonic())
+        )
         while True:
             time.sleep(POLL_SECONDS)
             over, cause = self._look_at(life, time.monotonic())
@@ -141,7 +143,7 @@ class Supervisor:
             except BaseException:
                 self._let_save(generation)
                 raise
-            if life.order is not None:
+            if life.stop_mode is not None:
                 continue
             if stopped:
                 self._order(life, "finish")
@@ -149,7 +151,7 @@ class Supervisor:
                 log_event(log, why, task=self._job.task, generation=generation.number)
                 self._order(life, "save")
 
-    def _look_at(self, life: Life, now: float) -> tuple[bool, Cause | None]:
+    def _look_at(self, life: GenerationState, now: float) -> tuple[bool, FailureCause | None]:
         """Whether a generation is over, and what is to be charged for."""
         generation, settings = life.generation, self._job.settings
         ended, failures = self._ended(generation), self._control.failures(generation.number)
@@ -158,25 +160,25 @@ class Supervisor:
         if gone := self._gone(generation):
             log_event(log, "machines_lost", logging.WARNING, task=self._job.task, machines=gone)
             return True, None
-        if len(ended) == len(generation.shares) and all(end.well for end in ended.values()):
-            return True, None if life.order == "save" else Cause("all ranks ended without a result")
-        if life.order == "save" and now - life.ordered_at > settings.grace_seconds:
+        if len(ended) == len(generation.shares) and all(end.succeeded for end in ended.values()):
+            return True, None if life.stop_mode == "save" else FailureCause("all ranks ended without a result")
+        if life.stop_mode == "save" and now - life.stop_requested_at > settings.grace_seconds:
             return True, None
-        cause = cause_of(generation, failures, ended)
+        cause = find_root_cause(generation, failures, ended)
         if failures and cause is None:
-            life.trouble_since = life.trouble_since or now
-            if now - life.trouble_since > SETTLE_SECONDS:
-                cause = Cause("ranks lost each other")
+            life.first_failure_at = life.first_failure_at or now
+            if now - life.first_failure_at > SETTLE_SECONDS:
+                cause = FailureCause("ranks lost each other")
         if life.pace.is_stuck(self._control.steps(generation.number), now) and cause is None:
-            cause = Cause(f"no step was done for {now - life.pace.moved:.0f} seconds", hung=True)
+            cause = FailureCause(f"no step was done for {now - life.pace.moved:.0f} seconds", hung=True)
         self._steps = life.pace.steps or self._steps
         if cause is not None:
             self._look_into(generation, cause, failures)
         return cause is not None, cause
 
-    def _order(self, life: Life, order: Order) -> None:
-        self._control.order(life.generation.number, order)
-        life.order, life.ordered_at = order, time.monotonic()
+    def _order(self, life: GenerationState, order: StopMode) -> None:
+        self._control.request_stop(life.generation.number, order)
+        life.stop_mode, life.stop_requested_at = order, time.monotonic()
 
     def _require_agent(self) -> None:
         if not self._agent_lives():
@@ -194,12 +196,12 @@ class Supervisor:
 
     def _let_save(self, generation: Generation) -> None:
         """Let the ranks save and go, within the grace time."""
-        self._control.order(generation.number, "save")
+        self._control.request_stop(generation.number, "save")
         until = time.monotonic() + self._job.settings.grace_seconds
         while len(self._ended(generation)) < len(generation.shares) and time.monotonic() < until:
             time.sleep(POLL_SECONDS)
 
-    def _look_into(self, generation: Generation, cause: Cause, failures: list[Failure]) -> None:
+    def _look_into(self, generation: Generation, cause: FailureCause, failures: list[RankFailure]) -> None:
         """Log what the ranks say; of ranks that hang, keep what they were doing."""
         for failure in failures:
             log_event(
@@ -209,12 +211,15 @@ class Supervisor:
             self._control.ask_for_stacks(generation.number)
             time.sleep(DUMP_SECONDS)
 
-    def _ended(self, generation: Generation) -> dict[str, Ended]:
-        found = {share.machine: self._control.ended(generation.number, share.machine) for share in generation.shares}
+    def _ended(self, generation: Generation) -> dict[str, ExitCodes]:
+        found = {
+            share.machine: self._control.read_exit_codes(generation.number, share.machine)
+            for share in generation.shares
+        }
         return {machine: ended for machine, ended in found.items() if ended is not None}
 
     def _gone(self, generation: Generation) -> list[str]:
-        alive = {machine.id for machine in self._roll.call()}
+        alive = {machine.id for machine in self._roll.poll()}
         return [share.machine for share in generation.shares if share.machine not in alive]
 
     def _better_without(self, generation: Generation) -> str:
@@ -224,17 +229,17 @@ class Supervisor:
         _, fitted = self._fitted()
         return "machines_joined" if fitted and fitted[0].dp > generation.layout.dp else ""
 
-    def _fitted(self) -> tuple[int, tuple[ParallelLayout, tuple[Share, ...]] | None]:
+    def _fitted(self) -> tuple[int, tuple[ParallelLayout, tuple[MachineRanks, ...]] | None]:
         """How many machines there are, and what they can hold: without broken places, if that is possible."""
-        machines = [machine for machine in self._roll.call() if not self._control.is_leaving(machine.id)]
-        unbroken = [self._restarts.room_on(machine) for machine in machines]
-        return len(machines), fit(self._job.layout, unbroken) or fit(self._job.layout, machines)
+        machines = [machine for machine in self._roll.poll() if not self._control.is_leaving(machine.id)]
+        unbroken = [self._restarts.exclude_broken_slots(machine) for machine in machines]
+        return len(machines), fit_layout(self._job.layout, unbroken) or fit_layout(self._job.layout, machines)
 
 
 def _missing(layout: ParallelLayout, present: int, wanted: int) -> str:
     """Why the machines that are present do not suffice, where so many are wanted."""
     if present < wanted:
         return f"{present} of {wanted} machines are there"
-    least = least_replicas(layout) * layout.tp * layout.pp
+    least = min_replicas(layout) * layout.tp * layout.pp
     why = ", as weights that are shared over dp are not put on a single replica" if layout.shard else ""
     return f"the layout needs {least} processes at least{why}: add machines, or choose a smaller layout"

@@ -11,28 +11,28 @@ from pathlib import Path
 from ....core.files import private_folder, write_private
 from ....core.logs import log_event
 from ....plan import LocalTraining
-from ...cluster_settings import TWO_STAGES_A_RANK, ClusterSettings, ParallelLayout
+from ...cluster_settings import MULTI_STAGE_SCHEDULES, ClusterSettings, ParallelLayout
 from ...task import no_report
 from ..elastic.machine import default_processes
 from ..model.micro_batches import micro_batch_size
 from ..planner.estimate import Candidate, Estimate, estimate
-from ..planner.explain import describe, guide
+from ..planner.explain import describe, explain_choice
 from ..planner.hardware import Hardware
-from ..planner.model import Numbers, numbers
-from ..planner.search import Limits, Plan, search
+from ..planner.model import ParameterBytes, parameter_bytes
+from ..planner.search import SearchLimits, SearchResult, search
 from .probe_result import ProbedSite, read_probe
-from .site_task import SiteTask, measured
+from .site_task import SiteTask, run_measurement_job
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
+class AutoLayout:
     """A layout, the settings that go with it, and how it was found."""
 
     layout: ParallelLayout
     settings: ClusterSettings
-    plan: Plan
+    plan: SearchResult
     hardware: Hardware
     half_speedup: float
 
@@ -44,7 +44,7 @@ def choose_layout(
     fresh: bool = False,
     report: Callable[[int], None] = no_report,
     pipelines: bool = True,
-) -> Chosen:
+) -> AutoLayout:
     """The fastest layout that fits for steps as ``training`` says; what ``site.toml`` settles stays.
 
     What was measured is kept in the task's folder, and used again for the same code, settings, batch size and optimizer
@@ -55,14 +55,14 @@ def choose_layout(
         ConfigError: none fits, or the task cannot be trained.
         FoedusError: the ranks that measure failed.
     """
-    site = probed_site(task, training, fresh=fresh, report=report)
-    plan = plan_for(site, task.settings, training, pipelines=pipelines)
+    site = load_or_probe(task, training, fresh=fresh, report=report)
+    plan = plan_layout(site, task.settings, training, pipelines=pipelines)
     c, hardware = plan.chosen.candidate, site.hardware()
     log_event(
         log, "layout_chosen", task=task.name, layout=describe(c), step_seconds=plan.chosen.seconds,
-        reason=guide(plan, hardware),
+        reason=explain_choice(plan, hardware),
     )  # fmt: skip
-    return Chosen(
+    return AutoLayout(
         layout=ParallelLayout(dp=c.dp, tp=c.tp, pp=c.pp, shard=c.shard),
         settings=task.settings.model_copy(update={"micro_batch_size": c.micro, "recompute": c.recompute}),
         plan=plan,
@@ -71,7 +71,7 @@ def choose_layout(
     )
 
 
-def probed_site(
+def load_or_probe(
     task: SiteTask, training: LocalTraining, *, fresh: bool = False, report: Callable[[int], None] = no_report
 ) -> ProbedSite:
     """What the ranks of all machines measured of the task, now or, unless ``fresh``, before; ``report`` as above.
@@ -83,13 +83,15 @@ def probed_site(
     return (None if fresh else read_probe(path)) or _measured(task, training, path, report)
 
 
-def plan_for(site: ProbedSite, settings: ClusterSettings, training: LocalTraining, *, pipelines: bool = True) -> Plan:
+def plan_layout(
+    site: ProbedSite, settings: ClusterSettings, training: LocalTraining, *, pipelines: bool = True
+) -> SearchResult:
     """Search for the best layout of a measured task, with ``pipelines`` or without.
 
     Raises:
         ConfigError: none fits.
     """
-    limits = Limits(
+    limits = SearchLimits(
         micro=settings.micro_batch_size,
         recompute=settings.recompute if "recompute" in settings.model_fields_set else None,
         virtual=_stages_a_rank(settings),
@@ -98,7 +100,9 @@ def plan_for(site: ProbedSite, settings: ClusterSettings, training: LocalTrainin
     return search(site.model(), site.hardware(), training.batch_size, _numbers(site, settings, training), limits)
 
 
-def expected(site: ProbedSite, layout: ParallelLayout, settings: ClusterSettings, training: LocalTraining) -> Estimate:
+def estimate_layout(
+    site: ProbedSite, layout: ParallelLayout, settings: ClusterSettings, training: LocalTraining
+) -> Estimate:
     """What a step of a measured task would take in a layout."""
     candidate = Candidate(
         dp=layout.dp,
@@ -113,11 +117,11 @@ def expected(site: ProbedSite, layout: ParallelLayout, settings: ClusterSettings
 
 
 def _stages_a_rank(settings: ClusterSettings) -> int:
-    return 2 if settings.schedule in TWO_STAGES_A_RANK else 1
+    return 2 if settings.schedule in MULTI_STAGE_SCHEDULES else 1
 
 
-def _numbers(site: ProbedSite, settings: ClusterSettings, training: LocalTraining) -> Numbers:
-    return numbers(
+def _numbers(site: ProbedSite, settings: ClusterSettings, training: LocalTraining) -> ParameterBytes:
+    return parameter_bytes(
         site.item_bytes,
         "momentum" if training.optimizer == "sgd" and training.momentum else training.optimizer,
         half=settings.precision != "as-built",
@@ -131,7 +135,7 @@ def _measured(task: SiteTask, training: LocalTraining, path: Path, report: Calla
     processes = settings.processes_per_machine or default_processes()
     layout = ParallelLayout(dp=processes * settings.machines)
     offered = settings.model_copy(update={"processes_per_machine": processes})
-    with measured(task, "probe", layout, offered, training, report) as folder:
+    with run_measurement_job(task, "probe", layout, offered, training, report) as folder:
         site = read_probe(folder.path / "probe.json")
     if site is None:
         raise AssertionError("ranks that succeed leave what they measured")

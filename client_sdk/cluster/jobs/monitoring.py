@@ -11,15 +11,15 @@ from ...cluster_settings import ObserveSettings
 from ...tasks.torch_task import TorchTask
 from ..elastic.job_folder import ClusterJob
 from ..monitor.devices import peak_flops
-from ..monitor.flops import step_flops, tokens_of
+from ..monitor.flops import count_tokens, step_flops
 from ..monitor.sinks import JsonLines, PrometheusFile, Sink, TensorBoard
-from ..monitor.watch import Watch, Watched
+from ..monitor.watch import TrainingMonitor, Workload
 from ..parallel.sharded import ShardedModel
-from ..training.step import trainable
+from ..training.step import list_trainable
 
 
 @contextmanager
-def watching_job(
+def monitor_job(
     job: ClusterJob,
     rank: int,
     task: TorchTask,
@@ -27,7 +27,7 @@ def watching_job(
     sample: Any,
     sample_size: int,
     micro_batch_size: int,
-) -> Iterator[Watch]:
+) -> Iterator[TrainingMonitor]:
     """The job's observer on this rank, closed at the end.
 
     Args:
@@ -43,23 +43,25 @@ def watching_job(
     """
     settings = job.settings.observe
     peak = settings.peak_flops or peak_flops(model.device)
-    watched = Watched(
+    watched = Workload(
         layout=model.mesh.layout,
         device=model.device,
         micro_batch_size=micro_batch_size,
-        gradient_bytes=float(sum(p.numel() * p.element_size() for p in trainable(model))),
+        gradient_bytes=float(sum(p.numel() * p.element_size() for p in list_trainable(model))),
         flops_per_example=step_flops(task, sample, sample_size) if peak else None,
         peak_flops=peak,
-        tokens_per_example=tokens_of(sample),
+        tokens_per_example=count_tokens(sample),
     )
-    watch = Watch(watched, settings, sinks_of(settings, {"task": job.task, "run": job.run}) if rank == 0 else ())
+    watch = TrainingMonitor(
+        watched, settings, open_sinks(settings, {"task": job.task, "run": job.run}) if rank == 0 else ()
+    )
     try:
         yield watch
     finally:
         watch.close()
 
 
-def sinks_of(settings: ObserveSettings, labels: dict[str, str]) -> tuple[Sink, ...]:
+def open_sinks(settings: ObserveSettings, labels: dict[str, str]) -> tuple[Sink, ...]:
     """Where the settings want observations, with these labels of every number.
 
     Raises:
@@ -71,5 +73,5 @@ def sinks_of(settings: ObserveSettings, labels: dict[str, str]) -> tuple[Sink, .
     if settings.prometheus is not None:
         found.append(PrometheusFile(Path(settings.prometheus), labels))
     if settings.tensorboard is not None:
-        found.append(TensorBoard.of(Path(settings.tensorboard)))
+        found.append(TensorBoard.open(Path(settings.tensorboard)))
     return tuple(found)

@@ -14,45 +14,45 @@ import torch.distributed as dist
 from torch import nn
 
 from ....errors import ConfigError
-from ...tasks.torch_task import sized
-from ..collective_errors import CalledOff, from_rank_0, go_on
-from ..elastic.job_folder import Result
-from ..elastic.rank import Rank
+from ...tasks.torch_task import require_sized
+from ..collective_errors import JobCancelled, check_cancelled, run_on_rank_0
+from ..elastic.job_folder import JobResult
+from ..elastic.rank import RankContext
 from ..model.blocks import find_blocks
-from ..model.proxy import model_inputs
-from ..parallel.tensor_check import Divisible, divisible
+from ..model.proxy import capture_inputs
+from ..parallel.tensor_check import BlockSharding, probe_tp_degrees
 from ..planner.hardware import fit_link, usable_bytes
-from .probe_blocks import Measured, Walk, measure
-from .probe_overheads import sharing_seconds, update_seconds
+from .probe_blocks import BlockProfiler, ModelProfile, profile_model
+from .probe_overheads import time_dtensor_overhead, time_optimizer
 from .probe_result import ProbedBlock, ProbedSite, write_probe
-from .site_task import first_batch, task_of
-from .timing import together
+from .site_task import load_rank_task, load_sample_batch
+from .timing import time_on_all_ranks
 
 SMALL_BYTES, LARGE_BYTES = 1 << 14, 1 << 24
 CPU_SHARE = 0.8  # of a machine's free memory that its ranks may fill
 
 
-def perform(rank: Rank) -> None:
+def run_probe_job(rank: RankContext) -> None:
     """Measure, together with the other ranks; rank 0 leaves the probe in the job's folder.
 
     Raises:
         ConfigError: the task cannot be trained here.
     """
-    task, device = task_of(rank)
+    task, device = load_rank_task(rank)
     job = rank.local.job
     if job.training is None:
         raise ConfigError("job.json asks for measuring, but does not say for which training")
-    examples = sized(task.train_data(), task.name)
+    examples = require_sized(task.train_data(), task.name)
     if not len(examples):
         raise ConfigError(f"task {task.name!r} has no examples to measure with")
     largest = min(job.training.batch_size, len(examples))
-    sample = first_batch(task, examples, min(2, largest))
+    sample = load_sample_batch(task, examples, min(2, largest))
     per_machine = max(1, dist.get_world_size() // job.settings.machines)
     model = task.fresh()
-    names = find_blocks(model, task.blocks, model_inputs(task.loss, sample))
-    tp, shares = divisible(task, names, sample, per_machine)
+    names = find_blocks(model, task.blocks, capture_inputs(task.loss, sample))
+    tp, shares = probe_tp_degrees(task, names, sample, per_machine)
     memory = _memory(device, per_machine)
-    walk = Walk(
+    walk = BlockProfiler(
         model=model,
         names=names,
         loss=task.loss,
@@ -61,10 +61,10 @@ def perform(rank: Rank) -> None:
         passed=_telling(rank),
     )
     try:
-        measured = measure(walk, partial(first_batch, task, examples), largest, memory)
-    except CalledOff:
+        measured = profile_model(walk, partial(load_sample_batch, task, examples), largest, memory)
+    except JobCancelled:
         return
-    rank.lifeline.report(None)
+    rank.heartbeat.report(None)
     dtype = next(p.dtype for p in model.parameters())
     inside = _link(device, per_machine)
     site = ProbedSite(
@@ -78,27 +78,27 @@ def perform(rank: Rank) -> None:
         on_gpu=device.type == "cuda",
         cores=per_machine / measured.slowdown,
         tp=tp,
-        update=update_seconds(job.training, dtype, device),
-        sharing_seconds=sharing_seconds(device, per_machine, inside),
+        update=time_optimizer(job.training, dtype, device),
+        sharing_seconds=time_dtensor_overhead(device, per_machine, inside),
         half_speedup=measured.half_speedup,
     )
-    from_rank_0(lambda: write_probe(rank.folder.path, site), "writing what was measured")
-    from_rank_0(lambda: rank.folder.commit(Result(num_examples=0, metrics={})), "writing the result")
+    run_on_rank_0(lambda: write_probe(rank.folder.path, site), "writing what was measured")
+    run_on_rank_0(lambda: rank.folder.commit(JobResult(num_examples=0, metrics={})), "writing the result")
 
 
-def _telling(rank: Rank) -> Callable[[], None]:
+def _telling(rank: RankContext) -> Callable[[], None]:
     """To be called by all ranks now and then: tells the client that they get on, and hears whether they are to go."""
     passed = itertools.count(1)
 
     def tell() -> None:
-        rank.lifeline.report(next(passed))
-        go_on(rank.lifeline.should_stop())
+        rank.heartbeat.report(next(passed))
+        check_cancelled(rank.heartbeat.should_stop())
 
     return tell
 
 
 def _blocks(
-    model: nn.Module, names: Sequence[str] | None, measured: Measured, shares: Sequence[Divisible]
+    model: nn.Module, names: Sequence[str] | None, measured: ModelProfile, shares: Sequence[BlockSharding]
 ) -> tuple[ProbedBlock, ...]:
     """Each block's part of the time that the whole model takes."""
     total = sum(cost.seconds for cost in measured.costs)
@@ -137,7 +137,7 @@ def _link(device: torch.device, neighbours: int) -> tuple[float, float] | None:
             if device.type == "cuda":
                 torch.cuda.synchronize(device)
 
-        times.append((float(size), together(exchange)))
+        times.append((float(size), time_on_all_ranks(exchange)))
     link = fit_link(neighbours, times[0], times[1])
     return link.bandwidth, link.latency
 

@@ -12,22 +12,22 @@ from torch import nn
 
 from ....errors import ConfigError
 from ...cluster_settings import ClusterSettings
-from ...training.trainer import Loss, mode, on_device
-from ..model.blocks import tensors_of
+from ...training.trainer import Loss, module_mode, to_device
+from ..model.blocks import flatten_tensors
 from ..model.precision import autocast
-from ..model.proxy import loss_of_output, model_inputs
-from .timing import Timing, alone, fits, together
+from ..model.proxy import capture_inputs, loss_from_output
+from .timing import Timer, run_unless_oom, time_on_all_ranks, time_on_rank_0
 
 ENOUGH_SECONDS = 1.0  # a pass that takes so long tells what an example costs
 CPU = torch.device("cpu")
 
 
-class NoRoom(Exception):
+class BlockOutOfMemory(Exception):
     """Raised on every rank if a block does not fit the device of any, with its name."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
+class BlockCost:
     """Of one block: seconds of a forward and backward pass, bytes that wait for the latter, bytes that it hands on."""
 
     seconds: float
@@ -36,7 +36,7 @@ class Cost:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Walk:
+class BlockProfiler:
     """A model, and how to go through its blocks one after the other; the loss belongs to the last.
 
     Attributes:
@@ -55,16 +55,16 @@ class Walk:
     device: torch.device
     passed: Callable[[], None]
 
-    def costs(self, sample: Any, timing: Timing) -> list[Cost]:
+    def costs(self, sample: Any, timing: Timer) -> list[BlockCost]:
         """Of each block for a batch on the CPU. All ranks call it; seconds are the same on all.
 
         Raises:
             NoRoom: a block and what it computes do not fit.
         """
-        found: list[Cost] = []
+        found: list[BlockCost] = []
         names = self.names or ("",)
         x: Any = _called_with(self.loss, sample) if self.names else ((), {})
-        with mode(self.model, training=True):
+        with module_mode(self.model, training=True):
             for number, name in enumerate(names):
                 module = self.model.get_submodule(name)
                 try:
@@ -72,16 +72,16 @@ class Walk:
                 finally:
                     module.to(CPU).zero_grad(set_to_none=True)
                 if measured is None:
-                    raise NoRoom(name)
+                    raise BlockOutOfMemory(name)
                 output, cost = measured
                 found.append(cost)
                 x = tuple(map(_leaf, output if isinstance(output, tuple) else (output,))), {}
                 self.passed()
         return found
 
-    def _block(self, module: nn.Module, sample: Any, x: Any, last: bool, timing: Timing) -> tuple[Any, Cost] | None:
+    def _block(self, module: nn.Module, sample: Any, x: Any, last: bool, timing: Timer) -> tuple[Any, BlockCost] | None:
         """What a block makes of ``x``, and its cost; None if it does not fit."""
-        placed = fits(lambda: (module.to(self.device), on_device((sample, x), self.device)))
+        placed = run_unless_oom(lambda: (module.to(self.device), to_device((sample, x), self.device)))
         if placed is None:
             return None
         batch, (args, kwargs) = placed[1]
@@ -90,15 +90,15 @@ class Walk:
             return module(*map(_copied, args), **kwargs) if self.names else self.loss(module, batch)
 
         def finish(output: Any) -> Any:
-            return loss_of_output(self.loss, output, batch) if self.names and last else output
+            return loss_from_output(self.loss, output, batch) if self.names and last else output
 
         # First in full precision: copies of the weights in half of it are no activations.
-        warm = fits(lambda: _kept(module, forward, finish))
+        warm = run_unless_oom(lambda: _kept(module, forward, finish))
         seconds = inf if warm is None else timing(lambda: self._step(lambda: finish(forward())))
         if warm is None or seconds == inf:
             return None
         output, kept = warm
-        return output, Cost(seconds, kept, float(sum(tensor.nbytes for tensor in tensors_of(output))))
+        return output, BlockCost(seconds, kept, float(sum(tensor.nbytes for tensor in flatten_tensors(output))))
 
     def _step(self, forward: Callable[[], Any]) -> None:
         with autocast(self.settings, self.device):
@@ -109,7 +109,7 @@ class Walk:
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class ModelProfile:
     """A model's blocks.
 
     Attributes:
@@ -121,14 +121,16 @@ class Measured:
     """
 
     size: int
-    costs: tuple[Cost, ...]
+    costs: tuple[BlockCost, ...]
     each: float
     call: float
     slowdown: float
     half_speedup: float
 
 
-def measure(walk: Walk, sample_of: Callable[[int], Any], largest: int, memory_bytes: float) -> Measured:
+def profile_model(
+    walk: BlockProfiler, sample_of: Callable[[int], Any], largest: int, memory_bytes: float
+) -> ModelProfile:
     """Go through the blocks with micro-batches of more and more examples, until they fill the memory or take long.
 
     Every rank calls it.
@@ -143,11 +145,11 @@ def measure(walk: Walk, sample_of: Callable[[int], Any], largest: int, memory_by
         ConfigError: a block does not fit with the fewest examples.
     """
     size = min(2, largest)  # batch statistics of a single example are refused
-    tried: list[tuple[int, list[Cost]]] = []
+    tried: list[tuple[int, list[BlockCost]]] = []
     while True:
         try:
-            tried.append((size, walk.costs(sample_of(size), alone)))
-        except NoRoom as full:
+            tried.append((size, walk.costs(sample_of(size), time_on_rank_0)))
+        except BlockOutOfMemory as full:
             if tried:
                 break
             raise _too_large(str(full), size) from None
@@ -160,10 +162,10 @@ def measure(walk: Walk, sample_of: Callable[[int], Any], largest: int, memory_by
     quick, slow = (sum(cost.seconds for cost in found) for found in (before, costs))
     each = max(0.0, slow - quick) / (large - small) if large > small else slow / large
     try:
-        crowded = sum(cost.seconds for cost in walk.costs(sample_of(large), together))
-    except NoRoom:  # alone it fitted
+        crowded = sum(cost.seconds for cost in walk.costs(sample_of(large), time_on_all_ranks))
+    except BlockOutOfMemory:  # alone it fitted
         crowded = slow
-    return Measured(
+    return ModelProfile(
         size=large,
         costs=tuple(costs),
         each=each,
@@ -173,7 +175,7 @@ def measure(walk: Walk, sample_of: Callable[[int], Any], largest: int, memory_by
     )
 
 
-def _half_speedup(walk: Walk, sample: Any, seconds: float) -> float:
+def _half_speedup(walk: BlockProfiler, sample: Any, seconds: float) -> float:
     """By what the ``seconds`` of all blocks are divided if products are in bfloat16; 0 if the model refuses."""
 
     def timed(action: Callable[[], object]) -> float:
@@ -183,12 +185,12 @@ def _half_speedup(walk: Walk, sample: Any, seconds: float) -> float:
             except Exception as error:  # whatever the site's modules raise when they see halves
                 raise torch.OutOfMemoryError from error  # which all ranks hear of
 
-        return alone(tried)
+        return time_on_rank_0(tried)
 
     half = replace(walk, settings=walk.settings.model_copy(update={"precision": "bf16"}))
     try:
         return seconds / sum(cost.seconds for cost in half.costs(sample, timed))
-    except NoRoom:
+    except BlockOutOfMemory:
         return 0.0
 
 
@@ -205,7 +207,7 @@ def _too_large(name: str, size: int) -> ConfigError:
 
 
 def _called_with(loss: Loss, sample: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    inputs = model_inputs(loss, sample)
+    inputs = capture_inputs(loss, sample)
     return tuple(inputs.args), dict(inputs.kwargs)
 
 
@@ -224,11 +226,11 @@ def _kept(module: nn.Module, forward: Callable[[], Any], finish: Callable[[Any],
         output = forward()
         end = finish(output)
     _backward(end)
-    return on_device(_detached(output), CPU), float(sum(kept.values()))
+    return to_device(_detached(output), CPU), float(sum(kept.values()))
 
 
 def _backward(value: Any) -> None:
-    outputs = [tensor for tensor in tensors_of(value) if tensor.requires_grad]
+    outputs = [tensor for tensor in flatten_tensors(value) if tensor.requires_grad]
     if outputs:
         torch.autograd.backward(outputs, [torch.ones_like(tensor) for tensor in outputs])
 

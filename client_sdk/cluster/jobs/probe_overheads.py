@@ -14,14 +14,14 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from ....plan import LocalTraining
 from ...training.optimizer import make_optimizer
 from ..planner.hardware import Link
-from .timing import alone, together
+from .timing import time_on_all_ranks, time_on_rank_0
 
 FEW, MANY = 16, 1 << 20  # parameters
 NUM_TENSORS = 32
 WIDTH = 16
 
 
-def update_seconds(training: LocalTraining, dtype: torch.dtype, device: torch.device) -> tuple[float, float]:
+def time_optimizer(training: LocalTraining, dtype: torch.dtype, device: torch.device) -> tuple[float, float]:
     """What the optimizer takes for each tensor, however small, and for each of its parameters. Every rank calls it."""
 
     def seconds(sizes: list[int]) -> float:
@@ -30,13 +30,13 @@ def update_seconds(training: LocalTraining, dtype: torch.dtype, device: torch.de
             parameter.grad = torch.ones_like(parameter)
         optimizer = make_optimizer(parameters, training)
         optimizer.step()  # makes its state
-        return alone(_done(optimizer.step, device))
+        return time_on_rank_0(_done(optimizer.step, device))
 
     each_tensor = seconds([FEW] * NUM_TENSORS) / NUM_TENSORS
     return each_tensor, max(0.0, seconds([MANY]) - each_tensor) / MANY
 
 
-def sharing_seconds(device: torch.device, per_machine: int, inside: tuple[float, float] | None) -> float:
+def time_dtensor_overhead(device: torch.device, per_machine: int, inside: tuple[float, float] | None) -> float:
     """What two layers that tensor-parallel ranks share, and sum over once, take for a forward and backward pass beyond
     the products and the sums: DTensor's own work. Every rank calls it; 0 for a rank alone.
     """
@@ -52,7 +52,7 @@ def sharing_seconds(device: torch.device, per_machine: int, inside: tuple[float,
     def seconds(layers: nn.Module) -> float:
         step = _done(lambda: layers(x).sum().backward(), device)
         step()
-        return together(step)
+        return time_on_all_ranks(step)
 
     sums = 2 * Link(*inside).all_reduce(tp, x.nbytes)
     return max(0.0, seconds(shared) - seconds(plain) - sums)

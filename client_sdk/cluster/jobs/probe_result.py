@@ -9,9 +9,9 @@ from ....core.files import write_private
 from ..planner.hardware import Hardware, Link
 from ..planner.model import Block, MeasuredModel
 
-FORWARD = 1 / 3  # of forward and backward
+FORWARD_FRACTION = 1 / 3  # of forward and backward
 GPU_OVERLAP = 0.5
-ALONE = Link(1e18, 0.0)
+NO_LINK = Link(1e18, 0.0)
 
 
 class ProbedBlock(Settings):
@@ -78,8 +78,8 @@ class ProbedSite(Settings):
                     parameters=block.parameters,
                     trained=block.trained,
                     trained_tensors=block.trained_tensors,
-                    forward_seconds=FORWARD * block.example_seconds,
-                    backward_seconds=(1 - FORWARD) * block.example_seconds,
+                    forward_seconds=FORWARD_FRACTION * block.example_seconds,
+                    backward_seconds=(1 - FORWARD_FRACTION) * block.example_seconds,
                     call_seconds=block.call_seconds,
                     kept_bytes=block.kept_bytes,
                     output_bytes=block.output_bytes,
@@ -94,7 +94,7 @@ class ProbedSite(Settings):
 
     def hardware(self) -> Hardware:
         """For the planner."""
-        inside = Link(*self.inside) if self.inside else ALONE
+        inside = Link(*self.inside) if self.inside else NO_LINK
         return Hardware(
             num_devices=self.num_devices,
             per_machine=self.per_machine,

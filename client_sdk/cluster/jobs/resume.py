@@ -17,24 +17,24 @@ from ....core.files import write_private
 from ....core.logs import log_event
 from ....errors import ConfigError, StoreError
 from ...training.checkpoint import Progress
-from ..collective_errors import from_rank_0, together
+from ..collective_errors import run_on_all_ranks, run_on_rank_0
 from ..elastic.job_folder import ClusterJob
-from ..elastic.rank import Rank
+from ..elastic.rank import RankContext
 from ..parallel.sharded import ShardedModel
-from ..state.checkpoint import Checkpoints
-from ..state.storage import storage_at
+from ..state.checkpoint import CheckpointManager
+from ..state.storage import open_storage
 from ..state.train_state import TrainState
 
 log = logging.getLogger(__name__)
 
-MOST_FAILED = 3
+MAX_FAILED_SAVES = 3
 
 
 @dataclass(slots=True)
-class Resume:
+class JobCheckpointer:
     """A trainer's ``Saving``. Without checkpoints nothing is saved, and a job begins anew."""
 
-    checkpoints: Checkpoints | None
+    checkpoints: CheckpointManager | None
     state: TrainState
     every_seconds: float
     _saved: float = field(default_factory=time.monotonic, init=False)
@@ -49,7 +49,7 @@ class Resume:
 
     def due(self) -> bool:
         """Whether the last save began long enough ago, and is done."""
-        if self.checkpoints is None or self.checkpoints.under_way:
+        if self.checkpoints is None or self.checkpoints.is_saving:
             return False
         return time.monotonic() - self._saved >= self.every_seconds
 
@@ -62,7 +62,7 @@ class Resume:
         if self.checkpoints and progress.num_steps != self._saved_steps:
             failure = _failure_of_the_last(self.checkpoints)
             self._failed = self._failed + 1 if failure else 0
-            if failure and self._failed == MOST_FAILED:
+            if failure and self._failed == MAX_FAILED_SAVES:
                 raise failure
             self.checkpoints.save(self.state, progress)
             self._saved, self._saved_steps = time.monotonic(), progress.num_steps
@@ -79,7 +79,7 @@ class Resume:
 
 
 @contextmanager
-def resuming(rank: Rank, model: ShardedModel, num_examples: int) -> Iterator[Resume]:
+def open_checkpointer(rank: RankContext, model: ShardedModel, num_examples: int) -> Iterator[JobCheckpointer]:
     """The checkpoints of a rank's job; at the end, the save under way is waited for. A collective.
 
     Raises:
@@ -95,24 +95,24 @@ def resuming(rank: Rank, model: ShardedModel, num_examples: int) -> Iterator[Res
         own={"low_rank": model.low_rank} if model.low_rank else {},
     )
     if job.checkpoints is None:
-        yield Resume(None, state, job.settings.checkpoint_seconds)
+        yield JobCheckpointer(None, state, job.settings.checkpoint_seconds)
         return
     place = f"training-{hashlib.sha256(f'{job.run}/{job.site}'.encode()).hexdigest()[:16]}"
-    storage = together(lambda: storage_at(str(job.checkpoints), place), "opening the checkpoints")
+    storage = run_on_all_ranks(lambda: open_storage(str(job.checkpoints), place), "opening the checkpoints")
     if len(rank.generation.shares) > 1 and "://" not in job.checkpoints:
         _require_shared(Path(job.checkpoints))
-    checkpoints = Checkpoints(
+    checkpoints = CheckpointManager(
         storage,
-        job=identity(job, num_examples),
+        job=hash_job(job, num_examples),
         arrangement=rank.generation.layout.model_dump_json(),
-        key=bytes.fromhex(from_rank_0(lambda: rank.local.checkpoint_key, "reading job.json")),
+        key=bytes.fromhex(run_on_rank_0(lambda: rank.local.checkpoint_key, "reading job.json")),
         keep=job.settings.keep_checkpoints,
     )
-    yield Resume(checkpoints, state, job.settings.checkpoint_seconds)
+    yield JobCheckpointer(checkpoints, state, job.settings.checkpoint_seconds)
     checkpoints.close()
 
 
-def _failure_of_the_last(checkpoints: Checkpoints) -> StoreError | None:
+def _failure_of_the_last(checkpoints: CheckpointManager) -> StoreError | None:
     """What the save under way, or the last one, has failed by."""
     try:
         checkpoints.wait()
@@ -122,7 +122,7 @@ def _failure_of_the_last(checkpoints: Checkpoints) -> StoreError | None:
     return None
 
 
-def identity(job: ClusterJob, num_examples: int) -> str:
+def hash_job(job: ClusterJob, num_examples: int) -> str:
     """The hex digest of all that a job's training depends on; a checkpoint of any other is never read.
 
     Over how many ranks it is spread is no part of it.
@@ -138,8 +138,8 @@ def identity(job: ClusterJob, num_examples: int) -> str:
 
 def _require_shared(folder: Path) -> None:
     """Let every rank see a file that rank 0 writes."""
-    name = from_rank_0(lambda: f".shared-{secrets.token_hex(8)}", "naming a file")
-    from_rank_0(lambda: write_private(folder / name, ""), f"writing to {folder}")
+    name = run_on_rank_0(lambda: f".shared-{secrets.token_hex(8)}", "naming a file")
+    run_on_rank_0(lambda: write_private(folder / name, ""), f"writing to {folder}")
 
     def see() -> None:
         if not (folder / name).exists():
@@ -149,6 +149,6 @@ def _require_shared(folder: Path) -> None:
             )
 
     try:
-        together(see, f"reading {folder}")
+        run_on_all_ranks(see, f"reading {folder}")
     finally:
-        from_rank_0(lambda: (folder / name).unlink(missing_ok=True), f"writing to {folder}")
+        run_on_rank_0(lambda: (folder / name).unlink(missing_ok=True), f"writing to {folder}")

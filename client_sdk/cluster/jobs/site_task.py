@@ -14,14 +14,14 @@ from ....errors import ConfigError
 from ....plan import LocalTraining
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
-from ...task import never, no_report
+from ...task import never_stop, no_report
 from ...task_source import load_task, require_code
 from ...tasks.torch_task import BUILD_SEED, TorchTask
 from ...training.rng import isolated_randomness
 from ...training.trainer import Examples
 from ..elastic.job_folder import ClusterJob, JobFolder, LocalJob, job_folder
 from ..elastic.launch import launch
-from ..elastic.rank import Rank
+from ..elastic.rank import RankContext
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +45,7 @@ class SiteTask:
 
 
 @contextmanager
-def measured(
+def run_measurement_job(
     task: SiteTask,
     kind: Literal["probe", "profile"],
     layout: ParallelLayout,
@@ -71,11 +71,11 @@ def measured(
     )
     local = LocalJob(job=job, entry=task.entry, base_folder=task.base_folder)
     with job_folder(task.folder / "jobs") as folder:
-        launch(local, folder, task.folder / "dumps", report=report, should_stop=never)
+        launch(local, folder, task.folder / "dumps", report=report, should_stop=never_stop)
         yield folder
 
 
-def task_of(rank: Rank) -> tuple[TorchTask, torch.device]:
+def load_rank_task(rank: RankContext) -> tuple[TorchTask, torch.device]:
     """In a rank: the job's task, and where this rank computes.
 
     Raises:
@@ -89,16 +89,16 @@ def task_of(rank: Rank) -> tuple[TorchTask, torch.device]:
     device = task.checked_device
     if device.type != "cuda":
         return task, device
-    if rank.place.local_rank >= torch.cuda.device_count():
+    if rank.env.local_rank >= torch.cuda.device_count():
         raise ConfigError(
             f"this machine has {torch.cuda.device_count()} GPUs, task {task.name!r} was to train on number "
-            f"{rank.place.local_rank}, counted from 0",
+            f"{rank.env.local_rank}, counted from 0",
             hint="choose a smaller layout, more machines, or processes_per_machine no larger than that",
         )
-    return task, torch.device("cuda", rank.place.local_rank)
+    return task, torch.device("cuda", rank.env.local_rank)
 
 
-def first_batch(task: TorchTask, examples: Examples, size: int) -> Any:
+def load_sample_batch(task: TorchTask, examples: Examples, size: int) -> Any:
     """The first ``size`` examples, or all if they are fewer, as a batch on the CPU, the same on every rank.
 
     The site's own code may draw where it loads examples.

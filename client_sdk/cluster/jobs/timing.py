@@ -10,15 +10,15 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
-from ..monitor.breakdown import meet
+from ..monitor.breakdown import host_barrier
 
 REPEATS = 3
 
 T = TypeVar("T")
-Timing = Callable[[Callable[[], object]], float]
+Timer = Callable[[Callable[[], object]], float]
 
 
-def alone(action: Callable[[], object]) -> float:
+def time_on_rank_0(action: Callable[[], object]) -> float:
     """Seconds of an action that rank 0 does while the others wait: the least of a few. The same on every rank.
 
     Infinite if memory does not suffice for it.
@@ -26,16 +26,16 @@ def alone(action: Callable[[], object]) -> float:
     return _slowest(_least(action, REPEATS) if dist.get_rank() == 0 else 0.0)
 
 
-def together(action: Callable[[], object]) -> float:
+def time_on_all_ranks(action: Callable[[], object]) -> float:
     """As ``alone``, of an action that all ranks do at the same time, on the slowest rank."""
     least = inf
     for _ in range(REPEATS):
-        meet()
+        host_barrier()
         least = min(least, _least(action, 1))
     return _slowest(least)
 
 
-def fits(action: Callable[[], T]) -> T | None:
+def run_unless_oom(action: Callable[[], T]) -> T | None:
     """What an action gives that every rank does at the same time; None on all if memory does not suffice on one."""
     got = _attempt(action)
     return None if _slowest(inf if got is None else 0.0) else got

@@ -10,15 +10,15 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten
 
 from ....errors import ConfigError
-from ...training.trainer import mode
-from .proxy import Inputs
+from ...training.trainer import module_mode
+from .proxy import ModelInputs
 
 _CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.Sequential)
 # How far the composition may be from the model itself, relative to its largest value.
 _TOLERANCE = {torch.float64: 1e-10, torch.float32: 1e-4, torch.bfloat16: 5e-2, torch.float16: 1e-2}
 
 
-def find_blocks(model: nn.Module, declared: Sequence[str] | None, inputs: Inputs) -> tuple[str, ...] | None:
+def find_blocks(model: nn.Module, declared: Sequence[str] | None, inputs: ModelInputs) -> tuple[str, ...] | None:
     """The names of the blocks, in order; None if the model is not known to be a composition.
 
     Those ``declared``, else the model's children with lists, dictionaries and Sequentials of them flattened; of a model
@@ -44,14 +44,14 @@ def find_blocks(model: nn.Module, declared: Sequence[str] | None, inputs: Inputs
     return tuple(declared)
 
 
-def units_of(model: nn.Module, blocks: tuple[str, ...] | None) -> tuple[nn.Module, ...]:
+def find_units(model: nn.Module, blocks: tuple[str, ...] | None) -> tuple[nn.Module, ...]:
     """What is gathered, computed again and seeded as one: the blocks; if none are known, lists of modules."""
     if blocks is not None:
         return tuple(model.get_submodule(name) for name in blocks)
     return tuple(child for part in model.modules() if isinstance(part, nn.ModuleList) for child in part)
 
 
-def compose(modules: Sequence[Callable[..., Any]], inputs: Inputs) -> Any:
+def compose(modules: Sequence[Callable[..., Any]], inputs: ModelInputs) -> Any:
     """The first module on the model's inputs, each other one on what the one before gave."""
     x = modules[0](*inputs.args, **inputs.kwargs)
     for module in modules[1:]:
@@ -59,7 +59,7 @@ def compose(modules: Sequence[Callable[..., Any]], inputs: Inputs) -> Any:
     return x
 
 
-def tensors_of(value: Any) -> list[Tensor]:
+def flatten_tensors(value: Any) -> list[Tensor]:
     """Every tensor in nested tuples, lists and dictionaries, in order."""
     return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, Tensor)]
 
@@ -69,7 +69,7 @@ def tolerance(dtype: torch.dtype) -> float:
     return _TOLERANCE.get(dtype, 0.0)
 
 
-def aliases(model: nn.Module) -> dict[str, str]:
+def find_tied_aliases(model: nn.Module) -> dict[str, str]:
     """Every other name of a tied weight, and the first one, by which the federation knows it."""
     first: dict[nn.Parameter, str] = {}
     return {
@@ -97,13 +97,13 @@ def _children(module: nn.Module, prefix: str = "") -> Iterator[str]:
             yield f"{prefix}{name}"
 
 
-def _difference(model: nn.Module, names: tuple[str, ...], inputs: Inputs) -> str | None:
+def _difference(model: nn.Module, names: tuple[str, ...], inputs: ModelInputs) -> str | None:
     """What tells the composition from the model, on one input, in evaluation mode; None if nothing does."""
     modules = [model.get_submodule(name) for name in names]
     try:
-        with mode(model, training=False), torch.no_grad():
-            expected = tensors_of(model(*inputs.args, **inputs.kwargs))
-            got = tensors_of(compose(modules, inputs))
+        with module_mode(model, training=False), torch.no_grad():
+            expected = flatten_tensors(model(*inputs.args, **inputs.kwargs))
+            got = flatten_tensors(compose(modules, inputs))
     except Exception as error:  # noqa: BLE001  (whatever they raise, they are no composition)
         return f"{type(error).__name__}: {str(error)[:200]}"
     if [value.shape for value in expected] != [value.shape for value in got]:

@@ -107,7 +107,7 @@ class RunningStatistics:
 
 
 @contextmanager
-def kept_buffers(*modules: nn.Module) -> Iterator[None]:
+def preserve_buffers(*modules: nn.Module) -> Iterator[None]:
     """Whatever moves the modules' buffers in the block of code, they are afterwards as before it."""
     before = _places(modules, lambda _module, _tensor: True)
     try:

@@ -19,7 +19,7 @@ class LossScale:
         self.scale = scale
         self._good_steps = 0
 
-    def stepped(self, finite: bool) -> None:
+    def update(self, finite: bool) -> None:
         """Adapt to whether all gradients of a step were finite.
 
         Raises:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ...cluster_settings import TWO_STAGES_A_RANK, ClusterSettings, ParallelLayout
+from ...cluster_settings import MULTI_STAGE_SCHEDULES, ClusterSettings, ParallelLayout
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +36,12 @@ def micro_batch_size(settings: ClusterSettings, layout: ParallelLayout, batch_si
     """
     if settings.micro_batch_size is not None:
         return min(settings.micro_batch_size, batch_size)
-    stages = layout.pp * (2 if settings.schedule in TWO_STAGES_A_RANK else 1)
+    stages = layout.pp * (2 if settings.schedule in MULTI_STAGE_SCHEDULES else 1)
     pieces = layout.dp * (2 * stages if layout.pp > 1 else 1)
     return max(1, -(-batch_size // pieces))
 
 
-def cut(num_examples: int, size: int) -> tuple[MicroBatch, ...]:
+def split_batch(num_examples: int, size: int) -> tuple[MicroBatch, ...]:
     """A step's examples in micro-batches of ``size``; the last may be smaller."""
     return tuple(
         MicroBatch(number, first, min(size, num_examples - first), min(size, num_examples - first) / num_examples)
@@ -49,7 +49,7 @@ def cut(num_examples: int, size: int) -> tuple[MicroBatch, ...]:
     )
 
 
-def assigned(
+def assign_micro_batches(
     micro_batches: Sequence[MicroBatch], speeds: Sequence[float], replica: int, *, even: bool
 ) -> tuple[MicroBatch, ...]:
     """Which of a step's micro-batches a replica goes through, in order; at least one, if only one without weight.
@@ -57,7 +57,7 @@ def assigned(
     With ``even``, where replicas share their weights and so have to call the model together, all go through as many
     of each size: those that have fewer of their own go through others without weight.
     """
-    ranges = divide(len(micro_batches), speeds)
+    ranges = apportion(len(micro_batches), speeds)
     own = [micro_batches[number] for number in ranges[replica]]
     if not even:
         return tuple(own) or (replace(micro_batches[0], weight=0.0),)
@@ -69,7 +69,7 @@ def assigned(
     return (*full, *[idle] * (most - len(full)), *small)
 
 
-def divide(count: int, speeds: Sequence[float]) -> tuple[range, ...]:
+def apportion(count: int, speeds: Sequence[float]) -> tuple[range, ...]:
     """Contiguous ranges of ``count`` micro-batches, one for each replica, in proportion to its speed.
 
     Largest remainders; between equals, earlier replicas get more. A replica may get none.

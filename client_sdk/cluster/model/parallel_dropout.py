@@ -10,13 +10,13 @@ import torch.nn.functional as F  # noqa: N812
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-Place = tuple[int, int]  # a block's number, and how many dropouts came before in it
+DropoutKey = tuple[int, int]  # a block's number, and how many dropouts came before in it
 
 _DROPOUT = ("input", "p", "training", "inplace")
 _ATTENTION = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal")
 
 
-class SpreadDropout(TorchFunctionMode):
+class TensorParallelDropout(TorchFunctionMode):
     """While active, a dropout at a known place draws the whole mask and applies this rank's part of it.
 
     Attention with dropout inside is spelled out where its heads are spread, since no kernel takes a mask.
@@ -32,17 +32,17 @@ class SpreadDropout(TorchFunctionMode):
 
     def __init__(
         self,
-        dims: dict[Place, int],
+        dims: dict[DropoutKey, int],
         rank: int,
         size: int,
         block: Callable[[], int],
-        seen: dict[Place, tuple[int, ...]] | None = None,
-        whole: Mapping[Place, tuple[int, ...]] | None = None,
+        seen: dict[DropoutKey, tuple[int, ...]] | None = None,
+        whole: Mapping[DropoutKey, tuple[int, ...]] | None = None,
     ) -> None:
         super().__init__()
         self._dims, self._rank, self._size, self._block = dims, rank, size, block
         self._seen, self._whole = seen, whole
-        self._latest: Place = (-1, -1)
+        self._latest: DropoutKey = (-1, -1)
 
     def __torch_function__(
         self, func: Callable[..., Any], _types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None

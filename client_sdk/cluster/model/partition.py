@@ -8,7 +8,7 @@ from itertools import accumulate
 from ....errors import ConfigError
 
 
-def balance(costs: Sequence[float], num_stages: int) -> tuple[range, ...]:
+def balance_stages(costs: Sequence[float], num_stages: int) -> tuple[range, ...]:
     """Contiguous, non-empty ranges of blocks, such that the largest sum of costs is as small as can be.
 
     Exact: a bound is bisected until no number lies between the smallest that works and the largest that does not

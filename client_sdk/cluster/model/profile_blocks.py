@@ -9,18 +9,18 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...training.trainer import Loss, mode
-from .blocks import tensors_of
-from .buffers import kept_buffers
-from .proxy import loss_of_output, model_inputs, scalar
+from ...training.trainer import Loss, module_mode
+from .blocks import flatten_tensors
+from .buffers import preserve_buffers
+from .proxy import capture_inputs, loss_from_output, to_scalar_loss
 
 REPEATS = 3
 
 
-def block_costs(model: nn.Module, blocks: Sequence[str], loss: Loss, sample: Any) -> list[float]:
+def time_blocks(model: nn.Module, blocks: Sequence[str], loss: Loss, sample: Any) -> list[float]:
     """Seconds of a forward and backward pass of each block, the loss counted with the last; the least of a few."""
-    inputs = model_inputs(loss, sample)
-    with mode(model, training=True), kept_buffers(model), torch.random.fork_rng(devices=[]):
+    inputs = capture_inputs(loss, sample)
+    with module_mode(model, training=True), preserve_buffers(model), torch.random.fork_rng(devices=[]):
         runs = [_seconds([model.get_submodule(name) for name in blocks], inputs, loss, sample) for _ in range(REPEATS)]
     _forget(model)
     return [min(times) for times in zip(*runs, strict=True)]
@@ -32,9 +32,9 @@ def check_loss(model: nn.Module, loss: Loss, sample: Any) -> None:
     Raises:
         ConfigError: the loss does more with the model than call it once, or is not one number.
     """
-    inputs = model_inputs(loss, sample)
-    with mode(model, training=False), torch.no_grad():
-        scalar(loss_of_output(loss, model(*inputs.args, **inputs.kwargs), sample))
+    inputs = capture_inputs(loss, sample)
+    with module_mode(model, training=False), torch.no_grad():
+        to_scalar_loss(loss_from_output(loss, model(*inputs.args, **inputs.kwargs), sample))
 
 
 def _seconds(modules: Sequence[nn.Module], inputs: Any, loss: Loss, sample: Any) -> list[float]:
@@ -44,8 +44,8 @@ def _seconds(modules: Sequence[nn.Module], inputs: Any, loss: Loss, sample: Any)
         began = time.perf_counter()
         output = module(*args, **kwargs)
         if number == len(modules) - 1:
-            output = loss_of_output(loss, output, sample)
-        outputs = [tensor for tensor in tensors_of(output) if tensor.requires_grad]
+            output = loss_from_output(loss, output, sample)
+        outputs = [tensor for tensor in flatten_tensors(output) if tensor.requires_grad]
         if outputs:
             torch.autograd.backward(outputs, [torch.ones_like(tensor) for tensor in outputs])
         seconds.append(time.perf_counter() - began)

@@ -19,7 +19,7 @@ from ...training.trainer import Loss
 
 
 @dataclass(frozen=True, slots=True)
-class Inputs:
+class ModelInputs:
     """What the model is called with."""
 
     args: tuple[Any, ...]
@@ -27,14 +27,14 @@ class Inputs:
 
 
 class _Recorded(BaseException):
-    def __init__(self, inputs: Inputs) -> None:
+    def __init__(self, inputs: ModelInputs) -> None:
         super().__init__()
         self.inputs = inputs
 
 
 class _Recorder:
     def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise _Recorded(Inputs(args, kwargs))
+        raise _Recorded(ModelInputs(args, kwargs))
 
     def __getattr__(self, name: str) -> NoReturn:
         _refuse(name)
@@ -58,7 +58,7 @@ class _Output:
         _refuse(name)
 
 
-def model_inputs(loss: Loss, batch: Any) -> Inputs:
+def capture_inputs(loss: Loss, batch: Any) -> ModelInputs:
     """What ``loss(model, batch)`` calls the model with.
 
     Raises:
@@ -71,7 +71,7 @@ def model_inputs(loss: Loss, batch: Any) -> Inputs:
     raise ConfigError("the task's loss does not call the model", hint="compute the loss of model(inputs)")
 
 
-def loss_of_output(loss: Loss, output: Any, batch: Any) -> Tensor:
+def loss_from_output(loss: Loss, output: Any, batch: Any) -> Tensor:
     """``loss(model, batch)`` where the model has given ``output``.
 
     Raises:
@@ -80,7 +80,7 @@ def loss_of_output(loss: Loss, output: Any, batch: Any) -> Tensor:
     return loss(_Output(output), batch)
 
 
-def scalar(value: Tensor) -> Tensor:
+def to_scalar_loss(value: Tensor) -> Tensor:
     """A loss of one value as [], not in half precision, in which it could not be scaled.
 
     Raises:

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from .buffers import kept_buffers
+from .buffers import preserve_buffers
 
 Context = Callable[[], AbstractContextManager[Any]]
 
@@ -47,7 +47,7 @@ class _Again:
 
     def __enter__(self) -> None:
         self._entered.enter_context(self._context())
-        self._entered.enter_context(kept_buffers(self._block))
+        self._entered.enter_context(preserve_buffers(self._block))
 
     def __exit__(self, *_error: object) -> None:
         self._entered.close()

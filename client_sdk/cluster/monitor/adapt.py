@@ -10,16 +10,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ...cluster_settings import ParallelLayout
-from ..model.micro_batches import divide
+from ..model.micro_batches import apportion
 from .comparison import RankStep, waiting_share
 from .observe import Advice
 
-WORTHWHILE = 0.9  # of the present time; less of a gain is noise
-MUCH_WAITING = 0.3  # of a step
-ROOM = 2.0  # times the gradients must be free, before all of them are kept
+MAX_TIME_RATIO = 0.9  # of the present time; less of a gain is noise
+MIN_WAITING_SHARE = 0.3  # of a step
+MEMORY_HEADROOM = 2.0  # times the gradients must be free, before all of them are kept
 
 
-def even(num_replicas: int) -> Advice:
+def initial_advice(num_replicas: int) -> Advice:
     """How one begins."""
     return Advice(speeds=(1.0,) * num_replicas, once_per_step=False, reason="")
 
@@ -59,7 +59,7 @@ def _rebalanced(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: 
     speeds = tuple(min(costs) / cost for cost in costs)
     num_micro_batches = max(step.num_micro_batches for step in steps)
     before, after = (_shares(num_micro_batches, each) for each in (present.speeds, speeds))
-    if _slowest(after, costs) > WORTHWHILE * _slowest(before, costs):
+    if _slowest(after, costs) > MAX_TIME_RATIO * _slowest(before, costs):
         return None
     reason = (
         f"replicas need {', '.join(f'{cost:.3g}' for cost in costs)} s for a micro-batch: "
@@ -80,7 +80,7 @@ def _rarer(
         return None
     share = min(waiting_share(step.ranks) for step in steps)
     free = min(rank.free_bytes for step in steps for rank in step.ranks)
-    if share < MUCH_WAITING or free < ROOM * gradient_bytes:
+    if share < MIN_WAITING_SHARE or free < MEMORY_HEADROOM * gradient_bytes:
         return None
     reason = (
         f"every rank waits at least {share:.0%} of a step for the links, and {free / 1e9:.2g} GB are free: "
@@ -104,7 +104,7 @@ def _micro_batch_seconds(steps: Sequence[MeasuredStep], present: Advice, replica
 
 
 def _shares(num_micro_batches: int, speeds: Sequence[float]) -> list[int]:
-    return [len(share) for share in divide(num_micro_batches, speeds)]
+    return [len(share) for share in apportion(num_micro_batches, speeds)]
 
 
 def _slowest(shares: Sequence[int], costs: Sequence[float]) -> float:

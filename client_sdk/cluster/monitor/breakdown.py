@@ -20,7 +20,7 @@ from torch.profiler import ProfilerActivity, profile, record_function
 # Namespaces of operators that wait, or that only hold others.
 NOT_COMPUTING = frozenset({"c10d", "_c10d_functional", "autograd"})
 ON_GPU = frozenset({"kernel", "gpu_memcpy", "gpu_memset"})  # Kineto's names of what a GPU does
-BLOCK = "foedus: one step"
+STEP_LABEL = "foedus: one step"
 COLLECTIVES = ("gloo:", "nccl:", "_c10d_functional::wait_tensor")
 
 Span = tuple[int, int]  # begin and end in nanoseconds
@@ -44,39 +44,39 @@ class Breakdown:
 
 
 @dataclass(slots=True)
-class Profiled:
+class StepProfile:
     """Holds the breakdown after the block."""
 
     breakdown: Breakdown | None = field(default=None)
 
 
 @contextmanager
-def profiled(device: torch.device) -> Iterator[Profiled]:
+def profile_step(device: torch.device) -> Iterator[StepProfile]:
     """Measure the block, all on this thread and ``device``. Every rank calls it.
 
     They begin together: how long each takes to get ready to measure is nothing that others wait for.
     """
     activities = [ProfilerActivity.CPU, *([ProfilerActivity.CUDA] if device.type == "cuda" else [])]
-    found = Profiled()
+    found = StepProfile()
     arriving = time.perf_counter()
     with profile(activities=activities) as profiler:
-        meet()
-        with record_function(BLOCK):
+        host_barrier()
+        with record_function(STEP_LABEL):
             yield found
             if device.type == "cuda":
                 torch.cuda.synchronize(device)
     events = profiler.profiler.kineto_results.events()
-    whole, computing, communicating = sorted_out(events, on_gpu=device.type == "cuda")
-    waiting, hidden = (nanoseconds / 1e9 for nanoseconds in uncovered(communicating, computing))
+    whole, computing, communicating = classify_events(events, on_gpu=device.type == "cuda")
+    waiting, hidden = (nanoseconds / 1e9 for nanoseconds in split_by_overlap(communicating, computing))
     found.breakdown = Breakdown(whole, waiting, hidden, time.perf_counter() - arriving - whole)
 
 
-def meet() -> None:
+def host_barrier() -> None:
     """Go on when all ranks are here; on the host, whatever they compute with."""
     dist.all_reduce(torch.zeros(()))
 
 
-def uncovered(spans: Iterable[Span], cover: Iterable[Span]) -> tuple[int, int]:
+def split_by_overlap(spans: Iterable[Span], cover: Iterable[Span]) -> tuple[int, int]:
     """How much of the union of ``spans`` the union of ``cover`` leaves out, and how much it covers."""
     wanted, covering = _union(spans), _union(cover)
     covered, place = 0, 0
@@ -100,7 +100,7 @@ def _union(spans: Iterable[Span]) -> list[Span]:
     return merged
 
 
-class Event(Protocol):
+class ProfilerEvent(Protocol):
     """One that torch's profiler has recorded."""
 
     def name(self) -> str: ...
@@ -116,7 +116,7 @@ class Event(Protocol):
     def duration_ns(self) -> int: ...
 
 
-def sorted_out(events: Iterable[Event], *, on_gpu: bool) -> tuple[float, list[Span], list[Span]]:
+def classify_events(events: Iterable[ProfilerEvent], *, on_gpu: bool) -> tuple[float, list[Span], list[Span]]:
     """Seconds of the block, and in it what computed and what communicated.
 
     That is what a GPU itself did, else operators and gloo's collectives. Ranges that someone has named are neither:
@@ -124,7 +124,7 @@ def sorted_out(events: Iterable[Event], *, on_gpu: bool) -> tuple[float, list[Sp
     last.
     """
     events = list(events)
-    block = next(event for event in events if event.name() == BLOCK and event.activity_type() == "user_annotation")
+    block = next(event for event in events if event.name() == STEP_LABEL and event.activity_type() == "user_annotation")
     first, last = block.start_ns(), block.start_ns() + block.duration_ns()
     computing: list[Span] = []
     communicating: list[Span] = []

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from statistics import median_low
 
-FEW_SECONDS = 1e-3  # differences below are noise
-MUCH_DATA = 0.2  # of a step
-MUCH_WAITING = 0.5
+NOISE_SECONDS = 1e-3  # differences below are noise
+MAX_DATA_SHARE = 0.2  # of a step
+MAX_WAITING_SHARE = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +40,7 @@ class RankStep:
         return [float(getattr(self, name)) for name in self.names()]
 
     @staticmethod
-    def of(numbers: Sequence[float]) -> RankStep:
+    def from_numbers(numbers: Sequence[float]) -> RankStep:
         """As received."""
         return RankStep(**dict(zip(RankStep.names(), numbers, strict=True)))
 
@@ -50,10 +50,10 @@ class RankStep:
         return tuple(field.name for field in fields(RankStep))
 
 
-def stragglers(ranks: Sequence[RankStep], ratio: float) -> tuple[int, ...]:
+def find_stragglers(ranks: Sequence[RankStep], ratio: float) -> tuple[int, ...]:
     """Ranks whose own work takes more than ``ratio`` times the median of all, of two the faster."""
     typical = median_low(rank.own_seconds for rank in ranks)
-    limit = max(ratio * typical, typical + FEW_SECONDS)
+    limit = max(ratio * typical, typical + NOISE_SECONDS)
     return tuple(number for number, rank in enumerate(ranks) if rank.own_seconds > limit)
 
 
@@ -81,7 +81,7 @@ class Alert:
     text: str
 
 
-def alerts(ranks: Sequence[RankStep], ratio: float) -> tuple[Alert, ...]:
+def find_alerts(ranks: Sequence[RankStep], ratio: float) -> tuple[Alert, ...]:
     """What there is to complain about; a rank is a straggler from ``ratio`` times the median of all on."""
     typical = median_low(rank.own_seconds for rank in ranks)
     found = [
@@ -89,12 +89,12 @@ def alerts(ranks: Sequence[RankStep], ratio: float) -> tuple[Alert, ...]:
             f"straggler {number}",
             f"rank {number} needs {ranks[number].own_seconds:.3g} s of its own a step, the median is {typical:.3g} s",
         )
-        for number in stragglers(ranks, ratio)
+        for number in find_stragglers(ranks, ratio)
     ]
-    if (share := data_share(ranks)) > MUCH_DATA:
+    if (share := data_share(ranks)) > MAX_DATA_SHARE:
         text = f"{share:.0%} of a step is waiting for examples: load them faster, or keep them in memory"
         found.append(Alert("data", text))
-    if (share := waiting_share(ranks)) > MUCH_WAITING:
+    if (share := waiting_share(ranks)) > MAX_WAITING_SHARE:
         text = f"every rank waits at least {share:.0%} of a step for the links: fewer ranks may be as fast"
         found.append(Alert("links", text))
     return tuple(found)

@@ -33,7 +33,7 @@ def step_flops(task: TorchTask, sample: Any, num_examples: int) -> float | None:
     return float(counter.get_total_flops()) * (2 + _trained_share(model)) / num_examples
 
 
-def tokens_of(sample: Any) -> float | None:
+def count_tokens(sample: Any) -> float | None:
     """How many tokens an example has, if a batch begins with integers [examples, tokens]; else None."""
     first = next(iter(sample.values()), None) if isinstance(sample, dict) else sample
     first = first[0] if isinstance(first, list | tuple) and first else first

@@ -56,11 +56,11 @@ class Observer(Protocol):
         advice = observer.stepped(StepReport(...))
     """
 
-    def watching(self, step: int) -> AbstractContextManager[None]:
+    def observe_step(self, step: int) -> AbstractContextManager[None]:
         """Around all work of one step, counted from 1; some steps are measured more closely."""
         ...
 
-    def stepped(self, report: StepReport) -> Advice | None:
+    def on_step_end(self, report: StepReport) -> Advice | None:
         """Take note of a step that is done; in some steps all ranks compare what they measured.
 
         All ranks return the same: None, or how to divide the work from the next step on.
@@ -68,14 +68,14 @@ class Observer(Protocol):
         ...
 
 
-class Unobserved:
+class NullObserver:
     """Takes note of nothing."""
 
     @contextmanager
-    def watching(self, _step: int) -> Iterator[None]:
+    def observe_step(self, _step: int) -> Iterator[None]:
         """Do nothing around a step."""
         yield
 
-    def stepped(self, _report: StepReport) -> Advice | None:
+    def on_step_end(self, _report: StepReport) -> Advice | None:
         """Advise nothing."""
         return None

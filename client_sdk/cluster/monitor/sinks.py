@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from ....core.files import storing, write
+from ....core.files import storage_errors, write
 from ....errors import ConfigError
 from .comparison import RankStep
 
@@ -67,7 +67,7 @@ class JsonLines:
             line["ranks"] = [dict(zip(names, rank.numbers(), strict=True)) for rank in seen.ranks]
         if seen.alerts:
             line["alerts"] = list(seen.alerts)
-        with storing(f"writing {self.path}"):
+        with storage_errors(f"writing {self.path}"):
             with open(self.path, "a", encoding="utf-8") as file:
                 file.write(json.dumps(line) + "\n")
                 full = file.tell() >= self.max_bytes
@@ -128,7 +128,7 @@ class TensorBoard:
     writer: Any
 
     @staticmethod
-    def of(folder: Path) -> TensorBoard:
+    def open(folder: Path) -> TensorBoard:
         """A new run in ``folder``.
 
         Raises:
@@ -145,7 +145,7 @@ class TensorBoard:
 
     def write(self, seen: Observation) -> None:
         """Add the numbers, and each rank's."""
-        with storing("writing for tensorboard"):
+        with storage_errors("writing for tensorboard"):
             for name, value in seen.numbers.items():
                 self.writer.add_scalar(name, value, seen.step)
             for number, rank in enumerate(seen.ranks):
@@ -154,7 +154,7 @@ class TensorBoard:
 
     def close(self) -> None:
         """Flush."""
-        with storing("writing for tensorboard"):
+        with storage_errors("writing for tensorboard"):
             self.writer.close()
 
 

@@ -17,21 +17,21 @@ import torch.distributed as dist
 from ....core.logs import log_event
 from ....errors import FoedusError
 from ...cluster_settings import ObserveSettings, ParallelLayout
-from .adapt import MeasuredStep, advise, even
-from .breakdown import Breakdown, profiled
-from .comparison import Alert, RankStep, alerts, data_share, imbalance, waiting_share
+from .adapt import MeasuredStep, advise, initial_advice
+from .breakdown import Breakdown, profile_step
+from .comparison import Alert, RankStep, data_share, find_alerts, imbalance, waiting_share
 from .devices import free_bytes, gpu_share, memory_bytes
 from .observe import Advice, StepReport
 from .sinks import Observation, Sink
 
 log = logging.getLogger(__name__)
 
-MANY_STEPS = 1000  # of which the median is a typical step
+MEDIAN_WINDOW = 1000  # of which the median is a typical step
 MEASURED_STEPS = 3  # looked at before any advice
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Watched:
+class Workload:
     """What is trained.
 
     Attributes:
@@ -53,7 +53,7 @@ class Watched:
 
 
 @dataclass(slots=True)
-class Watch:
+class TrainingMonitor:
     """An ``Observer`` for every rank; rank 0 keeps the record.
 
     Attributes:
@@ -62,7 +62,7 @@ class Watch:
         sinks: where it writes; on rank 0 alone.
     """
 
-    watched: Watched
+    workload: Workload
     settings: ObserveSettings
     sinks: Sequence[Sink] = ()
     _next: int = field(init=False)
@@ -72,25 +72,25 @@ class Watch:
     _examples: int = field(default=0, init=False)
     _seconds: float = field(default=0.0, init=False)
     _steps: int = field(default=0, init=False)
-    _latest: deque[float] = field(default_factory=lambda: deque(maxlen=MANY_STEPS), init=False)
+    _latest: deque[float] = field(default_factory=lambda: deque(maxlen=MEDIAN_WINDOW), init=False)
     _told: frozenset[str] = field(default=frozenset(), init=False)
     _compared: dict[str, float] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
         self._next = self.settings.every_steps
-        self._present = even(self.watched.layout.dp)
+        self._present = initial_advice(self.workload.layout.dp)
 
     @contextmanager
-    def watching(self, _step: int) -> Iterator[None]:
+    def observe_step(self, _step: int) -> Iterator[None]:
         """As ``Observer``."""
         if self._steps + 1 < self._next:
             yield
             return
-        with profiled(self.watched.device) as found:
+        with profile_step(self.workload.device) as found:
             yield
         self._breakdown = found.breakdown
 
-    def stepped(self, report: StepReport) -> Advice | None:
+    def on_step_end(self, report: StepReport) -> Advice | None:
         """As ``Observer``."""
         self._steps += 1
         self._examples += report.num_examples
@@ -114,7 +114,7 @@ class Watch:
             "data_share": data_share(ranks),
             "imbalance": imbalance(ranks),
         }
-        found = alerts(ranks, self.settings.straggler_ratio)
+        found = find_alerts(ranks, self.settings.straggler_ratio)
         texts = tuple(alert.text for alert in found)
         self._record(Observation(step=report.step, numbers=numbers | self._compared, ranks=ranks, alerts=texts))
         self._alert(found, report.step)
@@ -137,15 +137,15 @@ class Watch:
         if not seconds:
             return {}
         rates = {"step_seconds": seconds, "examples_per_second": num_examples / seconds}
-        if self.watched.tokens_per_example:
-            rates["tokens_per_second"] = rates["examples_per_second"] * self.watched.tokens_per_example
-        if self.watched.flops_per_example and self.watched.peak_flops:
-            reached = rates["examples_per_second"] * self.watched.flops_per_example
-            rates["flops_utilisation"] = reached / (self.watched.peak_flops * self.watched.layout.num_ranks)
+        if self.workload.tokens_per_example:
+            rates["tokens_per_second"] = rates["examples_per_second"] * self.workload.tokens_per_example
+        if self.workload.flops_per_example and self.workload.peak_flops:
+            reached = rates["examples_per_second"] * self.workload.flops_per_example
+            rates["flops_utilisation"] = reached / (self.workload.peak_flops * self.workload.layout.num_ranks)
         return rates
 
     def _own(self, breakdown: Breakdown, report: StepReport) -> RankStep:
-        device = self.watched.device
+        device = self.workload.device
         return RankStep(
             own_seconds=max(0.0, breakdown.whole - breakdown.waiting - report.data_seconds),
             waiting_seconds=breakdown.waiting,
@@ -164,11 +164,11 @@ class Watch:
         return max(self.settings.every_steps, ceil(costs / (self.settings.max_overhead * step)) if step else 0)
 
     def _advice(self, ranks: tuple[RankStep, ...], report: StepReport) -> Advice | None:
-        num_micro_batches = ceil(report.num_examples / self.watched.micro_batch_size)
+        num_micro_batches = ceil(report.num_examples / self.workload.micro_batch_size)
         self._seen.append(MeasuredStep(num_micro_batches, ranks))
         if len(self._seen) < MEASURED_STEPS:
             return None
-        advice = advise(self._seen, self.watched.layout, self._present, self.watched.gradient_bytes)
+        advice = advise(self._seen, self.workload.layout, self._present, self.workload.gradient_bytes)
         self._seen.clear()
         if advice is not None:
             self._present = advice
@@ -207,4 +207,4 @@ def _gathered(own: RankStep) -> tuple[RankStep, ...]:
     table = torch.zeros(dist.get_world_size(), len(own.numbers()), dtype=torch.float64)
     table[dist.get_rank()] = torch.tensor(own.numbers(), dtype=torch.float64)
     dist.all_reduce(table)
-    return tuple(RankStep.of(numbers) for numbers in table.tolist())
+    return tuple(RankStep.from_numbers(numbers) for numbers in table.tolist())

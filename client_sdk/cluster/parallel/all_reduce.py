@@ -11,13 +11,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from .gradient_norm import local, settle_gradients
+from .gradient_norm import redistribute_gradients, to_local
 
 BUCKET_BYTES = 25 << 20
-AHEAD = 2  # buckets on their way, unless backward passes fill more of them than have arrived
+MAX_IN_FLIGHT = 2  # buckets on their way, unless backward passes fill more of them than have arrived
 
 
-class Exchange:
+class GradientReducer:
     """Sums the gradients of replicas in buckets, each as soon as the last backward passes have filled it.
 
     Every bucket ends with a count of the replicas in which each of its parameters got a gradient, so that one that got
@@ -43,7 +43,7 @@ class Exchange:
         """The next backward pass is the step's last for these, or for all: buckets may be sent as it fills them."""
         self._armed.update(self._bucket_of if parameters is None else parameters)
 
-    def settle(self, parameters: Iterable[nn.Parameter]) -> None:
+    def mark_ready(self, parameters: Iterable[nn.Parameter]) -> None:
         """These have got all the gradient that they get in this step, which may be none."""
         for parameter in parameters:
             self._final(parameter)
@@ -51,7 +51,7 @@ class Exchange:
     def finish(self) -> None:
         """Send what was not sent, wait for all, and put the sums in place; few buckets are held at once."""
         while self._num_sent < len(self._buckets) or self._sent:
-            if self._num_sent < len(self._buckets) and len(self._sent) < AHEAD:
+            if self._num_sent < len(self._buckets) and len(self._sent) < MAX_IN_FLIGHT:
                 self._send_next()
             else:
                 self._take_next()
@@ -75,15 +75,15 @@ class Exchange:
         # In the buckets' order: replicas that fill them in another order must not send them in another.
         while self._num_sent < len(self._buckets) and not self._missing[self._num_sent]:
             self._send_next()
-            while len(self._sent) > AHEAD and self._sent[0][-1].is_completed():
+            while len(self._sent) > MAX_IN_FLIGHT and self._sent[0][-1].is_completed():
                 self._take_next()
 
     @torch.no_grad()
     def _send_next(self) -> None:
         bucket = self._buckets[self._num_sent]
         self._num_sent += 1
-        settle_gradients(bucket)
-        pieces = [local(p.grad) if p.grad is not None else torch.zeros_like(local(p)) for p in bucket]
+        redistribute_gradients(bucket)
+        pieces = [to_local(p.grad) if p.grad is not None else torch.zeros_like(to_local(p)) for p in bucket]
         counts = torch.tensor([float(p.grad is not None) for p in bucket], dtype=pieces[0].dtype)
         flat = torch.cat([*(piece.reshape(-1) for piece in pieces), counts.to(pieces[0].device)])
         if self._wire is not None:
@@ -95,14 +95,14 @@ class Exchange:
     def _take_next(self) -> None:
         bucket, flat, work = self._sent.popleft()
         work.wait()
-        sizes = [local(p).numel() for p in bucket]
+        sizes = [to_local(p).numel() for p in bucket]
         *sums, counts = torch.split(flat, [*sizes, len(bucket)])
         for place, (parameter, total) in enumerate(zip(bucket, sums, strict=True)):
             if parameter.grad is None:
                 if not float(counts[place]):
                     continue
                 parameter.grad = torch.zeros_like(parameter)
-            piece = local(parameter.grad)
+            piece = to_local(parameter.grad)
             piece.copy_(total.view(piece.shape))
 
 
@@ -111,7 +111,7 @@ def _buckets(parameters: Sequence[nn.Parameter]) -> list[list[nn.Parameter]]:
     buckets: list[list[nn.Parameter]] = []
     filled = 0
     for parameter in parameters:
-        piece = local(parameter)
+        piece = to_local(parameter)
         if not buckets or filled >= BUCKET_BYTES or buckets[-1][0].dtype != parameter.dtype:
             buckets.append([])
             filled = 0

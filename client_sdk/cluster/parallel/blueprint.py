@@ -15,12 +15,12 @@ from torch.distributed.tensor.parallel import loss_parallel
 from ...cluster_settings import ClusterSettings
 from ...tasks.torch_task import TorchTask
 from ..mesh import Mesh
-from ..model.parallel_dropout import SpreadDropout
+from ..model.parallel_dropout import TensorParallelDropout
 from ..model.precision import autocast
 from ..model.randomness import BlockRandomness
 from ..model.recompute import recompute_block
-from .tensor import share_layers
-from .tensor_check import Sharing
+from .tensor import apply_tensor_parallel
+from .tensor_check import TensorParallelConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,33 +45,35 @@ class Blueprint:
     sample: Any
     blocks: tuple[str, ...] | None
     aliases: Mapping[str, str]
-    sharing: Sharing
+    tp_config: TensorParallelConfig
 
-    def share_layers(self, module: nn.Module) -> None:
+    def apply_tp(self, module: nn.Module) -> None:
         """Replace the layers that are shared over ``tp`` by this rank's part of them."""
-        if self.sharing.plan:
+        if self.tp_config.plan:
             tp = self.mesh.axis("tp")
-            share_layers(module, self.sharing.plan, self.aliases, tp, spread_output=self.sharing.spread_output)
+            apply_tensor_parallel(
+                module, self.tp_config.plan, self.aliases, tp, spread_output=self.tp_config.spread_output
+            )
 
     def recompute(self, block: nn.Module, randomness: BlockRandomness) -> None:
         """Let the block be computed again in the backward pass, if the settings say so."""
         if self.settings.recompute:
             recompute_block(block, lambda: partial(self._dropout, _constant(randomness.block())))
 
-    def around(self) -> AbstractContextManager[Any]:
+    def step_context(self) -> AbstractContextManager[Any]:
         """The context of a whole step's passes."""
-        return loss_parallel() if self.sharing.spread_output else nullcontext()
+        return loss_parallel() if self.tp_config.spread_output else nullcontext()
 
     @contextmanager
-    def inside(self, randomness: BlockRandomness) -> Iterator[None]:
+    def forward_context(self, randomness: BlockRandomness) -> Iterator[None]:
         """The context of one forward pass."""
         with autocast(self.settings, self.device), self._dropout(randomness.block):
             yield
 
     def _dropout(self, block: Callable[[], int]) -> AbstractContextManager[Any]:
-        if not self.sharing.dims:
+        if not self.tp_config.dims:
             return nullcontext()
-        return SpreadDropout(self.sharing.dims, self.mesh.rank("tp"), self.mesh.layout.tp, block)
+        return TensorParallelDropout(self.tp_config.dims, self.mesh.rank("tp"), self.mesh.layout.tp, block)
 
 
 def _constant(block: int) -> Callable[[], int]:

@@ -23,28 +23,28 @@ from ...dpsgd.model_state import ModelState
 from ...tasks.torch_task import TorchTask
 from ...training.optimizer import make_optimizer
 from ..mesh import Mesh, make_mesh
-from ..model.blocks import aliases, find_blocks, units_of
+from ..model.blocks import find_blocks, find_tied_aliases, find_units
 from ..model.loss_scale import LossScale
-from ..model.partition import balance
+from ..model.partition import balance_stages
 from ..model.precision import half_dtype
-from ..model.profile_blocks import block_costs, check_loss
-from ..model.proxy import model_inputs
+from ..model.profile_blocks import check_loss, time_blocks
+from ..model.proxy import capture_inputs
 from ..model.randomness import BlockRandomness
-from .all_reduce import Exchange
+from .all_reduce import GradientReducer
 from .blueprint import Blueprint
-from .compression import LowRank, by_low_rank, wire_dtype
-from .fsdp import shard
-from .pipeline import SPLIT_BACKWARD, Pipeline, num_stages, stages_of_rank
+from .compression import PowerSGD, apply_powersgd, reduce_dtype
+from .fsdp import apply_fsdp
+from .pipeline import SPLIT_BACKWARD, Pipeline, assign_stages, num_stages
 from .sharded import Engine, ShardedModel
-from .single_stage import WholeModel
-from .stage import Stage, separate
-from .tensor_check import Sharing, found_sharing
+from .single_stage import SingleStageEngine
+from .stage import Stage, untie_stages
+from .tensor_check import TensorParallelConfig, find_tp_config
 from .tied import TiedWeight, TiedWeights
 
 TiedNames = list[list[tuple[int, str]]]
 
 
-def lay_stages(model: nn.Module, blueprint: Blueprint, costs: Sequence[float] | None) -> Pipeline:
+def build_pipeline(model: nn.Module, blueprint: Blueprint, costs: Sequence[float] | None) -> Pipeline:
     """This rank's stages of the model, and what runs them.
 
     Args:
@@ -67,37 +67,37 @@ def lay_stages(model: nn.Module, blueprint: Blueprint, costs: Sequence[float] | 
     if costs is None:
         found: list[Any] = [None]
         if dist.get_rank() == 0:
-            found = [block_costs(model, blocks, blueprint.task.loss, blueprint.sample)]
+            found = [time_blocks(model, blocks, blueprint.task.loss, blueprint.sample)]
         dist.broadcast_object_list(found, src=0)
         costs = found[0]
-    ranges = balance(costs, num_stages(settings.schedule, mesh.layout.pp))
+    ranges = balance_stages(costs, num_stages(settings.schedule, mesh.layout.pp))
     tied_names = _tied_names(model, blocks, ranges)
     stages = {
-        number: Stage(model, blocks, ranges[number], blueprint.task.loss, blueprint.inside, blueprint.device)
-        for number in stages_of_rank(settings.schedule, mesh.rank("pp"), mesh.layout.pp)
+        number: Stage(model, blocks, ranges[number], blueprint.task.loss, blueprint.forward_context, blueprint.device)
+        for number in assign_stages(settings.schedule, mesh.rank("pp"), mesh.layout.pp)
     }
-    separate(stage.module for stage in stages.values())
+    untie_stages(stage.module for stage in stages.values())
     for stage in stages.values():
-        blueprint.share_layers(stage.module)
+        blueprint.apply_tp(stage.module)
         for block in stage.blocks:
             blueprint.recompute(block, stage.randomness)
         if mesh.layout.shard:
-            shard(stage.module, stage.blocks, mesh, wire_dtype(settings), half_dtype(settings))
+            apply_fsdp(stage.module, stage.blocks, mesh, reduce_dtype(settings), half_dtype(settings))
         else:
             stage.module.to(blueprint.device)
     exchange = None
     if mesh.layout.dp > 1 and not mesh.layout.shard:
         parameters = [p for stage in stages.values() for p in stage.module.parameters() if p.requires_grad]
-        exchange = Exchange(parameters, mesh.dp_group, wire_dtype(settings))
+        exchange = GradientReducer(parameters, mesh.dp_group, reduce_dtype(settings))
     return Pipeline(
         mesh=mesh,
         schedule=settings.schedule,
         stages=stages,
         device=blueprint.device,
         num_averaged=mesh.layout.dp if mesh.layout.shard else 1,
-        exchange=exchange,
+        reducer=exchange,
         tied=_tied(tied_names, stages, blueprint),
-        around=blueprint.around,
+        step_context=blueprint.step_context,
     )
 
 
@@ -115,7 +115,7 @@ def _tied(names: TiedNames, stages: Mapping[int, Stage], blueprint: Blueprint) -
     """This rank's copies of tied weights. All ranks make the groups of all pipelines, in one order."""
     weights = []
     pp, schedule = blueprint.mesh.layout.pp, blueprint.settings.schedule
-    owner = {number: rank for rank in range(pp) for number in stages_of_rank(schedule, rank, pp)}
+    owner = {number: rank for rank in range(pp) for number in assign_stages(schedule, rank, pp)}
     for users in names:
         ranks = sorted({owner[number] for number, _ in users})
         pipelines = blueprint.mesh.devices.mesh.movedim(2, -1).reshape(-1, pp)[:, ranks].tolist()
@@ -133,40 +133,40 @@ def _group(of_pipelines: Sequence[Sequence[int]]) -> dist.ProcessGroup:
     return cast("dist.ProcessGroup", group)
 
 
-def lay_whole(model: nn.Module, blueprint: Blueprint) -> tuple[WholeModel, LowRank | None]:
+def build_single_stage(model: nn.Module, blueprint: Blueprint) -> tuple[SingleStageEngine, PowerSGD | None]:
     """Share the model's layers, shard or replicate it, in place. Returns what runs it, and what PowerSGD remembers."""
     mesh, settings, layout = blueprint.mesh, blueprint.settings, blueprint.mesh.layout
-    blueprint.share_layers(model)
+    blueprint.apply_tp(model)
     if not layout.shard:
         model.to(blueprint.device)
-    units = units_of(model, blueprint.blocks)
+    units = find_units(model, blueprint.blocks)
     randomness = BlockRandomness(units, 0, blueprint.device)
     for unit in units:
         blueprint.recompute(unit, randomness)
     called: nn.Module = model
     exchange, low_rank = None, None
     if layout.shard:
-        shard(model, units, mesh, wire_dtype(settings), half_dtype(settings))
+        apply_fsdp(model, units, mesh, reduce_dtype(settings), half_dtype(settings))
     elif layout.dp > 1 and settings.compression == "powersgd":
-        called, low_rank = by_low_rank(model, mesh.dp_group)
+        called, low_rank = apply_powersgd(model, mesh.dp_group)
     elif layout.dp > 1:
         # Not DDP, which stops where a step's loss does not reach all that its output hangs on.
         parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        exchange = Exchange(parameters, mesh.dp_group, wire_dtype(settings))
-    engine = WholeModel(
+        exchange = GradientReducer(parameters, mesh.dp_group, reduce_dtype(settings))
+    engine = SingleStageEngine(
         module=called,
         loss=blueprint.task.loss,
         randomness=randomness,
-        around=blueprint.around,
-        inside=partial(blueprint.inside, randomness),
+        step_context=blueprint.step_context,
+        forward_context=partial(blueprint.forward_context, randomness),
         num_averaged=1 if exchange is not None else layout.dp,
-        num_same=layout.tp,
-        exchange=exchange,
+        tp_size=layout.tp,
+        reducer=exchange,
     )
     return engine, low_rank
 
 
-def build(
+def parallelize_model(
     task: TorchTask,
     mesh: Mesh,
     settings: ClusterSettings,
@@ -194,20 +194,20 @@ def build(
     _refuse(settings, mesh)
     model = task.fresh()
     state = ModelState(model, parameters=False)
-    blocks = find_blocks(model, task.blocks, model_inputs(task.loss, sample))
+    blocks = find_blocks(model, task.blocks, capture_inputs(task.loss, sample))
     state.restore()  # under DP-SGD the sample must leave no trace in the model
-    sharing = Sharing()
+    sharing = TensorParallelConfig()
     if mesh.layout.tp > 1:
         on_cpu = mesh if mesh.devices.device_type == "cpu" else make_mesh(mesh.layout, "cpu")
-        sharing = found_sharing(task, blocks, sample, on_cpu.axis("tp"))
-    blueprint = Blueprint(task, mesh, settings, device, sample, blocks, aliases(model), sharing)
+        sharing = find_tp_config(task, blocks, sample, on_cpu.axis("tp"))
+    blueprint = Blueprint(task, mesh, settings, device, sample, blocks, find_tied_aliases(model), sharing)
     engine: Engine
     parts: tuple[nn.Module, ...] = (model,)
     tied, low_rank = TiedWeights(), None
     if mesh.layout.pp == 1:
-        engine, low_rank = lay_whole(model, blueprint)
+        engine, low_rank = build_single_stage(model, blueprint)
     else:
-        engine = pipeline = lay_stages(model, blueprint, costs)
+        engine = pipeline = build_pipeline(model, blueprint, costs)
         parts, tied = tuple(stage.module for stage in pipeline.stages.values()), pipeline.tied
     return ShardedModel(
         mesh=mesh,

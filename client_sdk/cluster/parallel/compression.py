@@ -18,16 +18,16 @@ POWERSGD_RANK = 2
 # A norm is divided by with this added: that of a gradient of zero, of a weight that a step did not reach.
 POWERSGD_EPSILON = 1e-30
 # What is added to directions that are remembered, lest those of such a weight stay zero for ever.
-POWERSGD_STIR = 1e-15
+POWERSGD_JITTER = 1e-15
 _HALVES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
-def wire_dtype(settings: ClusterSettings) -> torch.dtype | None:
+def reduce_dtype(settings: ClusterSettings) -> torch.dtype | None:
     """In which dtype gradients are summed between replicas; None: in their own."""
     return _HALVES.get(settings.compression)
 
 
-def by_low_rank(module: nn.Module, group: dist.ProcessGroup) -> tuple[DistributedDataParallel, LowRank]:
+def apply_powersgd(module: nn.Module, group: dist.ProcessGroup) -> tuple[DistributedDataParallel, PowerSGD]:
     """Replicas that exchange gradients of low rank, and what PowerSGD remembers between steps."""
     replica = DistributedDataParallel(
         module,
@@ -38,13 +38,13 @@ def by_low_rank(module: nn.Module, group: dist.ProcessGroup) -> tuple[Distribute
         # It also keeps torch from making its buckets anew after a step, by which PowerSGD remembers.
         find_unused_parameters=True,
     )
-    low_rank = LowRank(group)
+    low_rank = PowerSGD(group)
     # A lambda, since torch compares the hook's annotations, which are texts here.
     replica.register_comm_hook(low_rank.state, lambda state, bucket: _in_turn(state, bucket))
     return replica, low_rank
 
 
-class LowRank:
+class PowerSGD:
     """PowerSGD with error feedback (Vogels et al. 2019). The errors are this rank's own, and its checkpoint's."""
 
     def __init__(self, group: dist.ProcessGroup) -> None:
@@ -64,7 +64,7 @@ class LowRank:
             for error in self.state.error_dict.values():
                 error.mul_(factor)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """A gradient was not finite: begin anew, on all ranks alike, lest no later one is either."""
         for memory in self._memories():
             memory.clear()
@@ -92,7 +92,7 @@ def _in_turn(state: PowerSGDState, bucket: GradBucket) -> torch.futures.Future[T
     if directions is not None:
         same_on_all = torch.Generator().manual_seed(state.iter)
         noise = torch.randn(directions.shape, generator=same_on_all, dtype=directions.dtype)
-        directions.add_(noise.to(directions.device), alpha=POWERSGD_STIR)
+        directions.add_(noise.to(directions.device), alpha=POWERSGD_JITTER)
     exchanged: torch.futures.Future[Tensor] = powerSGD_hook(state, bucket)
     exchanged.wait()
     return exchanged

@@ -16,17 +16,17 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from ...dpsgd.clipper import trainable
-from ...dpsgd.clipping import Bound, Clipped, clipped
-from ...dpsgd.hooks import captured, single
-from ...dpsgd.layer_rules import gradient
-from ...dpsgd.per_sample_gradients import Gradient, Held, Nothing, Rows
+from ...dpsgd.clipper import trainable_parameters
+from ...dpsgd.clipping import ClipBound, ClippedSums, clip_and_sum
+from ...dpsgd.hooks import capture_gradients, upcast_half
+from ...dpsgd.layer_rules import layer_gradient
+from ...dpsgd.per_sample_gradients import DenseGradient, EmbeddingGradient, PerSampleGradient, ZeroGradient
 from ..mesh import Mesh
-from .gradient_norm import local
+from .gradient_norm import to_local
 
 
 @dataclass(frozen=True, slots=True)
-class PartClipper:
+class ShardedClipper:
     """A ``Clipper`` of a model whose layers are shared or whose weights are sharded; all its ranks call it together.
 
     Its sums are this rank's pieces of them: of sharded weights over all replicas, of others over this one's examples.
@@ -35,23 +35,23 @@ class PartClipper:
     model: nn.Module
     mesh: Mesh
 
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: Bound) -> Clipped:
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """As ``Clipper``.
 
         Raises:
             ConfigError: as ``captured``.
         """
-        parameters = trainable(self.model)
-        found = captured(self.model, losses, size, SharedLayers(self.mesh))
+        parameters = trainable_parameters(self.model)
+        found = capture_gradients(self.model, losses, size, TensorParallelView(self.mesh))
         parts = {name: self._part(parameter, found.get(name), size) for name, parameter in parameters.items()}
-        return clipped(parameters, parts, size, bound, self._total)
+        return clip_and_sum(parameters, parts, size, bound, self._total)
 
-    def _part(self, parameter: nn.Parameter, here: Gradient | None, size: int) -> _Part:
-        dim, shape = tensor_dim(parameter), list(parameter.shape)
+    def _part(self, parameter: nn.Parameter, here: PerSampleGradient | None, size: int) -> _Part:
+        dim, shape = tp_shard_dim(parameter), list(parameter.shape)
         if dim is not None:
             shape[dim] = len(_chunk(shape[dim], self.mesh))
         return _Part(
-            here or Nothing(single(local(parameter)).new_zeros(size), tuple(shape)),
+            here or ZeroGradient(upcast_half(to_local(parameter)).new_zeros(size), tuple(shape)),
             is_counted=dim is not None or self.mesh.rank("tp") == 0,
             replicas=self.mesh.dp_group if self.mesh.layout.shard else None,
         )
@@ -63,26 +63,26 @@ class PartClipper:
 
 
 @dataclass(frozen=True, slots=True)
-class SharedLayers:
+class TensorParallelView:
     """A ``View`` of layers that the ranks on ``tp`` share."""
 
     mesh: Mesh
 
     def input(self, given: Tensor) -> Tensor:
-        return local(given)
+        return to_local(given)
 
-    def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> Gradient:
+    def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> PerSampleGradient:
         if isinstance(grad, DTensor) and any(placement.is_partial() for placement in grad.placements):
             grad = grad.redistribute(placements=[Replicate()] * len(grad.placements))
-        found = gradient(module, own, single(input_B), single(local(grad)))
+        found = layer_gradient(module, own, upcast_half(input_B), upcast_half(to_local(grad)))
         parameter = module.get_parameter(own)
-        if tensor_dim(parameter) is None:
+        if tp_shard_dim(parameter) is None:
             if isinstance(grad, DTensor) and any(placement.is_shard() for placement in grad.placements):
-                whole_BP = found.examples().contiguous()
+                whole_BP = found.materialise().contiguous()
                 dist.all_reduce(whole_BP, group=self.mesh.group("tp"))
-                return Held(whole_BP)
-        elif isinstance(found, Rows):
-            return found.within(_chunk(found.num_rows, self.mesh))
+                return DenseGradient(whole_BP)
+        elif isinstance(found, EmbeddingGradient):
+            return found.slice_rows(_chunk(found.num_rows, self.mesh))
         return found
 
 
@@ -96,26 +96,26 @@ class _Part:
         replicas: those over which the parameter is sharded; None if each has it whole.
     """
 
-    here: Gradient
+    here: PerSampleGradient
     is_counted: bool
     replicas: dist.ProcessGroup | None
 
-    def examples(self) -> Tensor:
-        return self.here.examples()
+    def materialise(self) -> Tensor:
+        return self.here.materialise()
 
-    def squared(self) -> Tensor:
-        squared_B = self.here.squared()
+    def squared_norms(self) -> Tensor:
+        squared_B = self.here.squared_norms()
         return squared_B if self.is_counted else torch.zeros_like(squared_B)
 
-    def weighted(self, factors_B: Tensor) -> Tensor:
-        sums = self.here.weighted(factors_B)
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
+        sums = self.here.weighted_sum(factors_B)
         return sums if self.replicas is None else _scattered(sums, self.replicas)
 
-    def only(self, kept_B: Tensor) -> _Part:
-        return replace(self, here=self.here.only(kept_B))
+    def select(self, kept_B: Tensor) -> _Part:
+        return replace(self, here=self.here.select(kept_B))
 
 
-def tensor_dim(parameter: Tensor) -> int | None:
+def tp_shard_dim(parameter: Tensor) -> int | None:
     """Over which dimension the ranks on ``tp`` share a parameter; None if each has all that the others have."""
     if not isinstance(parameter, DTensor):
         return None

@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_map_only
 from ..mesh import Mesh
 
 
-def shard(
+def apply_fsdp(
     module: nn.Module,
     units: Iterable[nn.Module],
     mesh: Mesh,

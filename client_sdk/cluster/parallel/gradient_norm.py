@@ -16,16 +16,16 @@ from ..mesh import Mesh
 def local_gradients(parameters: Iterable[nn.Parameter]) -> list[Tensor]:
     """This rank's pieces of the gradients, which share their memory; those that have one."""
     with torch.no_grad():
-        return [local(parameter.grad) for parameter in parameters if parameter.grad is not None]
+        return [to_local(parameter.grad) for parameter in parameters if parameter.grad is not None]
 
 
-def local(tensor: Tensor) -> Tensor:
+def to_local(tensor: Tensor) -> Tensor:
     """This rank's piece of a tensor, which shares its memory."""
     with torch.no_grad():
         return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
-def settle_gradients(parameters: Iterable[nn.Parameter]) -> None:
+def redistribute_gradients(parameters: Iterable[nn.Parameter]) -> None:
     """Lay each gradient out as its parameter is. Under tensor parallelism torch leaves some as parts yet to be summed.
 
     A collective of the ranks that share the parameters.
@@ -49,7 +49,7 @@ def squared_norm(parameters: Iterable[nn.Parameter], mesh: Mesh, copies: Mapping
     for parameter in parameters:
         if parameter.grad is not None:
             owners = holders // _num_shards(parameter.grad) * copies.get(parameter, 1)
-            pieces[owners].append(local(parameter.grad))
+            pieces[owners].append(to_local(parameter.grad))
     total: Tensor | None = None
     for owners, group in pieces.items():
         part = get_total_norm(group).double().square() / owners

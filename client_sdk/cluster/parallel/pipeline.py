@@ -28,14 +28,14 @@ from torch.distributed.pipelining.schedules import (
 from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError, FoedusError
-from ...cluster_settings import TWO_STAGES_A_RANK, PipelineSchedule
+from ...cluster_settings import MULTI_STAGE_SCHEDULES, PipelineSchedule
 from ..mesh import Mesh
-from ..model.blocks import tensors_of
-from ..model.buffers import kept_buffers
-from ..model.proxy import Inputs, model_inputs
-from .all_reduce import Exchange
-from .sharded import Work
-from .stage import Stage, StageBackward
+from ..model.blocks import flatten_tensors
+from ..model.buffers import preserve_buffers
+from ..model.proxy import ModelInputs, capture_inputs
+from .all_reduce import GradientReducer
+from .sharded import LoadedMicroBatch
+from .stage import HookedPipelineStage, Stage
 from .tied import TiedWeights
 
 
@@ -47,7 +47,7 @@ class _Absent:
     dtype: torch.dtype
 
 
-def same_on_all(words: str, group: dist.ProcessGroup, device: torch.device) -> bool:
+def is_same_on_all_ranks(words: str, group: dist.ProcessGroup, device: torch.device) -> bool:
     """Whether every rank of the group says the same; the same answer on all of them."""
     number = int.from_bytes(hashlib.sha256(words.encode()).digest()[:7])
     extremes = torch.tensor([number, -number], device=device)
@@ -55,7 +55,7 @@ def same_on_all(words: str, group: dist.ProcessGroup, device: torch.device) -> b
     return bool(extremes.sum() == 0)
 
 
-def tell(value: Any, source: int, group: dist.ProcessGroup, device: torch.device) -> Any:
+def broadcast_tree(value: Any, source: int, group: dist.ProcessGroup, device: torch.device) -> Any:
     """What ``value`` is on rank ``source`` of the group, on every rank of it; tensors arrive on ``device``."""
     rank = dist.get_global_rank(group, source)
 
@@ -76,7 +76,7 @@ def tell(value: Any, source: int, group: dist.ProcessGroup, device: torch.device
 
 
 # Schedules ready for use, and shapes of what crosses borders, of the many that uneven examples can ask for.
-KEPT_SCHEDULES, KEPT_BORDERS = 8, 256
+MAX_CACHED_SCHEDULES, MAX_CACHED_BOUNDARIES = 8, 256
 SPLIT_BACKWARD = frozenset({"interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v"})
 V_SHAPED = frozenset({"zbv-zero-bubble", "dualpipe-v"})
 _SCHEDULES: dict[PipelineSchedule, type[PipelineScheduleSingle] | type[PipelineScheduleMulti]] = {
@@ -90,22 +90,22 @@ _SCHEDULES: dict[PipelineSchedule, type[PipelineScheduleSingle] | type[PipelineS
 
 # Of the model's inputs for one micro-batch.
 Shapes: TypeAlias = tuple[tuple[tuple[int, ...], torch.dtype], ...]
-Key: TypeAlias = tuple[PipelineSchedule, int, Shapes]
+ScheduleKey: TypeAlias = tuple[PipelineSchedule, int, Shapes]
 
 
-def stages_of_rank(schedule: PipelineSchedule, rank: int, num_ranks: int) -> tuple[int, ...]:
+def assign_stages(schedule: PipelineSchedule, rank: int, num_ranks: int) -> tuple[int, ...]:
     """Which stages a rank of the pipeline has: one, or two in turn, or two so that the path is a V."""
-    if schedule not in TWO_STAGES_A_RANK:
+    if schedule not in MULTI_STAGE_SCHEDULES:
         return (rank,)
     return (rank, 2 * num_ranks - 1 - rank if schedule in V_SHAPED else rank + num_ranks)
 
 
 def num_stages(schedule: PipelineSchedule, num_ranks: int) -> int:
     """Of the whole model."""
-    return num_ranks * (2 if schedule in TWO_STAGES_A_RANK else 1)
+    return num_ranks * (2 if schedule in MULTI_STAGE_SCHEDULES else 1)
 
 
-def passes(count: int, schedule: PipelineSchedule, num_ranks: int) -> tuple[tuple[PipelineSchedule, int], ...]:
+def plan_passes(count: int, schedule: PipelineSchedule, num_ranks: int) -> tuple[tuple[PipelineSchedule, int], ...]:
     """How ``count`` micro-batches of one size go through a schedule: in one pass, or two where it takes no such number.
 
     1F1B wants as many micro-batches as stages, DualPipeV too, the interleaved ones a multiple of the number of ranks;
@@ -140,53 +140,53 @@ class Pipeline:
     stages: dict[int, Stage]
     device: torch.device
     num_averaged: int
-    exchange: Exchange | None
+    reducer: GradientReducer | None
     tied: TiedWeights
-    around: Callable[[], AbstractContextManager[Any]]
+    step_context: Callable[[], AbstractContextManager[Any]]
     _borders: dict[Shapes, list[tuple[Tensor, ...]]] = field(default_factory=dict)
-    _ready: dict[Key, PipelineScheduleSingle | PipelineScheduleMulti] = field(default_factory=dict)
+    _ready: dict[ScheduleKey, PipelineScheduleSingle | PipelineScheduleMulti] = field(default_factory=dict)
 
     @property
     def num_stages(self) -> int:
         """Of the whole model."""
         return num_stages(self.schedule, self.mesh.layout.pp)
 
-    def run(self, works: Iterable[Work], scale: float, once_per_step: bool) -> Tensor:  # noqa: ARG002
+    def run(self, works: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:  # noqa: ARG002
         """As ``Engine.run``; gradients are always exchanged once."""
         total = torch.zeros((), dtype=torch.float64, device=self.device)
-        turns: list[tuple[PipelineSchedule, Shapes, list[Work]]] = []
+        turns: list[tuple[PipelineSchedule, Shapes, list[LoadedMicroBatch]]] = []
         for shapes, waiting in self._by_shapes(works).items():
-            for schedule, count in passes(len(waiting), self.schedule, self.mesh.layout.pp):
+            for schedule, count in plan_passes(len(waiting), self.schedule, self.mesh.layout.pp):
                 turns.append((schedule, shapes, waiting[:count]))
                 del waiting[:count]
         for number, turn in enumerate(turns):
             for stage in self.stages.values():
                 stage.in_last_pass = number == len(turns) - 1
-            with self.around():
+            with self.step_context():
                 total += self._pass(*turn, scale)
-        if self.exchange is not None:
-            self.exchange.finish()
-        self.tied.exchange()
+        if self.reducer is not None:
+            self.reducer.finish()
+        self.tied.reduce_gradients()
         return total / scale
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """As ``Engine.forward``: stage after stage, each telling all others what it gives."""
-        return self._through(Inputs(args, kwargs))[-1]
+        return self._through(ModelInputs(args, kwargs))[-1]
 
-    def _by_shapes(self, works: Iterable[Work]) -> dict[Shapes, list[Work]]:
+    def _by_shapes(self, works: Iterable[LoadedMicroBatch]) -> dict[Shapes, list[LoadedMicroBatch]]:
         """The micro-batches that go through a schedule together, since what crosses borders has one shape in it.
 
         Raises:
             ConfigError: on every rank: replicas that have to gather weights together have other shapes each.
         """
-        groups: dict[Shapes, list[Work]] = {}
+        groups: dict[Shapes, list[LoadedMicroBatch]] = {}
         for work in works:
             inputs = self._inputs(work)
-            shapes = tuple((tuple(t.shape), t.dtype) for t in tensors_of((inputs.args, dict(inputs.kwargs))))
+            shapes = tuple((tuple(t.shape), t.dtype) for t in flatten_tensors((inputs.args, dict(inputs.kwargs))))
             groups.setdefault(shapes, []).append(work)
         if self.mesh.layout.shard:
             words = repr([(shapes, len(group)) for shapes, group in groups.items()])
-            if not same_on_all(words, self.mesh.dp_group, self.device):
+            if not is_same_on_all_ranks(words, self.mesh.dp_group, self.device):
                 raise ConfigError(
                     "sharded pipelines go through micro-batches of the same shapes in each step, these differ between "
                     f"replicas: here {words[:200]}",
@@ -194,9 +194,11 @@ class Pipeline:
                 )
         return groups
 
-    def _pass(self, schedule: PipelineSchedule, shapes: Shapes, works: Sequence[Work], scale: float) -> Tensor:
+    def _pass(
+        self, schedule: PipelineSchedule, shapes: Shapes, works: Sequence[LoadedMicroBatch], scale: float
+    ) -> Tensor:
         for stage in self.stages.values():
-            stage.works, stage.scale = works, scale * self.num_averaged
+            stage.batches, stage.scale = works, scale * self.num_averaged
         key = (schedule, len(works), shapes)
         # A schedule's first step drops the gradients of sharded stages, those of the pass before too.
         earlier = self._taken_gradients() if self.mesh.layout.shard and key not in self._ready else {}
@@ -213,7 +215,7 @@ class Pipeline:
         for parameter, gradient in earlier.items():
             parameter.grad = gradient if parameter.grad is None else parameter.grad + gradient
         for stage in self.stages.values():
-            stage.works = ()
+            stage.batches = ()
         if not last:
             return torch.zeros((), dtype=torch.float64, device=self.device)
         # Each rank of a tp group has the same loss.
@@ -227,28 +229,28 @@ class Pipeline:
                 taken[parameter], parameter.grad = parameter.grad, None
         return taken
 
-    def _runner(self, key: Key, work: Work) -> PipelineScheduleSingle | PipelineScheduleMulti:
+    def _runner(self, key: ScheduleKey, work: LoadedMicroBatch) -> PipelineScheduleSingle | PipelineScheduleMulti:
         """torch's schedule for so many micro-batches of these shapes; the same on every rank of the pipeline.
 
         It has buffers for all that crosses borders, so only those used last are kept.
         """
         schedule, count, shapes = key
         if shapes not in self._borders:
-            _make_room(self._borders, KEPT_BORDERS)
+            _make_room(self._borders, MAX_CACHED_BOUNDARIES)
             self._borders[shapes] = self._measured(self._inputs(work))
         runner = self._ready.pop(key, None)
         if runner is None:
-            _make_room(self._ready, KEPT_SCHEDULES)
+            _make_room(self._ready, MAX_CACHED_SCHEDULES)
             runner = self._scheduled(schedule, count, self._borders[shapes])
         self._ready[key] = runner
         return runner
 
-    def _inputs(self, work: Work) -> Inputs:
-        return model_inputs(next(iter(self.stages.values())).loss, work.batch)
+    def _inputs(self, work: LoadedMicroBatch) -> ModelInputs:
+        return capture_inputs(next(iter(self.stages.values())).loss, work.batch)
 
-    def _measured(self, inputs: Inputs) -> list[tuple[Tensor, ...]]:
+    def _measured(self, inputs: ModelInputs) -> list[tuple[Tensor, ...]]:
         """What crosses each border between stages, as tensors without values."""
-        with torch.no_grad(), kept_buffers(*(stage.module for stage in self.stages.values())):
+        with torch.no_grad(), preserve_buffers(*(stage.module for stage in self.stages.values())):
             crossing = self._through(inputs)
         return [tuple(_empty(value) for value in (out if isinstance(out, tuple) else (out,))) for out in crossing]
 
@@ -257,7 +259,7 @@ class Pipeline:
     ) -> PipelineScheduleSingle | PipelineScheduleMulti:
         ends = (torch.empty((), device="meta", requires_grad=True),)
         stages = [
-            StageBackward(
+            HookedPipelineStage(
                 stage.module,
                 number,
                 self.num_stages,
@@ -281,24 +283,24 @@ class Pipeline:
     def _last_backward(self, stage: Stage) -> Iterator[None]:
         """Around the last backward pass of a schedule's through a stage: its gradients go out while others work."""
         parameters = [parameter for parameter in stage.module.parameters() if parameter.requires_grad]
-        exchange = self.exchange if stage.in_last_pass else None
+        exchange = self.reducer if stage.in_last_pass else None
         if exchange is not None:
             exchange.arm(parameters)
         yield
         if exchange is not None:
             # Weights in the order of the buckets; some got no gradient, others none that autograd has told of.
-            exchange.settle(reversed(parameters))
+            exchange.mark_ready(reversed(parameters))
 
-    def _through(self, inputs: Inputs) -> list[Any]:
+    def _through(self, inputs: ModelInputs) -> list[Any]:
         """What each stage gives, on every rank."""
         outputs: list[Any] = []
         pp = self.mesh.layout.pp
         for number in range(self.num_stages):
-            rank = next(rank for rank in range(pp) if number in stages_of_rank(self.schedule, rank, pp))
+            rank = next(rank for rank in range(pp) if number in assign_stages(self.schedule, rank, pp))
             here = self.stages.get(number)
             output = None if here is None else here.module(*inputs.args, **inputs.kwargs)
-            outputs.append(tell(output, rank, self.mesh.group("pp"), self.device))
-            inputs = Inputs(outputs[-1] if isinstance(outputs[-1], tuple) else (outputs[-1],), {})
+            outputs.append(broadcast_tree(output, rank, self.mesh.group("pp"), self.device))
+            inputs = ModelInputs(outputs[-1] if isinstance(outputs[-1], tuple) else (outputs[-1],), {})
         return outputs
 
 

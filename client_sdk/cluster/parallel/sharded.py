@@ -13,12 +13,12 @@ from torch.optim import Optimizer
 from ..mesh import Mesh
 from ..model.loss_scale import LossScale
 from ..model.micro_batches import MicroBatch
-from .compression import LowRank
+from .compression import PowerSGD
 from .tied import TiedWeights
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class LoadedMicroBatch:
     """One micro-batch to go through the model: its examples as a batch, and the seed of what is random in it."""
 
     batch: Any
@@ -29,7 +29,7 @@ class Work:
 class Engine(Protocol):
     """Carries out the forward and backward passes of a step on this rank, together with the other ranks."""
 
-    def run(self, works: Iterable[Work], scale: float, once_per_step: bool) -> Tensor:
+    def run(self, works: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
         """Leave in every ``grad`` the gradient of ``scale`` times the step's mean loss.
 
         Args:
@@ -73,4 +73,4 @@ class ShardedModel:
     engine: Engine
     tied: TiedWeights
     loss_scale: LossScale | None
-    low_rank: LowRank | None
+    low_rank: PowerSGD | None

@@ -13,15 +13,15 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 
 from ...training.trainer import Loss
-from ..model.buffers import kept_buffers
-from ..model.proxy import scalar
+from ..model.buffers import preserve_buffers
+from ..model.proxy import to_scalar_loss
 from ..model.randomness import BlockRandomness
-from .all_reduce import Exchange
-from .sharded import Work
+from .all_reduce import GradientReducer
+from .sharded import LoadedMicroBatch
 
 
 @dataclass(frozen=True, slots=True)
-class WholeModel:
+class SingleStageEngine:
     """An ``Engine``: one micro-batch after the other, forward and backward.
 
     Attributes:
@@ -38,42 +38,42 @@ class WholeModel:
     module: nn.Module
     loss: Loss
     randomness: BlockRandomness
-    around: Callable[[], AbstractContextManager[Any]]
-    inside: Callable[[], AbstractContextManager[Any]]
+    step_context: Callable[[], AbstractContextManager[Any]]
+    forward_context: Callable[[], AbstractContextManager[Any]]
     num_averaged: int
-    num_same: int
-    exchange: Exchange | None
+    tp_size: int
+    reducer: GradientReducer | None
 
-    def run(self, works: Iterable[Work], scale: float, once_per_step: bool) -> Tensor:
+    def run(self, works: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
         """As ``Engine.run``."""
         total = torch.zeros((), dtype=torch.float64)
         waiting = iter(works)
-        work: Work | None = next(waiting)
-        with self.around():
+        work: LoadedMicroBatch | None = next(waiting)
+        with self.step_context():
             while work is not None:
                 following = next(waiting, None)
                 part = self._pass(work, scale, following is None, once_per_step)
                 total = total.to(part.device) + part
                 work = following
-        if self.exchange is not None:
-            self.exchange.finish()
-        return total / self.num_same
+        if self.reducer is not None:
+            self.reducer.finish()
+        return total / self.tp_size
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """As ``Engine.forward``."""
         self.randomness.begin(None)
-        with self.inside():
+        with self.forward_context():
             return self.module(*args, **kwargs)
 
-    def _pass(self, work: Work, scale: float, is_last: bool, once_per_step: bool) -> Tensor:
+    def _pass(self, work: LoadedMicroBatch, scale: float, is_last: bool, once_per_step: bool) -> Tensor:
         weight = work.micro_batch.weight
-        if is_last and self.exchange is not None:
-            self.exchange.arm()
+        if is_last and self.reducer is not None:
+            self.reducer.arm()
         self.randomness.begin(work.seed)
-        keep = nullcontext() if weight else kept_buffers(self.module)
+        keep = nullcontext() if weight else preserve_buffers(self.module)
         with self._synchronized(is_last, once_per_step), keep:
-            with self.inside():
-                value = scalar(self.loss(self.module, work.batch))
+            with self.forward_context():
+                value = to_scalar_loss(self.loss(self.module, work.batch))
             (value * (weight * scale * self.num_averaged)).backward()  # type: ignore[no-untyped-call]
         return value.detach().double() * weight
 

@@ -17,13 +17,13 @@ from torch.utils._pytree import tree_map_only
 
 from ...training.trainer import Loss
 from ..model.blocks import compose
-from ..model.buffers import kept_buffers
-from ..model.proxy import Inputs, loss_of_output, model_inputs, scalar
+from ..model.buffers import preserve_buffers
+from ..model.proxy import ModelInputs, capture_inputs, loss_from_output, to_scalar_loss
 from ..model.randomness import BlockRandomness
-from .sharded import Work
+from .sharded import LoadedMicroBatch
 
 
-class Held(nn.Module):
+class StageModule(nn.Module):
     """What a stage holds of the model, under the model's own names; it has no other attribute that could bear one."""
 
     def __init__(self, run: Callable[..., Any]) -> None:
@@ -59,7 +59,7 @@ class Stage:
         inside: Callable[[BlockRandomness], AbstractContextManager[Any]],
         device: torch.device,
     ) -> None:
-        self.module = Held(self.run)
+        self.module = StageModule(self.run)
         for name in (names[place] for place in mine):
             _register(self.module, name, model.get_submodule(name))
         self.is_first, self.is_last = mine.start == 0, mine.stop == len(names)
@@ -67,7 +67,7 @@ class Stage:
             _adopt(self.module, model, names)
         self.blocks = tuple(self.module.get_submodule(names[place]) for place in mine)
         self.randomness = BlockRandomness(self.blocks, mine.start, device)
-        self.works: Sequence[Work] = ()
+        self.batches: Sequence[LoadedMicroBatch] = ()
         self.scale = 1.0
         self.in_last_pass = False
         self.loss, self._inside = loss, inside
@@ -80,20 +80,20 @@ class Stage:
         if micro_batch is None:
             self.randomness.begin(None)
             with self._inside(self.randomness):
-                output = compose(self.blocks, Inputs(received, named))
+                output = compose(self.blocks, ModelInputs(received, named))
             return tree_map_only(DTensor, lambda tensor: tensor.full_tensor(), output)
-        work = self.works[int(micro_batch)]
+        work = self.batches[int(micro_batch)]
         weight = work.micro_batch.weight
         self.randomness.begin(work.seed)
-        inputs = model_inputs(self.loss, work.batch) if self.is_first else Inputs(received, {})
-        with nullcontext() if weight else kept_buffers(self.module), self._inside(self.randomness):
+        inputs = capture_inputs(self.loss, work.batch) if self.is_first else ModelInputs(received, {})
+        with nullcontext() if weight else preserve_buffers(self.module), self._inside(self.randomness):
             output = compose(self.blocks, inputs)
             if self.is_last:
-                output = scalar(loss_of_output(self.loss, output, work.batch)) * (weight * self.scale)
+                output = to_scalar_loss(loss_from_output(self.loss, output, work.batch)) * (weight * self.scale)
             return tree_map_only(Tensor, lambda tensor: _leaving(tensor, received), output)
 
 
-def separate(stages: Iterable[nn.Module]) -> None:
+def untie_stages(stages: Iterable[nn.Module]) -> None:
     """Give each stage of this rank its own copy of a weight that an earlier one has too."""
     taken: set[nn.Parameter] = set()
     for stage in stages:
@@ -162,7 +162,7 @@ def _owner(stage: nn.Module, name: str) -> nn.Module:
     return stage.get_submodule(name)
 
 
-class StageBackward(PipelineStage):
+class HookedPipelineStage(PipelineStage):
     """A stage in one of torch's schedules.
 
     Args:

@@ -19,13 +19,13 @@ from torch.distributed.tensor.parallel import (
 
 from ....errors import ConfigError
 from ...tasks.torch_task import TensorStyle
-from .tensor_plan import Plan, layer_of
+from .tensor_plan import TensorPlan, unwrap_adapter
 
 SEQUENCE_DIM = 1
 
 
-def share_layers(
-    module: nn.Module, plan: Plan, aliases: Mapping[str, str], mesh: DeviceMesh, *, spread_output: bool
+def apply_tensor_parallel(
+    module: nn.Module, plan: TensorPlan, aliases: Mapping[str, str], mesh: DeviceMesh, *, spread_output: bool
 ) -> None:
     """Replace the layers that the plan names, where the module has them, by this rank's part of them.
 
@@ -61,7 +61,7 @@ def _styles(
 ) -> dict[str, ParallelStyle]:
     """The torch style of each layer that one entry of the plan stands for."""
     outside = Shard(SEQUENCE_DIM) if by_sequence else Replicate()
-    layer = layer_of(module)
+    layer = unwrap_adapter(module)
     if style == "sequence":
         if "Norm" in type(module).__name__:
             return {name: SequenceParallel(sequence_dim=SEQUENCE_DIM, use_local_output=True)}

@@ -19,19 +19,19 @@ from torch.distributed.tensor.parallel import loss_parallel
 
 from ....errors import ConfigError
 from ...tasks.torch_task import TensorStyle, TorchTask
-from ...training.trainer import mode
-from ..model.blocks import aliases, tolerance, units_of
-from ..model.parallel_dropout import Place, SpreadDropout
+from ...training.trainer import module_mode
+from ..model.blocks import find_tied_aliases, find_units, tolerance
+from ..model.parallel_dropout import DropoutKey, TensorParallelDropout
 from ..model.randomness import BlockRandomness, seed_process
-from .tensor import share_layers
-from .tensor_plan import declared_plan, usual_plans
+from .tensor import apply_tensor_parallel
+from .tensor_plan import infer_tp_plans, resolve_tp_plan
 
 TRIAL_SEED = 1
 CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True, slots=True)
-class Sharing:
+class TensorParallelConfig:
     """How the ranks of a group share layers.
 
     Attributes:
@@ -42,7 +42,7 @@ class Sharing:
 
     plan: Mapping[str, TensorStyle] = field(default_factory=dict)
     spread_output: bool = False
-    dims: dict[Place, int] = field(default_factory=dict)
+    dims: dict[DropoutKey, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,9 @@ class _Trial:
     gradients: Mapping[str, Tensor | None]
 
 
-def found_sharing(task: TorchTask, blocks: tuple[str, ...] | None, sample: Any, mesh: DeviceMesh) -> Sharing:
+def find_tp_config(
+    task: TorchTask, blocks: tuple[str, ...] | None, sample: Any, mesh: DeviceMesh
+) -> TensorParallelConfig:
     """The task's plan, or the first of the usual ones, that gives the whole model's loss and gradients on ``sample``.
 
     The model is tried on the CPU; ``mesh`` is the group there. Every rank of the group calls it.
@@ -59,10 +61,10 @@ def found_sharing(task: TorchTask, blocks: tuple[str, ...] | None, sample: Any, 
     Raises:
         ConfigError: none does; with what went wrong.
     """
-    shapes: dict[Place, tuple[int, ...]] = {}
+    shapes: dict[DropoutKey, tuple[int, ...]] = {}
     model = task.fresh()
-    randomness = BlockRandomness(units_of(model, blocks), 0, CPU)
-    expected = _tried(task, model, sample, randomness, SpreadDropout({}, 0, 1, randomness.block, seen=shapes))
+    randomness = BlockRandomness(find_units(model, blocks), 0, CPU)
+    expected = _tried(task, model, sample, randomness, TensorParallelDropout({}, 0, 1, randomness.block, seen=shapes))
     reason = "its layers have no usual names"
     for sharing in _candidates(task, model, mesh.size()):
         reason = _fault(task, blocks, sample, mesh, sharing, expected, shapes)
@@ -75,14 +77,18 @@ def found_sharing(task: TorchTask, blocks: tuple[str, ...] | None, sample: Any, 
     )
 
 
-def _candidates(task: TorchTask, model: nn.Module, tp: int) -> Iterator[Sharing]:
-    plans = usual_plans(model, tp) if task.tensor_parallel is None else [declared_plan(model, task.tensor_parallel, tp)]
+def _candidates(task: TorchTask, model: nn.Module, tp: int) -> Iterator[TensorParallelConfig]:
+    plans = (
+        infer_tp_plans(model, tp)
+        if task.tensor_parallel is None
+        else [resolve_tp_plan(model, task.tensor_parallel, tp)]
+    )
     for plan in plans:
         has_head = any(
             style == "vocabulary" and isinstance(model.get_submodule(name), nn.Linear) for name, style in plan.items()
         )
         for spread_output in (True, False) if has_head else (False,):
-            yield Sharing(plan, spread_output)
+            yield TensorParallelConfig(plan, spread_output)
 
 
 def _fault(
@@ -90,18 +96,18 @@ def _fault(
     blocks: tuple[str, ...] | None,
     sample: Any,
     mesh: DeviceMesh,
-    sharing: Sharing,
+    sharing: TensorParallelConfig,
     expected: _Trial,
-    shapes: Mapping[Place, tuple[int, ...]],
+    shapes: Mapping[DropoutKey, tuple[int, ...]],
 ) -> str:
     """Why a way to share gives something else, the same on every rank; "" if it does not."""
     reason = ""
     try:
         model = task.fresh()
-        share_layers(model, sharing.plan, aliases(model), mesh, spread_output=sharing.spread_output)
-        randomness = BlockRandomness(units_of(model, blocks), 0, CPU)
+        apply_tensor_parallel(model, sharing.plan, find_tied_aliases(model), mesh, spread_output=sharing.spread_output)
+        randomness = BlockRandomness(find_units(model, blocks), 0, CPU)
         rank = mesh.get_local_rank()
-        dropout = SpreadDropout(sharing.dims, rank, mesh.size(), randomness.block, whole=shapes)
+        dropout = TensorParallelDropout(sharing.dims, rank, mesh.size(), randomness.block, whole=shapes)
         with loss_parallel() if sharing.spread_output else nullcontext():
             got = _tried(task, model, sample, randomness, dropout)
         reason = _difference(got, expected)
@@ -113,11 +119,11 @@ def _fault(
 
 
 def _tried(
-    task: TorchTask, model: nn.Module, sample: Any, randomness: BlockRandomness, dropout: SpreadDropout
+    task: TorchTask, model: nn.Module, sample: Any, randomness: BlockRandomness, dropout: TensorParallelDropout
 ) -> _Trial:
     seed_process(TRIAL_SEED, CPU)
     randomness.begin(TRIAL_SEED)
-    with mode(model, training=True):
+    with module_mode(model, training=True):
         with dropout:
             loss = task.loss(model, sample)
         loss.sum().backward()  # type: ignore[no-untyped-call]
@@ -146,20 +152,20 @@ def _whole(tensor: Tensor) -> Tensor:
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
-SUMMED = frozenset({"rowwise", "vocabulary"})  # what ends with a sum over the ranks
+REDUCING_STYLES = frozenset({"rowwise", "vocabulary"})  # what ends with a sum over the ranks
 
 
 @dataclass(frozen=True, slots=True)
-class Divisible:
+class BlockSharding:
     """What is divided of one block: which share of its weights, with how many sums in a forward pass."""
 
     share: float = 0.0
     exchanges: int = 0
 
 
-def divisible(
+def probe_tp_degrees(
     task: TorchTask, names: Sequence[str] | None, sample: Any, per_machine: int
-) -> tuple[tuple[int, ...], tuple[Divisible, ...]]:
+) -> tuple[tuple[int, ...], tuple[BlockSharding, ...]]:
     """The degrees of tensor parallelism inside a machine that give what one process gives, and what they divide.
 
     Every rank calls it; all try the same degrees.
@@ -176,7 +182,7 @@ def divisible(
     for tp in (degree for degree in range(2, per_machine + 1) if per_machine % degree == 0):
         groups = init_device_mesh("cpu", (dist.get_world_size() // tp, tp), mesh_dim_names=("groups", "tp"))
         try:
-            found = found_sharing(task, blocks, sample, groups["tp"])
+            found = find_tp_config(task, blocks, sample, groups["tp"])
         except ConfigError:
             continue
         degrees.append(tp)
@@ -185,13 +191,13 @@ def divisible(
     return tuple(degrees), tuple(_of_block(model, name, plan) for name in names or ("",))
 
 
-def _of_block(model: nn.Module, block: str, plan: dict[str, TensorStyle]) -> Divisible:
+def _of_block(model: nn.Module, block: str, plan: dict[str, TensorStyle]) -> BlockSharding:
     inside = {name: style for name, style in plan.items() if not block or name == block or name.startswith(f"{block}.")}
     total = sum(parameter.numel() for parameter in model.get_submodule(block).parameters())
     divided = {p: p.numel() for name, s in inside.items() if s != "sequence" for p in _parameters(model, name)}
-    return Divisible(
+    return BlockSharding(
         share=sum(divided.values()) / total if total else 0.0,
-        exchanges=sum(style in SUMMED for style in inside.values()),
+        exchanges=sum(style in REDUCING_STYLES for style in inside.values()),
     )
 
 

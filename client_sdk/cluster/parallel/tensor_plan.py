@@ -16,7 +16,7 @@ from torch import nn
 from ....errors import ConfigError
 from ...tasks.torch_task import TensorStyle
 
-Plan = Mapping[str, TensorStyle]
+TensorPlan = Mapping[str, TensorStyle]
 
 # (into the spread part, out of it): modules of one parent, all of the first and one of the second
 _ATTENTION = (
@@ -43,7 +43,7 @@ _COLWISE: TensorStyle = "colwise"
 _HEADS = frozenset({"head", "lm_head", "output", "unembed"})
 
 
-def declared_plan(model: nn.Module, patterns: Mapping[str, TensorStyle], tp: int) -> dict[str, TensorStyle]:
+def resolve_tp_plan(model: nn.Module, patterns: Mapping[str, TensorStyle], tp: int) -> dict[str, TensorStyle]:
     """The style of each module whose name matches a pattern.
 
     Raises:
@@ -64,7 +64,7 @@ def declared_plan(model: nn.Module, patterns: Mapping[str, TensorStyle], tp: int
     return plan
 
 
-def usual_plans(model: nn.Module, tp: int) -> Iterator[dict[str, TensorStyle]]:
+def infer_tp_plans(model: nn.Module, tp: int) -> Iterator[dict[str, TensorStyle]]:
     """Plans by the usual names, the most that is shared first; the next ones leave attention whole."""
     vocabulary = _vocabulary(model, tp)
     feed_forward = _pairs(model, _FEED_FORWARD, tp)
@@ -75,7 +75,7 @@ def usual_plans(model: nn.Module, tp: int) -> Iterator[dict[str, TensorStyle]]:
         yield {**vocabulary, **feed_forward}
 
 
-def layer_of(module: nn.Module) -> nn.Module:
+def unwrap_adapter(module: nn.Module) -> nn.Module:
     """The layer that an adapter wraps, as peft names it; else the module itself."""
     base = getattr(module, "base_layer", None)
     return base if isinstance(base, nn.Module) else module
@@ -121,7 +121,7 @@ def _divides_heads(parent: nn.Module, tp: int) -> bool:
 
 def _fault(module: nn.Module, style: TensorStyle, tp: int) -> str | None:
     """Why a module cannot have a style, or None."""
-    layer = layer_of(module)
+    layer = unwrap_adapter(module)
     if style == "sequence":
         return None
     if style == "vocabulary":

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .gradient_norm import local, settle_gradients
+from .gradient_norm import redistribute_gradients, to_local
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class TiedWeight:
         owner: the global rank that has the first copy.
     """
 
-    mine: tuple[nn.Parameter, ...]
+    local_copies: tuple[nn.Parameter, ...]
     num_copies: int
     group: dist.ProcessGroup | None
     owner: int
@@ -41,27 +41,27 @@ class TiedWeights:
     @property
     def copies(self) -> Mapping[nn.Parameter, int]:
         """In how many stages each of this rank's tied parameters is."""
-        return {parameter: weight.num_copies for weight in self.weights for parameter in weight.mine}
+        return {parameter: weight.num_copies for weight in self.weights for parameter in weight.local_copies}
 
     @torch.no_grad()
-    def share(self) -> None:
+    def broadcast(self) -> None:
         """Set every copy to the first one, which is what the federation knows."""
         for weight in self.weights:
-            first = local(weight.mine[0])
+            first = to_local(weight.local_copies[0])
             if weight.group is not None:
                 dist.broadcast(first, src=weight.owner, group=weight.group)
-            for copy in weight.mine[1:]:
-                local(copy).copy_(first)
+            for copy in weight.local_copies[1:]:
+                to_local(copy).copy_(first)
 
     @torch.no_grad()
-    def exchange(self) -> None:
+    def reduce_gradients(self) -> None:
         """Give every copy the sum of the gradients of all."""
         for weight in self.weights:
-            for copy in weight.mine:
+            for copy in weight.local_copies:
                 if copy.grad is None:
                     copy.grad = torch.zeros_like(copy)
-            settle_gradients(weight.mine)
-            first, *others = (local(copy.grad) for copy in weight.mine if copy.grad is not None)
+            redistribute_gradients(weight.local_copies)
+            first, *others = (to_local(copy.grad) for copy in weight.local_copies if copy.grad is not None)
             for gradient in others:
                 first.add_(gradient)
             if weight.group is not None:

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
 
-from ..model.partition import balance
+from ..model.partition import balance_stages
 from .hardware import Hardware
-from .model import Block, Model, Numbers
+from .model import Block, CostModel, ParameterBytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +63,7 @@ class Estimate:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class PipelinePart:
     """What one pipeline rank has, and every other rank that has the same.
 
     Attributes:
@@ -80,15 +80,15 @@ class Part:
     deepest: float
 
 
-def parts(blocks: Sequence[Block], pp: int, virtual: int) -> tuple[Part, ...]:
+def split_pipeline(blocks: Sequence[Block], pp: int, virtual: int) -> tuple[PipelinePart, ...]:
     """The blocks of each pipeline rank, balanced by their time; rank r of p has stages r, r + p, and so on."""
-    stages = balance([block.seconds for block in blocks], pp * virtual)
-    found: dict[tuple[Block, float, float], Part] = {}
+    stages = balance_stages([block.seconds for block in blocks], pp * virtual)
+    found: dict[tuple[Block, float, float], PipelinePart] = {}
     for rank in range(pp):
         own = [blocks[i] for stage in stages[rank::pp] for i in stage]
         key = (_sum(own), max(b.parameters for b in own), max(b.kept_bytes for b in own))
         place, count = (found[key].place, found[key].count) if key in found else (rank, 0)
-        found[key] = Part(place, count + 1, *key)
+        found[key] = PipelinePart(place, count + 1, *key)
     return tuple(found.values())
 
 
@@ -113,15 +113,24 @@ def _sum(blocks: Sequence[Block]) -> Block:
     )
 
 
-def estimate(model: Model, hardware: Hardware, batch: int, numbers: Numbers, candidate: Candidate) -> Estimate:
+def estimate(
+    model: CostModel, hardware: Hardware, batch: int, numbers: ParameterBytes, candidate: Candidate
+) -> Estimate:
     """A step of ``batch`` examples of ``model`` under ``candidate``; see ``estimate_parts``."""
     blocks = model.blocks(candidate.tp)
     hop = max(block.output_bytes for block in blocks)
-    return estimate_parts(parts(blocks, candidate.pp, candidate.virtual), hop, hardware, batch, numbers, candidate)
+    return estimate_parts(
+        split_pipeline(blocks, candidate.pp, candidate.virtual), hop, hardware, batch, numbers, candidate
+    )
 
 
 def estimate_parts(
-    pipeline: Sequence[Part], hop_bytes: float, hardware: Hardware, batch: int, numbers: Numbers, candidate: Candidate
+    pipeline: Sequence[PipelinePart],
+    hop_bytes: float,
+    hardware: Hardware,
+    batch: int,
+    numbers: ParameterBytes,
+    candidate: Candidate,
 ) -> Estimate:
     """A step of ``batch`` examples, of which one hands at most ``hop_bytes`` from stage to stage.
 
@@ -169,7 +178,9 @@ class _Rank:
         return self.compute + self.tp
 
 
-def _rank(part: Part, hardware: Hardware, numbers: Numbers, c: Candidate, micro: int, num_micro: int) -> _Rank:
+def _rank(
+    part: PipelinePart, hardware: Hardware, numbers: ParameterBytes, c: Candidate, micro: int, num_micro: int
+) -> _Rank:
     b = part.blocks
     passes = 3 if c.recompute else 2
     again = b.forward_seconds if c.recompute else 0.0
@@ -187,7 +198,7 @@ def _rank(part: Part, hardware: Hardware, numbers: Numbers, c: Candidate, micro:
     )
 
 
-def _traffic(b: Block, hardware: Hardware, numbers: Numbers, c: Candidate, num_micro: int) -> float:
+def _traffic(b: Block, hardware: Hardware, numbers: ParameterBytes, c: Candidate, num_micro: int) -> float:
     """Seconds in which replicas exchange gradients, or gather weights and spread gradients."""
     gradients = hardware.all_reduce(c.dp, c.tp * c.pp, b.trained * numbers.exchanged)
     if not c.shard:

@@ -8,7 +8,7 @@ from math import ceil
 from ....core.output import table
 from .estimate import Candidate, Estimate
 from .hardware import Hardware
-from .search import Plan
+from .search import SearchResult
 
 MAX_ROWS = 16
 WORTHWHILE_SPEEDUP = 1.2
@@ -18,7 +18,7 @@ HEADINGS = (
 )  # fmt: skip
 
 
-def guide(plan: Plan, hardware: Hardware) -> str:
+def explain_choice(plan: SearchResult, hardware: Hardware) -> str:
     """Why the chosen layout, in the order in which one decides: replicate, shard, then tensor, then pipeline."""
     c = plan.chosen.candidate
     needed, room = f"{plan.alone.memory_bytes / 1e9:.2g} GB", f"{hardware.memory_bytes / 1e9:.2g} GB"
@@ -51,7 +51,7 @@ def describe(candidate: Candidate) -> str:
     return f"{' x '.join(axes)}, micro-batches of {candidate.micro}{stages}{again}"
 
 
-def accumulated(candidate: Candidate, batch_size: int) -> int:
+def accumulation_steps(candidate: Candidate, batch_size: int) -> int:
     """How many micro-batches a replica goes through, at most, before a step."""
     return ceil(ceil(batch_size / candidate.micro) / candidate.dp)
 
@@ -66,9 +66,9 @@ def precision_advice(half_speedup: float) -> str:
     )
 
 
-def plan_table(plan: Plan, hardware: Hardware) -> str:
+def plan_table(plan: SearchResult, hardware: Hardware) -> str:
     """The candidates side by side, the chosen one first, and what was refused from the start."""
-    rows = [_row(found, verdict(found, plan, hardware)) for found in _shown(plan)]
+    rows = [_row(found, compare_with_chosen(found, plan, hardware)) for found in _shown(plan)]
     lines = [table(HEADINGS, rows)]
     left = len(plan.considered) + 1 - len(rows)
     lines += [f"and {left} more"] if left > 0 else []
@@ -76,19 +76,19 @@ def plan_table(plan: Plan, hardware: Hardware) -> str:
     return "\n".join(lines)
 
 
-def plan_data(plan: Plan, hardware: Hardware) -> dict[str, object]:
+def plan_data(plan: SearchResult, hardware: Hardware) -> dict[str, object]:
     """The same for programs; seconds and bytes."""
     return {
         "chosen": _data(plan.chosen, "chosen"),
-        "considered": [_data(found, verdict(found, plan, hardware)) for found in _shown(plan)[1:]],
+        "considered": [_data(found, compare_with_chosen(found, plan, hardware)) for found in _shown(plan)[1:]],
         "refused": [{"tp": tp, "reason": reason} for tp, reason in plan.refused],
         "alone_bytes": plan.alone.memory_bytes,
         "device_bytes": hardware.memory_bytes,
-        "guide": guide(plan, hardware),
+        "guide": explain_choice(plan, hardware),
     }
 
 
-def verdict(found: Estimate, plan: Plan, hardware: Hardware) -> str:
+def compare_with_chosen(found: Estimate, plan: SearchResult, hardware: Hardware) -> str:
     """What speaks against a candidate, compared with the chosen one."""
     if found == plan.chosen:
         return "chosen"
@@ -99,7 +99,7 @@ def verdict(found: Estimate, plan: Plan, hardware: Hardware) -> str:
     return f"{slower:.0%} slower" if slower > 0 else f"{-slower:.0%} faster, but less simple"
 
 
-def _shown(plan: Plan) -> Sequence[Estimate]:
+def _shown(plan: SearchResult) -> Sequence[Estimate]:
     """The chosen one, the fastest others, and plain replicas, where one starts."""
     others = [found for found in plan.considered if found != plan.chosen]
     most = max(found.candidate.dp for found in plan.considered)

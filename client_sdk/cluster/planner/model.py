@@ -39,7 +39,7 @@ class Block:
         return self.forward_seconds + self.backward_seconds
 
 
-class Model(Protocol):
+class CostModel(Protocol):
     """A sequence of blocks that tensor parallelism may divide."""
 
     def blocks(self, tp: int) -> Sequence[Block]:
@@ -89,7 +89,7 @@ def _divided(block: Block, tp: int, share: float) -> Block:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Numbers:
+class ParameterBytes:
     """How many bytes a parameter takes where.
 
     Attributes:
@@ -106,18 +106,20 @@ class Numbers:
 
 
 # bf16 weight 2, and where trained float32 gradient 4, master weight 4, Adam's moments 8.
-MIXED_ADAM = Numbers(trained=18, frozen=2, gathered=2, exchanged=4)
+MIXED_ADAM = ParameterBytes(trained=18, frozen=2, gathered=2, exchanged=4)
 OPTIMIZER_SLOTS = {"sgd": 0, "momentum": 1, "adam": 2, "adamw": 2}
 
 
-def numbers(item_bytes: int, optimizer: str, *, half: bool = False, half_exchange: bool = False) -> Numbers:
+def parameter_bytes(
+    item_bytes: int, optimizer: str, *, half: bool = False, half_exchange: bool = False
+) -> ParameterBytes:
     """For weights of so many bytes each, trained by a key of ``OPTIMIZER_SLOTS``.
 
     With ``half``, matrices are multiplied in 16 bits from a copy of the weights; with ``half_exchange`` gradients
     travel in 16 bits.
     """
     copy = 2 if half and item_bytes > 2 else 0
-    return Numbers(
+    return ParameterBytes(
         trained=item_bytes * (2 + OPTIMIZER_SLOTS[optimizer]) + copy,
         frozen=item_bytes + copy,
         gathered=copy or item_bytes,

@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from ....errors import ConfigError
-from .estimate import Candidate, Estimate, estimate, estimate_parts, parts
+from .estimate import Candidate, Estimate, estimate, estimate_parts, split_pipeline
 from .hardware import Hardware
-from .model import Block, Model, Numbers
+from .model import Block, CostModel, ParameterBytes
 
 T = TypeVar("T")
 
-NEARLY = 1.03  # so little slower, a simpler layout is better
+SLOWDOWN_TOLERANCE = 1.03  # so little slower, a simpler layout is better
 FEW_DEVICES = 16  # so many may stay idle where they do not help
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class SearchLimits:
     """What is settled already; None: to be found.
 
     Attributes:
@@ -37,7 +37,7 @@ class Limits:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SearchResult:
     """What a search found.
 
     Attributes:
@@ -53,7 +53,9 @@ class Plan:
     refused: tuple[tuple[int, str], ...]
 
 
-def search(model: Model, hardware: Hardware, batch: int, numbers: Numbers, limits: Limits = Limits()) -> Plan:
+def search(
+    model: CostModel, hardware: Hardware, batch: int, numbers: ParameterBytes, limits: SearchLimits = SearchLimits()
+) -> SearchResult:
     """Try all layouts of ``hardware`` for steps of ``batch`` examples.
 
     Raises:
@@ -62,7 +64,7 @@ def search(model: Model, hardware: Hardware, batch: int, numbers: Numbers, limit
     best: dict[tuple[int, int, int, bool], Estimate] = {}
     fits: list[Estimate] = []
     for blocks, tp, pp, virtual in _pipelines(model, hardware, limits):
-        pipeline, hop = parts(blocks, pp, virtual), max(block.output_bytes for block in blocks)
+        pipeline, hop = split_pipeline(blocks, pp, virtual), max(block.output_bytes for block in blocks)
         for c in _candidates(hardware, batch, limits, tp, pp, virtual):
             found = estimate_parts(pipeline, hop, hardware, batch, numbers, c)
             if found.memory_bytes <= hardware.memory_bytes:
@@ -77,11 +79,11 @@ def search(model: Model, hardware: Hardware, batch: int, numbers: Numbers, limit
             hint="use more devices, smaller micro-batches or shorter inputs, or train adapters only",
         )
     fastest = min(e.seconds for e in fits)
-    chosen = min((e for e in fits if e.seconds <= NEARLY * fastest), key=_simplicity)
+    chosen = min((e for e in fits if e.seconds <= SLOWDOWN_TOLERANCE * fastest), key=_simplicity)
     considered = sorted(best.values(), key=lambda e: _order(e, hardware))
     single = Candidate(dp=1, tp=1, pp=1, micro=min(limits.micro or 1, batch), recompute=limits.recompute is not False)
     alone = estimate(model, hardware, batch, numbers, single)
-    return Plan(chosen, tuple(considered), alone, tuple(_refused(model, hardware)))
+    return SearchResult(chosen, tuple(considered), alone, tuple(_refused(model, hardware)))
 
 
 def _order(found: Estimate, hardware: Hardware) -> tuple[bool, float]:
@@ -94,7 +96,9 @@ def _simplicity(found: Estimate) -> tuple[int, bool, bool, int, int, float]:
     return (c.tp > 1) + 2 * (c.pp > 1), c.recompute, c.shard, c.virtual, c.num_ranks, found.seconds
 
 
-def _pipelines(model: Model, hardware: Hardware, limits: Limits) -> Iterator[tuple[Sequence[Block], int, int, int]]:
+def _pipelines(
+    model: CostModel, hardware: Hardware, limits: SearchLimits
+) -> Iterator[tuple[Sequence[Block], int, int, int]]:
     for tp in _tp_degrees(hardware):
         if model.refusal(tp):
             continue
@@ -106,7 +110,9 @@ def _pipelines(model: Model, hardware: Hardware, limits: Limits) -> Iterator[tup
                     yield blocks, tp, pp, virtual
 
 
-def _candidates(hardware: Hardware, batch: int, limits: Limits, tp: int, pp: int, virtual: int) -> Iterator[Candidate]:
+def _candidates(
+    hardware: Hardware, batch: int, limits: SearchLimits, tp: int, pp: int, virtual: int
+) -> Iterator[Candidate]:
     for dp in _dp_degrees(min(hardware.num_devices // (tp * pp), batch)):
         for micro, recompute, shard in itertools.product(
             _micro_batches(batch, dp, pp, limits),
@@ -121,7 +127,7 @@ def _tp_degrees(hardware: Hardware) -> Iterator[int]:
     return (tp for tp in range(1, within + 1) if hardware.num_devices % tp == 0 and hardware.per_machine % tp == 0)
 
 
-def _refused(model: Model, hardware: Hardware) -> Iterator[tuple[int, str]]:
+def _refused(model: CostModel, hardware: Hardware) -> Iterator[tuple[int, str]]:
     return ((tp, reason) for tp in _tp_degrees(hardware) if (reason := model.refusal(tp)))
 
 
@@ -129,7 +135,7 @@ def _dp_degrees(most: int) -> Sequence[int]:
     return range(1, most + 1) if most <= FEW_DEVICES else (most,)
 
 
-def _micro_batches(batch: int, dp: int, pp: int, limits: Limits) -> Sequence[int]:
+def _micro_batches(batch: int, dp: int, pp: int, limits: SearchLimits) -> Sequence[int]:
     """Powers of two below a replica's share of a step, and the share itself."""
     if limits.micro is not None:
         return (min(limits.micro, batch),)

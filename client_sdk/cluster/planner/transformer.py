@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from ....errors import ConfigError
 from .model import Block
 
-SECONDS_A_DAY = 86_400
+SECONDS_PER_DAY = 86_400
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +99,7 @@ def training_days(tokens: float, parameters: float, num_devices: int, flops_per_
     """
     if num_devices < 1 or flops_per_second <= 0:
         raise ConfigError(f"{num_devices} devices at {flops_per_second:g} FLOP/s never finish")
-    return 8 * tokens * parameters / (num_devices * flops_per_second) / SECONDS_A_DAY
+    return 8 * tokens * parameters / (num_devices * flops_per_second) / SECONDS_PER_DAY
 
 
 def _layer_parameters(hidden: int) -> float:

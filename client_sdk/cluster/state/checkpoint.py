@@ -25,12 +25,12 @@ import torch.distributed as dist
 from ....core.logs import log_event
 from ....errors import Corrupt, FoedusError, NotFound, StoreError
 from ...training.checkpoint import Progress
-from ..collective_errors import agree, from_rank_0, together
-from .manifest import Manifest, StoredFile, opened, signed
-from .shard_io import read_pieces, stored_in, write_pieces
+from ..collective_errors import raise_on_all_ranks, run_on_all_ranks, run_on_rank_0
+from .manifest import Manifest, StoredFile, sign_manifest, verify_manifest
+from .shard_io import list_stored_tensors, read_shards, write_shards
 from .snapshot import Snapshot
 from .storage import Storage
-from .train_state import Pieces, TrainState
+from .train_state import ShardDict, TrainState
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ INDEX = ".metadata"
 T = TypeVar("T")
 
 
-class Checkpoints:
+class CheckpointManager:
     """One job's checkpoints. Every method is called by all ranks together, from the thread that trains.
 
     One save is under way at a time. What goes wrong in it is raised by the next ``save``, ``wait`` or ``close``, on
@@ -79,10 +79,10 @@ class Checkpoints:
             FoedusError: the save before did not commit.
         """
         self.wait()
-        pieces: Pieces = {}
+        pieces: ShardDict = {}
         error: FoedusError | None = None
         try:
-            pieces = self._snapshot.take(state.pieces())
+            pieces = self._snapshot.take(state.to_shards())
         except FoedusError as wrong:
             error = wrong  # told to the others in the background, so that nobody waits here
         # Never a name twice, not even by an attempt that came to the same step.
@@ -92,7 +92,7 @@ class Checkpoints:
         self._thread.start()
 
     @property
-    def under_way(self) -> bool:
+    def is_saving(self) -> bool:
         """Whether this rank is still writing the last save."""
         return self._thread is not None and self._thread.is_alive()
 
@@ -159,7 +159,7 @@ class Checkpoints:
             self._storage.remove(name)
         for name in self._storage.committed():
             try:
-                manifest = opened(self._storage.manifest(name), self._key)
+                manifest = verify_manifest(self._storage.manifest(name), self._key)
                 reason = "" if manifest.job == self._job else "it belongs to another job"
             except (Corrupt, NotFound) as error:
                 reason = str(error)
@@ -168,10 +168,10 @@ class Checkpoints:
                 self._storage.remove(name)
         return secrets.token_hex(4)
 
-    def _write(self, name: str, pieces: Pieces, error: FoedusError | None, progress: Progress) -> None:
+    def _write(self, name: str, pieces: ShardDict, error: FoedusError | None, progress: Progress) -> None:
         """The background's part of a save."""
         try:
-            agree(error, self._group)
+            raise_on_all_ranks(error, self._group)
             self._prepare(name, pieces)
             self._commit(name, progress)
         except FoedusError as wrong:  # on every rank
@@ -180,13 +180,15 @@ class Checkpoints:
         except Exception as wrong:  # noqa: BLE001  (a lost rank; nothing must end this thread without a word)
             self._error = StoreError(f"the checkpoint {name} was not made: {type(wrong).__name__}: {wrong}")
 
-    def _prepare(self, name: str, pieces: Pieces) -> None:
-        writer = together(lambda: self._storage.writer(name), f"writing the checkpoint {name}", self._group)
-        write_pieces(pieces, writer, self._group)
+    def _prepare(self, name: str, pieces: ShardDict) -> None:
+        writer = run_on_all_ranks(lambda: self._storage.writer(name), f"writing the checkpoint {name}", self._group)
+        write_shards(pieces, writer, self._group)
 
     def _commit(self, name: str, progress: Progress) -> None:
         rank = dist.get_rank(self._group)
-        mine = together(lambda: self._storage.seal(name, f"__{rank}_"), f"syncing the checkpoint {name}", self._group)
+        mine = run_on_all_ranks(
+            lambda: self._storage.seal(name, f"__{rank}_"), f"syncing the checkpoint {name}", self._group
+        )
         everyone: list[dict[str, StoredFile]] | None = [{}] * dist.get_world_size(self._group) if rank == 0 else None
         dist.gather_object(mine, everyone, dst=0, group=self._group)
 
@@ -195,7 +197,7 @@ class Checkpoints:
             for found in everyone or ():
                 files |= found
             manifest = Manifest(job=self._job, arrangement=self._arrangement, files=files, **asdict(progress))
-            self._storage.commit(name, signed(manifest, self._key))
+            self._storage.commit(name, sign_manifest(manifest, self._key))
 
         self._from_rank_0(commit, f"committing the checkpoint {name}")
         log_event(log, "checkpoint_committed", logging.DEBUG, checkpoint=name)
@@ -224,7 +226,7 @@ class Checkpoints:
 
     def _verified(self, name: str) -> Manifest:
         """The manifest, once every file has been read by one of the ranks."""
-        manifest = opened(
+        manifest = verify_manifest(
             self._from_rank_0(lambda: self._storage.manifest(name), f"reading the checkpoint {name}"), self._key
         )
         rank, num_ranks = dist.get_rank(self._group), dist.get_world_size(self._group)
@@ -235,13 +237,15 @@ class Checkpoints:
             for file in sorted(manifest.files)[rank::num_ranks]:
                 self._storage.check(name, file, manifest.files[file])
 
-        together(check, f"reading the checkpoint {name}", self._group)
+        run_on_all_ranks(check, f"reading the checkpoint {name}", self._group)
         return manifest
 
     def _read(self, name: str, state: TrainState, same_arrangement: bool) -> None:
         reader = self._storage.reader(name)
-        index = together(reader.read_metadata, f"reading the checkpoint {name}", self._group)
-        state.restore(stored_in(index), same_arrangement, lambda pieces: read_pieces(pieces, reader, self._group))
+        index = run_on_all_ranks(reader.read_metadata, f"reading the checkpoint {name}", self._group)
+        state.restore(
+            list_stored_tensors(index), same_arrangement, lambda pieces: read_shards(pieces, reader, self._group)
+        )
 
     def _from_rank_0(self, action: Callable[[], T], doing: str) -> T:
-        return from_rank_0(action, doing, self._group)
+        return run_on_rank_0(action, doing, self._group)

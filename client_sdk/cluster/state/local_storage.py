@@ -11,7 +11,7 @@ from typing import BinaryIO, cast
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter
 
-from ....core.files import private_folder, storing, sync_file, sync_folder
+from ....core.files import private_folder, storage_errors, sync_file, sync_folder
 from ....errors import Corrupt, NotFound
 from .manifest import MANIFEST, StoredFile
 
@@ -25,11 +25,11 @@ class LocalFolder:
         self._path = private_folder(path)
 
     def committed(self) -> list[str]:
-        with storing(f"listing {self._path}"):
+        with storage_errors(f"listing {self._path}"):
             return sorted(path.name for path in self._path.iterdir() if path.suffix != PARTIAL)
 
     def unfinished(self) -> list[str]:
-        with storing(f"listing {self._path}"):
+        with storage_errors(f"listing {self._path}"):
             return sorted(path.stem for path in self._path.iterdir() if path.suffix == PARTIAL)
 
     def writer(self, name: str) -> StorageWriter:
@@ -45,12 +45,12 @@ class LocalFolder:
             if path.name.startswith(prefix):
                 sync_file(path)
                 with path.open("rb") as file:
-                    found[path.name] = StoredFile.of(file)
+                    found[path.name] = StoredFile.from_file(file)
         return found
 
     def commit(self, name: str, manifest: bytes) -> None:
         partial = self._partial(name)
-        with storing(f"committing the checkpoint {name}"):
+        with storage_errors(f"committing the checkpoint {name}"):
             (partial / MANIFEST).write_bytes(manifest)
             sync_file(partial / MANIFEST)
             sync_folder(partial)
@@ -73,7 +73,7 @@ class LocalFolder:
 
     def remove(self, name: str) -> None:
         # Renamed first, lest half of it is ever found under its name.
-        with storing(f"removing the checkpoint {name}"):
+        with storage_errors(f"removing the checkpoint {name}"):
             if (self._path / name).is_symlink():
                 (self._path / name).unlink()
             elif (self._path / name).exists():

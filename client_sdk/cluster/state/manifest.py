@@ -28,7 +28,7 @@ class StoredFile(Settings):
     sha256: Sha256
 
     @staticmethod
-    def of(file: BinaryIO) -> StoredFile:
+    def from_file(file: BinaryIO) -> StoredFile:
         """Of what an open file holds."""
         digest, size = hashlib.sha256(), 0
         while block := file.read(BLOCK_BYTES):
@@ -38,7 +38,7 @@ class StoredFile(Settings):
 
     def require(self, file: BinaryIO, name: str) -> None:
         """Raise Corrupt unless an open file holds just this."""
-        found = StoredFile.of(file)
+        found = StoredFile.from_file(file)
         if found != self:
             raise Corrupt(
                 f"its file {name} has {found.size} bytes with SHA-256 {found.sha256[:12]}…, "
@@ -66,7 +66,7 @@ class Manifest(Settings):
     files: Mapping[str, StoredFile]
 
 
-def signed(manifest: Manifest, key: bytes) -> bytes:
+def sign_manifest(manifest: Manifest, key: bytes) -> bytes:
     """The manifest as JSON, after a line with its HMAC-SHA-256.
 
     The key is the site's and does not lie beside the checkpoints: whoever can write there, but does not have it,
@@ -76,7 +76,7 @@ def signed(manifest: Manifest, key: bytes) -> bytes:
     return _mac(body, key).encode() + b"\n" + body
 
 
-def opened(raw: bytes, key: bytes) -> Manifest:
+def verify_manifest(raw: bytes, key: bytes) -> Manifest:
     """Read what ``signed`` made.
 
     Raises:

@@ -14,20 +14,20 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ....core.files import read_exactly, replacing
+from ....core.files import atomic_write, read_exactly
 from ....errors import FoedusError
 from ....layout import Role, TensorSpec
 from ....modelfile import ModelFile, header, stored_bytes, stored_dtype
-from ...training.conversion import HALF, returned_values
-from ..collective_errors import agree
-from .result_file import moving
-from .shard_map import Holdings, as_bytes, collect
+from ...training.conversion import HALF, export_values
+from ..collective_errors import raise_on_all_ranks
+from .result_file import drop_frozen
+from .shard_map import ShardMap, as_bytes, gather_tensors
 
 BLOCK = 1 << 20
 
 
 @torch.no_grad()
-def install(holdings: Holdings, received: ModelFile | None) -> None:
+def load_into_shards(holdings: ShardMap, received: ModelFile | None) -> None:
     """Copy a model file into every shard in place, each in its own dtype. A collective.
 
     ``received`` is read on rank 0; the others may pass None. Buffers that are in no state dict stay as they were
@@ -43,7 +43,7 @@ def install(holdings: Holdings, received: ModelFile | None) -> None:
             received.layout.require(holdings.layout, "the task at this site")
     except FoedusError as wrong:
         error = wrong
-    agree(error)
+    raise_on_all_ranks(error)
     offsets = received.offsets() if received is not None else {}
     # One buffer for all: gloo lets go of what it has sent some time later.
     buffer = torch.empty(max(stored_bytes(tensor) for tensor in holdings.layout.tensors), dtype=torch.uint8)
@@ -58,13 +58,13 @@ def install(holdings: Holdings, received: ModelFile | None) -> None:
                 error = wrong  # the others are already waiting for this tensor and all that follow
         dist.broadcast(content, src=0)
         full = content.view(getattr(torch, stored_dtype(tensor))).reshape(tensor.shape)
-        for piece in holdings.pieces.get(tensor.name, ()):
-            piece.tensor.copy_(full[piece.box.slices])
-    agree(error)
+        for piece in holdings.shards.get(tensor.name, ()):
+            piece.tensor.copy_(full[piece.region.slices])
+    raise_on_all_ranks(error)
 
 
 @torch.no_grad()
-def write_trained(path: Path, holdings: Holdings, received: ModelFile | None) -> None:
+def write_trained(path: Path, holdings: ShardMap, received: ModelFile | None) -> None:
     """Write what training has moved as a model file, whole or not at all. A collective.
 
     ``path`` and ``received``, the model that training started from, are used on rank 0. The file holds trainable
@@ -76,17 +76,17 @@ def write_trained(path: Path, holdings: Holdings, received: ModelFile | None) ->
         StoreError: on every rank: the file could not be written, or ``received`` not read.
     """
     error: FoedusError | None = None
-    tensors = collect(holdings)
+    tensors = gather_tensors(holdings)
     if dist.get_rank() == 0:
         try:
-            with replacing(path) as file:
-                file.write(header(moving(holdings.layout)))
+            with atomic_write(path) as file:
+                file.write(header(drop_frozen(holdings.layout)))
                 _write(file, tensors, received)
         except FoedusError as wrong:
             error = wrong
     for _ in tensors:
         pass  # the other ranks' part; and on rank 0, after an error, what they go on sending
-    agree(error)
+    raise_on_all_ranks(error)
 
 
 def _write(file: BinaryIO, tensors: Iterable[tuple[TensorSpec, Tensor]], received: ModelFile | None) -> None:
@@ -102,4 +102,4 @@ def _write(file: BinaryIO, tensors: Iterable[tuple[TensorSpec, Tensor]], receive
             if received is not None and tensor.role is Role.TRAINABLE and value.dtype in HALF:
                 before = np.empty(len(block), np.float32)
                 read_exactly(received.path, offsets[tensor.name] + 4 * start, before.data.cast("B"))
-            file.write(returned_values(tensor.name, block, before).data.cast("B"))
+            file.write(export_values(tensor.name, block, before).data.cast("B"))

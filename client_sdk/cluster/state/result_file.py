@@ -8,7 +8,7 @@ from ....layout import Layout, Role
 from ....modelfile import Model, ModelFile
 
 
-def moving(layout: Layout) -> Layout:
+def drop_frozen(layout: Layout) -> Layout:
     """The layout without its frozen tensors, which no training changes."""
     return Layout(tuple(tensor for tensor in layout.tensors if tensor.role is not Role.FROZEN))
 
@@ -23,7 +23,7 @@ def read_trained(path: Path, received: Model) -> Model:
         ConfigError: the file is missing, cut off, or no model file.
     """
     file = ModelFile.open(path)
-    file.layout.require(moving(received.layout), "the trained model")
+    file.layout.require(drop_frozen(received.layout), "the trained model")
     return Model(
         received.layout,
         file.mapped(Role.TRAINABLE),

@@ -35,11 +35,11 @@ from torch.distributed.checkpoint.storage import StorageReader, StorageWriter
 
 from ....core.files import store_error
 from ....errors import StoreError
-from .shards import Piece
-from .train_state import Pieces, Stored
+from .shards import LocalShard
+from .train_state import ShardDict, StoredTensor
 
 
-def write_pieces(pieces: Pieces, writer: StorageWriter, group: dist.ProcessGroup) -> None:
+def write_shards(pieces: ShardDict, writer: StorageWriter, group: dist.ProcessGroup) -> None:
     """Write every rank's pieces, what several ranks hold once, and rank 0 an index. A collective.
 
     Raises:
@@ -51,7 +51,7 @@ def write_pieces(pieces: Pieces, writer: StorageWriter, group: dist.ProcessGroup
         raise _store_error(failed, "writing a checkpoint") from None
 
 
-def read_pieces(pieces: Pieces, reader: StorageReader, group: dist.ProcessGroup) -> None:
+def read_shards(pieces: ShardDict, reader: StorageReader, group: dist.ProcessGroup) -> None:
     """Fill every rank's pieces in place, whatever boxes were written. A collective.
 
     Raises:
@@ -63,10 +63,10 @@ def read_pieces(pieces: Pieces, reader: StorageReader, group: dist.ProcessGroup)
         raise _store_error(failed, "reading a checkpoint") from None
 
 
-def stored_in(index: Metadata) -> dict[str, Stored]:
+def list_stored_tensors(index: Metadata) -> dict[str, StoredTensor]:
     """What a checkpoint holds, by key."""
     return {
-        key: Stored(tuple(tensor.size), tensor.properties.dtype)
+        key: StoredTensor(tuple(tensor.size), tensor.properties.dtype)
         for key, tensor in index.state_dict_metadata.items()
         if isinstance(tensor, TensorStorageMetadata)
     }
@@ -108,20 +108,20 @@ class _LoadPieces(DefaultLoadPlanner):
         return cast("Tensor", self.state_dict[index.fqn].tensor)
 
 
-def _write_item(key: str, piece: Piece) -> WriteItem:
+def _write_item(key: str, piece: LocalShard) -> WriteItem:
     data = TensorWriteData(_chunk(piece), TensorProperties.create_from_tensor(piece.tensor), torch.Size(piece.shape))
     return WriteItem(
-        index=MetadataIndex(key, torch.Size(piece.box.offsets)), type=WriteItemType.SHARD, tensor_data=data
+        index=MetadataIndex(key, torch.Size(piece.region.offsets)), type=WriteItemType.SHARD, tensor_data=data
     )
 
 
-def _chunk(piece: Piece) -> ChunkStorageMetadata:
-    return ChunkStorageMetadata(torch.Size(piece.box.offsets), torch.Size(piece.box.sizes))
+def _chunk(piece: LocalShard) -> ChunkStorageMetadata:
+    return ChunkStorageMetadata(torch.Size(piece.region.offsets), torch.Size(piece.region.sizes))
 
 
-def _holds_something(piece: Piece) -> bool:
+def _holds_something(piece: LocalShard) -> bool:
     # Of a tensor without values there is nothing to read, yet it must be known.
-    return piece.box.size > 0 or 0 in piece.shape
+    return piece.region.size > 0 or 0 in piece.shape
 
 
 def _store_error(failed: CheckpointException, doing: str) -> StoreError:

@@ -12,14 +12,14 @@ from torch import Tensor, nn
 
 from ....errors import FoedusError, LayoutMismatch
 from ....layout import Layout, Role, TensorSpec
-from ..collective_errors import agree
-from .shards import Box, Held, Piece, held, piece_of
+from ..collective_errors import raise_on_all_ranks
+from .shards import LocalShard, NamedTensor, Region, iter_named_tensors, to_shard
 
-MOVING = (Role.TRAINABLE, Role.BUFFER, Role.COUNTER)
+MUTABLE_ROLES = (Role.TRAINABLE, Role.BUFFER, Role.COUNTER)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Holdings:
+class ShardMap:
     """Every rank's boxes of the tensors of a layout.
 
     Attributes:
@@ -29,17 +29,17 @@ class Holdings:
     """
 
     layout: Layout
-    pieces: Mapping[str, tuple[Piece, ...]]
-    boxes: tuple[Mapping[str, tuple[Box, ...]], ...]
+    shards: Mapping[str, tuple[LocalShard, ...]]
+    regions: tuple[Mapping[str, tuple[Region, ...]], ...]
 
-    def cover(self, tensor: TensorSpec) -> list[tuple[int, Box]]:
+    def cover(self, tensor: TensorSpec) -> list[tuple[int, Region]]:
         """The fewest boxes, each with the lowest rank that holds it, that together are the whole tensor.
 
         Raises:
             LayoutMismatch: nobody holds the tensor, or what is held has gaps.
         """
-        first: dict[Box, int] = {}
-        for rank, boxes in enumerate(self.boxes):
+        first: dict[Region, int] = {}
+        for rank, boxes in enumerate(self.regions):
             for box in boxes.get(tensor.name, ()):
                 first.setdefault(box, rank)
         if not first:
@@ -54,7 +54,7 @@ class Holdings:
         return found
 
 
-def survey(parts: Sequence[nn.Module], layout: Layout, aliases: Mapping[str, str] | None = None) -> Holdings:
+def build_shard_map(parts: Sequence[nn.Module], layout: Layout, aliases: Mapping[str, str] | None = None) -> ShardMap:
     """Ask every rank what its parts hold, and compare it with the layout. A collective.
 
     The layout is the task's own, taken from the model before it was spread: a model's own list of names is no
@@ -66,33 +66,33 @@ def survey(parts: Sequence[nn.Module], layout: Layout, aliases: Mapping[str, str
         ConfigError: on every rank: a tensor holds what its placements do not say.
     """
     wanted = {tensor.name: tensor for tensor in layout.tensors}
-    pieces: dict[str, tuple[Piece, ...]] = {}
+    pieces: dict[str, tuple[LocalShard, ...]] = {}
     error: FoedusError | None = None
     try:
-        for own in held(parts, aliases or {}):
+        for own in iter_named_tensors(parts, aliases or {}):
             if own.persistent:
                 piece = _checked(own, wanted.get(own.name))
                 pieces[own.name] = (*pieces.get(own.name, ()), piece)
     except FoedusError as wrong:
         error = wrong
-    agree(error)
-    mine = {name: tuple(piece.box for piece in found) for name, found in pieces.items()}
-    boxes: list[Mapping[str, tuple[Box, ...]]] = [{}] * dist.get_world_size()
+    raise_on_all_ranks(error)
+    mine = {name: tuple(piece.region for piece in found) for name, found in pieces.items()}
+    boxes: list[Mapping[str, tuple[Region, ...]]] = [{}] * dist.get_world_size()
     dist.all_gather_object(boxes, mine)
-    holdings = Holdings(layout, pieces, tuple(boxes))
+    holdings = ShardMap(layout, pieces, tuple(boxes))
     for tensor in layout.tensors:
         holdings.cover(tensor)  # the same answer on every rank
     return holdings
 
 
-def collect(holdings: Holdings) -> Iterator[tuple[TensorSpec, Tensor]]:
+def gather_tensors(holdings: ShardMap) -> Iterator[tuple[TensorSpec, Tensor]]:
     """Each tensor that training may have moved, whole, on the CPU, in the layout's order; frozen ones stay.
 
     Yields on rank 0 alone, one tensor at a time, in its own dtype; it must not be kept or changed, as it may be the
     live one. A collective: every rank must exhaust the iterator.
     """
     rank = dist.get_rank()
-    moving = [tensor for tensor in holdings.layout.tensors if tensor.role in MOVING]
+    moving = [tensor for tensor in holdings.layout.tensors if tensor.role in MUTABLE_ROLES]
     # One buffer for all: gloo lets go of what it has received some time later.
     buffer = torch.empty(0, dtype=torch.uint8)
     for tensor in moving:
@@ -120,11 +120,11 @@ def _dtype(tensor: TensorSpec) -> torch.dtype:
     return cast("torch.dtype", getattr(torch, tensor.dtype))
 
 
-def _is_whole_here(tensor: TensorSpec, sources: list[tuple[int, Box]]) -> bool:
+def _is_whole_here(tensor: TensorSpec, sources: list[tuple[int, Region]]) -> bool:
     return len(sources) == 1 and sources[0][0] == 0 and sources[0][1].sizes == tensor.shape
 
 
-def _assemble(full: Tensor, holdings: Holdings, tensor: TensorSpec, sources: list[tuple[int, Box]]) -> None:
+def _assemble(full: Tensor, holdings: ShardMap, tensor: TensorSpec, sources: list[tuple[int, Region]]) -> None:
     for source, box in sources:
         place = full[box.slices]
         if source == 0:
@@ -136,18 +136,18 @@ def _assemble(full: Tensor, holdings: Holdings, tensor: TensorSpec, sources: lis
             place.copy_(arrived)
 
 
-def _own(holdings: Holdings, tensor: TensorSpec, box: Box) -> Tensor:
-    piece = next(piece for piece in holdings.pieces[tensor.name] if piece.box == box)
+def _own(holdings: ShardMap, tensor: TensorSpec, box: Region) -> Tensor:
+    piece = next(piece for piece in holdings.shards[tensor.name] if piece.region == box)
     return piece.tensor.cpu().contiguous()
 
 
-def _checked(own: Held, wanted: TensorSpec | None) -> Piece:
+def _checked(own: NamedTensor, wanted: TensorSpec | None) -> LocalShard:
     if wanted is None:
         raise LayoutMismatch(
             f"the spread model has a tensor {own.name!r} that the task's model has not",
             hint="parts must keep the names of the whole model",
         )
-    piece = piece_of(own.name, own.value)
+    piece = to_shard(own.name, own.value)
     found = TensorSpec(own.name, piece.shape, str(piece.tensor.dtype).removeprefix("torch."), own.role)
     if found != wanted:
         raise LayoutMismatch(

@@ -14,7 +14,7 @@ from ....layout import Role
 
 
 @dataclass(frozen=True, slots=True)
-class Box:
+class Region:
     """A rectangular region of a tensor: where it starts and how far it reaches along each dimension."""
 
     offsets: tuple[int, ...]
@@ -32,7 +32,7 @@ class Box:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Piece:
+class LocalShard:
     """This rank's box of one tensor, and the memory that holds it.
 
     Attributes:
@@ -42,11 +42,11 @@ class Piece:
     """
 
     tensor: Tensor
-    box: Box
+    region: Region
     shape: tuple[int, ...]
 
 
-def piece_of(name: str, value: Tensor) -> Piece:
+def to_shard(name: str, value: Tensor) -> LocalShard:
     """The piece behind a plain tensor (all of it) or a DTensor.
 
     Raises:
@@ -55,15 +55,15 @@ def piece_of(name: str, value: Tensor) -> Piece:
     value = value.detach()
     shape = tuple(value.shape)
     if not isinstance(value, DTensor):
-        return Piece(value, Box((0,) * len(shape), shape), shape)
+        return LocalShard(value, Region((0,) * len(shape), shape), shape)
     local = value.to_local()
     box = _box(name, value)
     if tuple(local.shape) != box.sizes:
         raise ConfigError(f"this rank holds {tuple(local.shape)} values of {name!r}, its placements say {box.sizes}")
-    return Piece(local, box, shape)
+    return LocalShard(local, box, shape)
 
 
-def _box(name: str, value: DTensor) -> Box:
+def _box(name: str, value: DTensor) -> Region:
     """Divide as ``torch.chunk`` does, one mesh axis after the other.
 
     Axes divide from left to right, but an axis that FSDP2 laid over tensor parallelism (a strided shard) divides what
@@ -72,7 +72,7 @@ def _box(name: str, value: DTensor) -> Box:
     offsets, sizes = [0] * value.dim(), list(value.shape)
     coordinate = value.device_mesh.get_coordinate()
     if coordinate is None:
-        return Box(tuple(offsets), (0,) * len(sizes))
+        return Region(tuple(offsets), (0,) * len(sizes))
     plain: list[int] = []
     strided: list[int] = []
     for axis, placement in enumerate(value.placements):
@@ -86,11 +86,11 @@ def _box(name: str, value: DTensor) -> Box:
         start = min(coordinate[axis] * chunk, sizes[dim])
         offsets[dim] += start
         sizes[dim] = min(chunk, sizes[dim] - start)
-    return Box(tuple(offsets), tuple(sizes))
+    return Region(tuple(offsets), tuple(sizes))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Held:
+class NamedTensor:
     """A tensor of a part under its name in the whole model.
 
     ``persistent`` is False for a buffer that is in no state dict.
@@ -102,7 +102,7 @@ class Held:
     persistent: bool = True
 
 
-def held(parts: Sequence[nn.Module], aliases: Mapping[str, str]) -> Iterator[Held]:
+def iter_named_tensors(parts: Sequence[nn.Module], aliases: Mapping[str, str]) -> Iterator[NamedTensor]:
     """Every parameter and buffer of this rank's parts.
 
     Tied weights come once for each part; ``aliases`` maps the name under which a part knows one to the name under
@@ -113,7 +113,7 @@ def held(parts: Sequence[nn.Module], aliases: Mapping[str, str]) -> Iterator[Hel
         persistent = part.state_dict().keys()
         for name, parameter in part.named_parameters():
             role = Role.TRAINABLE if parameter.requires_grad else Role.FROZEN
-            yield Held(aliases.get(name, name), parameter, role)
+            yield NamedTensor(aliases.get(name, name), parameter, role)
         for name, buffer in part.named_buffers():
             role = Role.BUFFER if buffer.is_floating_point() else Role.COUNTER
-            yield Held(aliases.get(name, name), buffer, role, name in persistent)
+            yield NamedTensor(aliases.get(name, name), buffer, role, name in persistent)

@@ -8,8 +8,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from .shards import Piece
-from .train_state import Pieces
+from .shards import LocalShard
+from .train_state import ShardDict
 
 
 class Snapshot:
@@ -18,7 +18,7 @@ class Snapshot:
     def __init__(self) -> None:
         self._buffers: dict[str, Tensor] = {}
 
-    def take(self, live: Mapping[str, Piece]) -> Pieces:
+    def take(self, live: Mapping[str, LocalShard]) -> ShardDict:
         """The pieces as they are now, by key. They stay so until the next call."""
         taken = {key: replace(piece, tensor=self._copied(key, piece.tensor)) for key, piece in live.items()}
         self._buffers = {key: piece.tensor for key, piece in taken.items()}

@@ -63,7 +63,7 @@ class Storage(Protocol):
         ...
 
 
-def storage_at(place: str, *below: str) -> Storage:
+def open_storage(place: str, *below: str) -> Storage:
     """The storage at a path or URL, in a folder ``below`` it.
 
     Raises:
@@ -72,6 +72,6 @@ def storage_at(place: str, *below: str) -> Storage:
     """
     if "://" not in place:
         return LocalFolder(Path(place, *below))
-    from .url_storage import folder_at
+    from .url_storage import open_url_folder
 
-    return folder_at("/".join((place.rstrip("/"), *below)))
+    return open_url_folder("/".join((place.rstrip("/"), *below)))

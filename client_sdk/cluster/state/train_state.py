@@ -21,10 +21,10 @@ from torch.optim import Optimizer
 from ....errors import ConfigError, Corrupt, FoedusError
 from ....layout import Role
 from ...training.rng import random_state, set_random_state
-from ..collective_errors import agree
-from .shards import Held, Piece, held, piece_of
+from ..collective_errors import raise_on_all_ranks
+from .shards import LocalShard, NamedTensor, iter_named_tensors, to_shard
 
-Pieces = dict[str, Piece]
+ShardDict = dict[str, LocalShard]
 
 
 class Stateful(Protocol):
@@ -40,7 +40,7 @@ class Stateful(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredTensor:
     """Shape and dtype of a tensor in a checkpoint."""
 
     shape: tuple[int, ...]
@@ -66,18 +66,18 @@ class TrainState:
     shared: Mapping[str, Stateful] = field(default_factory=dict)
     own: Mapping[str, Stateful] = field(default_factory=dict)
 
-    def pieces(self) -> Pieces:
+    def to_shards(self) -> ShardDict:
         """The live state by key.
 
         Raises:
             ConfigError: an optimizer keeps something of a divided weight that cannot be told apart by rank.
         """
         rank = dist.get_rank()
-        everything = tuple(held(self.parts, self.aliases))
+        everything = tuple(iter_named_tensors(self.parts, self.aliases))
         found = dict(_model(everything, lambda name: f"local/{rank}/{name}"))
         for name, parameter, group, optimizer in self._moved(everything):
             rate = torch.tensor(float(group["lr"]), dtype=torch.float64)
-            found[f"rate/{name}"] = piece_of(name, rate)
+            found[f"rate/{name}"] = to_shard(name, rate)
             for key, value in optimizer.state.get(parameter, {}).items():
                 if isinstance(value, Tensor):
                     found[f"optimizer/{name}/{key}"] = _moment(name, key, value, parameter)
@@ -87,7 +87,9 @@ class TrainState:
         found[f"own/{rank}"] = _packed({"random": random_state(), "own": own})
         return found
 
-    def restore(self, stored: Mapping[str, Stored], same_arrangement: bool, read: Callable[[Pieces], None]) -> None:
+    def restore(
+        self, stored: Mapping[str, StoredTensor], same_arrangement: bool, read: Callable[[ShardDict], None]
+    ) -> None:
         """Put a checkpoint's state in place of the live one.
 
         Args:
@@ -101,20 +103,20 @@ class TrainState:
         """
         rank = dist.get_rank()
         error: FoedusError | None = None
-        everything = tuple(held(self.parts, self.aliases))
+        everything = tuple(iter_named_tensors(self.parts, self.aliases))
         moved = self._moved(everything)
         packed = ["shared", f"own/{rank}"] if same_arrangement else ["shared"]
         try:
             model = _model(everything, _locals(stored, rank if same_arrangement else None))
             memory = _memory(stored, moved)
             memory |= {key: torch.zeros(_of(stored, key).shape, dtype=torch.uint8) for key in packed}
-            wanted = dict(model) | {key: piece_of(key, value) for key, value in memory.items()}
+            wanted = dict(model) | {key: to_shard(key, value) for key, value in memory.items()}
             for key, piece in wanted.items():
                 if _of(stored, key).shape != piece.shape:
                     raise Corrupt(f"the checkpoint holds {key!r} as {_of(stored, key).shape}, not as {piece.shape}")
         except FoedusError as wrong:
             error = wrong
-        agree(error)
+        raise_on_all_ranks(error)
         read(wanted)
         for key, twin in model:
             if twin is not wanted[key]:
@@ -126,17 +128,17 @@ class TrainState:
             _give(self.own, mine["own"])
             set_random_state(mine["random"])
 
-    def _moved(self, everything: Sequence[Held]) -> list[Moved]:
+    def _moved(self, everything: Sequence[NamedTensor]) -> list[OptimizedParameter]:
         names = {one.value: one.name for one in everything}
         return [
-            Moved(names[parameter], parameter, group, optimizer)
+            OptimizedParameter(names[parameter], parameter, group, optimizer)
             for optimizer in self.optimizers
             if optimizer is not None
             for group in optimizer.param_groups
             for parameter in group["params"]
         ]
 
-    def _put_back(self, memory: Mapping[str, Tensor], moved: Sequence[Moved]) -> None:
+    def _put_back(self, memory: Mapping[str, Tensor], moved: Sequence[OptimizedParameter]) -> None:
         """Give each optimizer its moments and rates, through its own door: it may want them on another device."""
         moments = _moments(memory)
         given: set[str] = set()
@@ -160,7 +162,7 @@ class TrainState:
             optimizer.load_state_dict(state)
 
 
-class Moved(NamedTuple):
+class OptimizedParameter(NamedTuple):
     """A parameter under its name in the whole model, and what moves it."""
 
     name: str
@@ -169,13 +171,13 @@ class Moved(NamedTuple):
     optimizer: Optimizer
 
 
-def _model(everything: Sequence[Held], local: Callable[[str], str | None]) -> list[tuple[str, Piece]]:
+def _model(everything: Sequence[NamedTensor], local: Callable[[str], str | None]) -> list[tuple[str, LocalShard]]:
     """Weights and buffers with their keys; a tied weight that two parts hold comes twice."""
     keyed = [(f"model/{one.name}" if one.persistent else local(one.name), one) for one in everything]
-    return [(key, piece_of(one.name, one.value)) for key, one in keyed if key and one.role is not Role.FROZEN]
+    return [(key, to_shard(one.name, one.value)) for key, one in keyed if key and one.role is not Role.FROZEN]
 
 
-def _locals(stored: Mapping[str, Stored], rank: int | None) -> Callable[[str], str | None]:
+def _locals(stored: Mapping[str, StoredTensor], rank: int | None) -> Callable[[str], str | None]:
     """The key of a buffer that is in no state dict: a rank's own, or (None) that of the lowest rank which had it."""
     keys: dict[str, str] = {}
     found = [key.split("/", 2) for key in stored if key.startswith("local/")]
@@ -191,7 +193,7 @@ def _give(those: Mapping[str, Stateful], states: Mapping[str, dict[str, Any]]) -
             one.load_state_dict(states[name])
 
 
-def _memory(stored: Mapping[str, Stored], moved: Sequence[Moved]) -> dict[str, Tensor]:
+def _memory(stored: Mapping[str, StoredTensor], moved: Sequence[OptimizedParameter]) -> dict[str, Tensor]:
     """Room for the rate of each parameter and for its stored moments, divided as the parameter is."""
     kept = _moments(stored)
     kinds = sorted(set().union(*kept.values()))
@@ -223,8 +225,8 @@ def _moments(by_key: Mapping[str, T]) -> dict[str, dict[str, T]]:
     return found
 
 
-def _moment(name: str, key: str, value: Tensor, parameter: Tensor) -> Piece:
-    piece = piece_of(name, value)
+def _moment(name: str, key: str, value: Tensor, parameter: Tensor) -> LocalShard:
+    piece = to_shard(name, value)
     if value.numel() > 1 and tuple(value.shape) != tuple(parameter.shape) and isinstance(parameter, DTensor):
         raise ConfigError(
             f"the optimizer keeps {key!r} of {name!r} with another shape, {tuple(value.shape)}, than the weight has",
@@ -233,16 +235,16 @@ def _moment(name: str, key: str, value: Tensor, parameter: Tensor) -> Piece:
     return piece
 
 
-def _of(stored: Mapping[str, Stored], key: str) -> Stored:
+def _of(stored: Mapping[str, StoredTensor], key: str) -> StoredTensor:
     if key not in stored:
         raise Corrupt(f"the checkpoint lacks {key!r}")
     return stored[key]
 
 
-def _packed(state: dict[str, Any]) -> Piece:
+def _packed(state: dict[str, Any]) -> LocalShard:
     buffer = io.BytesIO()
     torch.save(state, buffer)
-    return piece_of("", torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8))
+    return to_shard("", torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8))
 
 
 def _unpacked(packed: Tensor) -> dict[str, Any]:

@@ -8,12 +8,12 @@ import fsspec
 from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter
 
-from ....core.files import storing
+from ....core.files import storage_errors
 from ....errors import ConfigError, Corrupt, NotFound
 from .manifest import MANIFEST, StoredFile
 
 
-def folder_at(url: str) -> UrlFolder:
+def open_url_folder(url: str) -> UrlFolder:
     """The folder behind a URL.
 
     Raises:
@@ -34,7 +34,7 @@ class UrlFolder:
 
     def __init__(self, filesystem: Any, path: str) -> None:
         self._filesystem, self._path = filesystem, path.rstrip("/")
-        with storing(f"creating {self._path}"):
+        with storage_errors(f"creating {self._path}"):
             filesystem.makedirs(self._path, exist_ok=True)
 
     def committed(self) -> list[str]:
@@ -51,16 +51,16 @@ class UrlFolder:
 
     def seal(self, name: str, prefix: str) -> dict[str, StoredFile]:
         found: dict[str, StoredFile] = {}
-        with storing(f"reading back the checkpoint {name}"):
+        with storage_errors(f"reading back the checkpoint {name}"):
             for path in self._listed(f"{self._path}/{name}"):
                 file = path.rpartition("/")[2]
                 if file.startswith(prefix):
                     with self._filesystem.open(path, "rb") as opened:
-                        found[file] = StoredFile.of(opened)
+                        found[file] = StoredFile.from_file(opened)
         return found
 
     def commit(self, name: str, manifest: bytes) -> None:
-        with storing(f"committing the checkpoint {name}"):
+        with storage_errors(f"committing the checkpoint {name}"):
             self._filesystem.pipe_file(f"{self._path}/{name}/{MANIFEST}", manifest)
 
     def manifest(self, name: str) -> bytes:
@@ -78,7 +78,7 @@ class UrlFolder:
 
     def remove(self, name: str) -> None:
         folder = f"{self._path}/{name}"
-        with storing(f"removing the checkpoint {name}"):
+        with storage_errors(f"removing the checkpoint {name}"):
             if self._filesystem.exists(f"{folder}/{MANIFEST}"):
                 self._filesystem.rm_file(f"{folder}/{MANIFEST}")  # first: without it, the rest does not count
             if self._filesystem.exists(folder):

@@ -15,30 +15,30 @@ from torch.distributed.tensor import DTensor
 
 from ....privacy.mechanisms.gaussian import fresh_secret
 from ...dpsgd.accumulator import accumulate
-from ...dpsgd.clipper import Clipper, trainable
-from ...dpsgd.clipping import Bound, Clipped
+from ...dpsgd.clipper import Clipper, trainable_parameters
+from ...dpsgd.clipping import ClipBound, ClippedSums
 from ...dpsgd.losses import Losses
-from ...dpsgd.mechanism import Mechanism, Noise
+from ...dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from ...dpsgd.sampling import MicroBatch, PoissonSampler, micro_batches
 from ...dpsgd.validation import choose_path
-from ...task import Terms
+from ...task import DpSgdParameters
 from ...tasks.torch_task import TorchTask
 from ...training.checkpoint import Progress
 from ...training.schedule import Indices, step_seed
 from ...training.trainer import Batches
-from ..collective_errors import from_rank_0
+from ..collective_errors import run_on_rank_0
 from ..mesh import Mesh
 from ..model.randomness import seed_process
 from ..monitor.observe import Advice
-from ..parallel.dp_clipping import PartClipper, tensor_dim
-from ..parallel.gradient_norm import local
+from ..parallel.dp_clipping import ShardedClipper, tp_shard_dim
+from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
-from ..parallel.single_stage import WholeModel
+from ..parallel.single_stage import SingleStageEngine
 
 CPU = torch.device("cpu")
 
 
-class PrivateDescent:
+class ClusterDPSGD:
     """A ``Method``: each step's gradient is the noised sum of clipped ones, over the public batch size.
 
     All ranks draw the same examples and the same noise from secrets that rank 0 takes from the operating system, anew
@@ -58,9 +58,9 @@ class PrivateDescent:
     """
 
     def __init__(
-        self, model: ShardedModel, task: TorchTask, data: Batches, seed: int, terms: Terms, at_once: int
+        self, model: ShardedModel, task: TorchTask, data: Batches, seed: int, terms: DpSgdParameters, at_once: int
     ) -> None:
-        if not isinstance(model.engine, WholeModel):
+        if not isinstance(model.engine, SingleStageEngine):
             raise AssertionError("pipelines are refused before they are laid out")
         self._engine, self._mesh, self._data, self._seed = model.engine, model.mesh, data, seed
         self._module = model.parts[0]
@@ -70,11 +70,11 @@ class PrivateDescent:
         limit = torch.tensor(path.at_once)
         dist.all_reduce(limit, dist.ReduceOp.MIN)  # the probe may round differently on different machines
         self._losses, self._at_once = path.losses, int(limit)
-        self._clipper: Clipper = PartClipper(self._module, self._mesh) if sharded else path.build(self._module)
-        self._parameters = trainable(self._module)
-        sampling, noise = from_rank_0(lambda: (fresh_secret(), fresh_secret()), "drawing a secret")
+        self._clipper: Clipper = ShardedClipper(self._module, self._mesh) if sharded else path.build(self._module)
+        self._parameters = trainable_parameters(self._module)
+        sampling, noise = run_on_rank_0(lambda: (fresh_secret(), fresh_secret()), "drawing a secret")
         self._sampler = PoissonSampler(terms.num_examples, terms.sampling_probability, sampling)
-        self._mechanism = Mechanism(terms, Noise(noise))
+        self._mechanism = DpSgdMechanism(terms, GaussianNoise(noise))
         self.data_seconds = 0.0
 
     def steps(self, start: Progress, last: int) -> Iterator[tuple[int, Indices]]:
@@ -95,7 +95,7 @@ class PrivateDescent:
             shard = _shard(parameter, self._mesh)
             gradient = self._mechanism.gradient(sums[name], deviation, step=step, name=name, shard=shard)
             parameter.grad = torch.zeros_like(parameter)
-            local(parameter.grad).copy_(gradient)
+            to_local(parameter.grad).copy_(gradient)
         self._mechanism.adapt(step, within, len(indices))
         return torch.zeros((), dtype=torch.float64)
 
@@ -103,12 +103,12 @@ class PrivateDescent:
         """The bound of the next step."""
         return self._mechanism.clip_norm
 
-    def heed(self, _advice: Advice) -> None:
+    def apply_advice(self, _advice: Advice) -> None:
         """The deal stays even, whoever is slow."""
 
     def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:
         """This rank's pieces of the sums over all replicas; how many gradients were within the bound."""
-        shards = {name: local(parameter) for name, parameter in self._parameters.items()}
+        shards = {name: to_local(parameter) for name, parameter in self._parameters.items()}
         parts = self._parts(step, indices)
         sums, count = accumulate(self._module, self._losses, shards, parts, self._clip, self._mechanism.bound)
         within = torch.tensor(count, device=self._data.device)
@@ -135,15 +135,15 @@ class PrivateDescent:
                 return
             yield part or replace(next(load(indices[:1])), size=0)
 
-    def _clip(self, part: MicroBatch, bound: Bound) -> Clipped:
+    def _clip(self, part: MicroBatch, bound: ClipBound) -> ClippedSums:
         seed_process(part.seed, self._data.device)
-        with self._engine.around():
+        with self._engine.step_context():
             self._engine.randomness.begin(part.seed)
             return self._clipper(partial(self._forward, part.batch, part.size), max(1, part.size), bound)
 
     def _forward(self, batch: Any, size: int) -> Tensor:
         """The examples' losses or their sum; 0 for an empty part."""
-        with self._engine.inside():
+        with self._engine.forward_context():
             losses = self._losses(self._engine.module, batch, max(1, size))
         whole = losses.full_tensor() if isinstance(losses, DTensor) else losses
         return whole if size else whole * 0
@@ -151,7 +151,7 @@ class PrivateDescent:
 
 def _shard(parameter: nn.Parameter, mesh: Mesh) -> int:
     """Which piece of a weight this rank has: the same number where the piece is the same."""
-    tensor = 0 if tensor_dim(parameter) is None else mesh.rank("tp")
+    tensor = 0 if tp_shard_dim(parameter) is None else mesh.rank("tp")
     return tensor * mesh.layout.dp + (mesh.dp_rank if mesh.layout.shard else 0)
 
 

@@ -11,10 +11,10 @@ from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
 from ....errors import ConfigError
-from ...task import Measurement, never
+from ...task import Measurement, never_stop
 from ...tasks.torch_task import TorchTask
-from ...training.trainer import Examples, mode
-from ..collective_errors import go_on
+from ...training.trainer import Examples, module_mode
+from ..collective_errors import check_cancelled
 from ..parallel.sharded import Engine, ShardedModel
 
 
@@ -40,7 +40,7 @@ class _Called:
 
 
 def evaluate(
-    model: ShardedModel, task: TorchTask, examples: Examples, should_stop: Callable[[], bool] = never
+    model: ShardedModel, task: TorchTask, examples: Examples, should_stop: Callable[[], bool] = never_stop
 ) -> Measurement:
     """The mean loss and the task's own metrics on ``examples``; every rank calls it, and all get the same.
 
@@ -53,9 +53,9 @@ def evaluate(
     """
 
     def check() -> None:
-        go_on(should_stop())
+        check_cancelled(should_stop())
 
     with ExitStack() as modes, torch.no_grad():
         for part in model.parts:
-            modes.enter_context(mode(part, training=False))
+            modes.enter_context(module_mode(part, training=False))
         return task.measured(_Called(model.engine), examples, model.device, check)

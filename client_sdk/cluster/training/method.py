@@ -12,13 +12,13 @@ from ...training.checkpoint import Progress
 from ...training.schedule import Indices, batches
 from ...training.trainer import Batches
 from ..model.buffers import RunningStatistics
-from ..model.micro_batches import assigned, cut
+from ..model.micro_batches import assign_micro_batches, split_batch
 from ..model.randomness import micro_seed, seed_process
 from ..monitor.observe import Advice
-from ..parallel.sharded import ShardedModel, Work
+from ..parallel.sharded import LoadedMicroBatch, ShardedModel
 
 
-class Method(Protocol):
+class ClusterMethod(Protocol):
     """The same on every rank; all call it together."""
 
     data_seconds: float  # waited for the examples of the latest step
@@ -39,12 +39,12 @@ class Method(Protocol):
         """As in ``torch_trainer.Method``."""
         ...
 
-    def heed(self, advice: Advice) -> None:
+    def apply_advice(self, advice: Advice) -> None:
         """Divide the work of further steps so."""
         ...
 
 
-class Descent:
+class ClusterDescent:
     """Plain training: the gradient of the mean loss over batches that visit every example once an epoch.
 
     Args:
@@ -76,15 +76,17 @@ class Descent:
     def clip_norm(self) -> None:
         """Nothing is clipped by example."""
 
-    def heed(self, advice: Advice) -> None:
+    def apply_advice(self, advice: Advice) -> None:
         """As ``Method``."""
         self._speeds, self._once_per_step = advice.speeds, advice.once_per_step
 
-    def _works(self, step: int, indices: Indices) -> Iterator[Work]:
+    def _works(self, step: int, indices: Indices) -> Iterator[LoadedMicroBatch]:
         """This replica's part of a step."""
         mesh = self._model.mesh
         self.data_seconds = 0.0
-        mine = assigned(cut(len(indices), self._size), self._speeds, mesh.dp_rank, even=mesh.layout.shard)
+        mine = assign_micro_batches(
+            split_batch(len(indices), self._size), self._speeds, mesh.dp_rank, even=mesh.layout.shard
+        )
         self._idle = not any(micro.weight for micro in mine)
         for micro in mine:
             began = time.perf_counter()
@@ -92,4 +94,4 @@ class Descent:
             seed_process(micro_seed(self._seed, step, micro.number, "data"), self._model.device)
             batch = self._data.batch(indices[micro.first : micro.first + micro.size].tolist())
             self.data_seconds += time.perf_counter() - began
-            yield Work(batch, micro, micro_seed(self._seed, step, micro.number, "model"))
+            yield LoadedMicroBatch(batch, micro, micro_seed(self._seed, step, micro.number, "model"))

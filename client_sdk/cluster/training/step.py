@@ -12,12 +12,12 @@ from torch import Tensor, nn
 
 from ....plan import LocalTraining
 from ...training.optimizer import add_proximal_gradient, clip_factor, scale_gradients, set_learning_rate
-from ..parallel.gradient_norm import local_gradients, settle_gradients, squared_norm
+from ..parallel.gradient_norm import local_gradients, redistribute_gradients, squared_norm
 from ..parallel.sharded import ShardedModel
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class StepResult:
     """What all ranks know of a step: the mean loss, the gradient's norm if it was computed, and who asked for what."""
 
     loss: float
@@ -26,7 +26,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Updating:
+class WeightUpdater:
     """Moves a model's weights by its gradients, as one process with the whole model would.
 
     Attributes:
@@ -41,7 +41,7 @@ class Updating:
     parameters: tuple[nn.Parameter, ...] = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "parameters", trainable(self.model))
+        object.__setattr__(self, "parameters", list_trainable(self.model))
 
     @property
     def scale(self) -> float:
@@ -53,7 +53,7 @@ class Updating:
         for parameter in self.parameters:
             parameter.grad = None
 
-    def step(self, loss: Tensor, rate: float, asks: Sequence[bool]) -> Outcome:
+    def step(self, loss: Tensor, rate: float, asks: Sequence[bool]) -> StepResult:
         """Update the weights, unless the loss is not finite, or a float16 gradient is not.
 
         Args:
@@ -64,7 +64,7 @@ class Updating:
         Raises:
             InvalidUpdate: on all ranks: float16 gradients are not finite whatever the loss is scaled by.
         """
-        settle_gradients(self.parameters)
+        redistribute_gradients(self.parameters)
         gradients = local_gradients(self.parameters)
         scale_gradients(gradients, 1.0 / self.scale)
         if self.training.proximal_mu:
@@ -86,13 +86,13 @@ class Updating:
         """Adapt what is carried on beside weights and moments to a step's gradients."""
         before = self.scale
         if self.model.loss_scale:
-            self.model.loss_scale.stepped(finite)
+            self.model.loss_scale.update(finite)
         if self.model.low_rank and finite:
             self.model.low_rank.rescale(self.scale / before)
         elif self.model.low_rank:
-            self.model.low_rank.forget()
+            self.model.low_rank.reset()
 
-    def _agreed(self, loss: Tensor, asks: Sequence[bool]) -> Outcome:
+    def _agreed(self, loss: Tensor, asks: Sequence[bool]) -> StepResult:
         wants_norm = self.training.max_gradient_norm is not None or self.model.loss_scale is not None
         device = self.model.device
         numbers = [loss.to(device)]
@@ -102,7 +102,7 @@ class Updating:
         dist.all_reduce(flat)
         mean_loss, *rest = flat.tolist()
         norm = math.sqrt(rest.pop(0)) if wants_norm else None
-        return Outcome(mean_loss, norm, tuple(count > 0 for count in rest))
+        return StepResult(mean_loss, norm, tuple(count > 0 for count in rest))
 
 
 def any_rank(asks: bool, device: torch.device) -> bool:
@@ -112,13 +112,13 @@ def any_rank(asks: bool, device: torch.device) -> bool:
     return bool(flag)
 
 
-def trainable(model: ShardedModel) -> tuple[nn.Parameter, ...]:
+def list_trainable(model: ShardedModel) -> tuple[nn.Parameter, ...]:
     """The parameters that are trained, in the order of parts and modules."""
     return tuple(p for part in model.parts for p in part.parameters() if p.requires_grad)
 
 
-def anchors(model: ShardedModel, training: LocalTraining) -> tuple[Tensor, ...]:
+def copy_anchors(model: ShardedModel, training: LocalTraining) -> tuple[Tensor, ...]:
     """Copies of the weights as received, for the proximal term; taken before a checkpoint moves them."""
     if not training.proximal_mu:
         return ()
-    return tuple(parameter.detach().clone() for parameter in trainable(model))
+    return tuple(parameter.detach().clone() for parameter in list_trainable(model))

@@ -15,14 +15,14 @@ from ....errors import InvalidUpdate
 from ...task import TrainingJob
 from ...training.checkpoint import Progress
 from ...training.schedule import learning_rate, must_stop, planned_steps
-from ...training.trainer import Batches, mode
-from ..monitor.observe import Observer, StepReport, Unobserved
+from ...training.trainer import Batches, module_mode
+from ..monitor.observe import NullObserver, Observer, StepReport
 from ..parallel.sharded import ShardedModel
-from .method import Descent, Method
-from .step import Outcome, Updating, any_rank
+from .method import ClusterDescent, ClusterMethod
+from .step import StepResult, WeightUpdater, any_rank
 
 
-class Saving(Protocol):
+class CheckpointSaver(Protocol):
     """Saves training between steps. Every rank has one."""
 
     def due(self) -> bool:
@@ -34,7 +34,7 @@ class Saving(Protocol):
         ...
 
 
-class Unsaved:
+class NullSaver:
     """Saves nothing."""
 
     def due(self) -> bool:
@@ -53,9 +53,9 @@ def train(
     *,
     start: Progress = Progress(),  # noqa: B008  (frozen)
     anchors: Sequence[Tensor] = (),
-    saving: Saving = Unsaved(),  # noqa: B008  (without state)
-    observer: Observer = Unobserved(),  # noqa: B008  (without state)
-    method: Method | None = None,
+    saving: CheckpointSaver = NullSaver(),  # noqa: B008  (without state)
+    observer: Observer = NullObserver(),  # noqa: B008  (without state)
+    method: ClusterMethod | None = None,
 ) -> Progress:
     """Train the model in place as the job's plan says; every rank calls it.
 
@@ -80,19 +80,19 @@ def train(
     """
     last = planned_steps(job.training, len(data.examples))
     started = job.clock.monotonic() - start.elapsed_seconds
-    updating = Updating(model, job.training, anchors)
-    method = method or Descent(model, data, job.seed, micro_batch_size)
+    updating = WeightUpdater(model, job.training, anchors)
+    method = method or ClusterDescent(model, data, job.seed, micro_batch_size)
     progress = start
-    model.tied.share()
+    model.tied.broadcast()
     with ExitStack() as modes:
         for part in model.parts:
-            modes.enter_context(mode(part, training=True))
+            modes.enter_context(module_mode(part, training=True))
         if any_rank(must_stop(job, start.elapsed_seconds), model.device):
             return progress
         for step, indices in method.steps(start, last):
             began = time.perf_counter()
             rate = learning_rate(job.training, step, last)
-            with observer.watching(step + 1):
+            with observer.observe_step(step + 1):
                 updating.clear()
                 loss = method.differentiate(step, indices, updating.scale)
                 now = job.clock.monotonic()
@@ -103,7 +103,7 @@ def train(
             job.report(progress.num_steps)
             if saves and progress.num_steps < last:
                 saving.save(progress)
-            advice = observer.stepped(
+            advice = observer.on_step_end(
                 StepReport(
                     step=progress.num_steps,
                     num_examples=len(indices),
@@ -115,14 +115,14 @@ def train(
                 )
             )
             if advice is not None:
-                method.heed(advice)
+                method.apply_advice(advice)
             if stops:
                 break
     return progress
 
 
 def _advanced(
-    progress: Progress, outcome: Outcome, step: int, num_examples: int, elapsed_seconds: float, job: TrainingJob
+    progress: Progress, outcome: StepResult, step: int, num_examples: int, elapsed_seconds: float, job: TrainingJob
 ) -> Progress:
     if not math.isfinite(outcome.loss):
         raise InvalidUpdate(

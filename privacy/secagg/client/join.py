@@ -8,24 +8,26 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from ....errors import SecureSumFailed
-from ..abort import AbortCode, Refusal, abort, refusal_of
-from ..crypto.keys import commitment, fresh_secret, public_key
+from ..abort import AbortCode, Rejection, abort, to_rejection
+from ..crypto.keys import commit_to_seed, generate_secret, public_key
 from ..crypto.roster import Roster
 from ..crypto.signing import Kind, sign
 from ..parameters.descriptor import Mode, SessionDescriptor
-from ..parameters.groups import group_session
+from ..parameters.groups import find_group_session
 from ..protocol.messages import Keys, Offer, unframe
-from .member import Local, Member
-from .model_reuse import Training, check_same_participants, reuse_fault
+from .member import LocalContext, Member
+from .model_reuse import ModelUse, check_model_reuse, check_same_participants
 from .policy import SumPolicy
-from .state import SiteState, Stage, Step, answered
+from .state import SiteState, Stage, Step, record_reply
 
 UNVERIFIED_ROSTER = 0  # in place of the version, which starts at 1
 MAX_OFFER_BYTES = 2 << 20
-MAX_SHARED = 2  # each attempt draws other sketches of the same update, and lets each colluder ask another question
+MAX_SHARING_ATTEMPTS = (
+    2  # each attempt draws other sketches of the same update, and lets each colluder ask another question
+)
 
 
-def join(message: bytes, member: Member, local: Local, previous: SiteState | None = None) -> Step | Refusal:
+def join(message: bytes, member: Member, local: LocalContext, previous: SiteState | None = None) -> Step | Rejection:
     """Answer an offer with fresh keys.
 
     Args:
@@ -34,18 +36,18 @@ def join(message: bytes, member: Member, local: Local, previous: SiteState | Non
         local: what it knows about the work.
         previous: the state of its latest attempt at the same run and round, which the new one replaces.
     """
-    if previous is not None and (answer := previous.answer_to(message)):
+    if previous is not None and (answer := previous.find_reply(message)):
         return Step(previous, answer.reply)
     try:
         state = _joined(message, member, local, previous)
     except SecureSumFailed as error:
-        return refusal_of(error)
+        return to_rejection(error)
     sid = state.descriptor.sid
-    keys = Keys(public_key(state.seal_key), public_key(state.mask_key), commitment(sid, state.site, state.seed))
-    return answered(state, message, sign(member.key, Kind.KEYS, sid, keys.to_bytes()).to_bytes())
+    keys = Keys(public_key(state.seal_key), public_key(state.mask_key), commit_to_seed(sid, state.site, state.seed))
+    return record_reply(state, message, sign(member.key, Kind.KEYS, sid, keys.to_bytes()).to_bytes())
 
 
-def _joined(message: bytes, member: Member, local: Local, previous: SiteState | None) -> SiteState:
+def _joined(message: bytes, member: Member, local: LocalContext, previous: SiteState | None) -> SiteState:
     if len(message) > MAX_OFFER_BYTES:
         raise abort(AbortCode.BAD_MESSAGE, f"the offer has {len(message)} bytes, at most {MAX_OFFER_BYTES}")
     kind, sid, body = unframe(message)
@@ -65,11 +67,11 @@ def _joined(message: bytes, member: Member, local: Local, previous: SiteState | 
     member.policy.require(session)
     _require_same_work(session, local)
     _require_own_staleness(session, site, local)
-    require_unused(session.participants, local.trainings, member.policy, session)
+    require_safe_reuse(session.participants, local.trainings, member.policy, session)
     _require_fresh(session, previous)
     asked = session.participants
     if session.mode is Mode.GROUPS:
-        session = group_session(session, site)
+        session = find_group_session(session, site)
         _require_same_group(session, local)
     return SiteState(
         stage=Stage.KEYS_SENT,
@@ -78,16 +80,16 @@ def _joined(message: bytes, member: Member, local: Local, previous: SiteState | 
         public_keys=tuple(keys[other] for other in session.participants),
         roster_version=UNVERIFIED_ROSTER if member.operator_key is None else roster.version,
         base_digest=local.base_digest,
-        seal_key=fresh_secret(),
-        mask_key=fresh_secret(),
-        seed=fresh_secret(),
-        rounding=fresh_secret(),
+        seal_key=generate_secret(),
+        mask_key=generate_secret(),
+        seed=generate_secret(),
+        rounding=generate_secret(),
         asked=asked,
         earlier=previous.exposures if previous else (),
     )
 
 
-def _require_same_work(session: SessionDescriptor, local: Local) -> None:
+def _require_same_work(session: SessionDescriptor, local: LocalContext) -> None:
     for what, theirs, ours in (
         ("tensor layout", session.layout_digest, local.layout_digest),
         ("model", session.model_digest, local.model_digest),
@@ -104,7 +106,7 @@ def _require_same_work(session: SessionDescriptor, local: Local) -> None:
         raise abort(AbortCode.POLICY, reason)
 
 
-def _require_own_staleness(session: SessionDescriptor, site: bytes, local: Local) -> None:
+def _require_own_staleness(session: SessionDescriptor, site: bytes, local: LocalContext) -> None:
     """Check that an update which lay ready is discounted for its age, by as much as its order says or more."""
     most = local.prepared.staleness if local.prepared else None
     theirs = session.staleness[session.participants.index(site)] if session.staleness else None
@@ -113,14 +115,14 @@ def _require_own_staleness(session: SessionDescriptor, site: bytes, local: Local
         raise abort(AbortCode.POLICY, reason)
 
 
-def _require_same_group(session: SessionDescriptor, local: Local) -> None:
+def _require_same_group(session: SessionDescriptor, local: LocalContext) -> None:
     if local.group and not session.regroups and local.group != session.participants:
         reason = "this site would be in another group than before in this run: sums over both tell its update apart"
         raise abort(AbortCode.BAD_GROUPING, reason)
 
 
-def require_unused(
-    asked: Collection[bytes], trainings: Sequence[Training], policy: SumPolicy, session: SessionDescriptor | None = None
+def require_safe_reuse(
+    asked: Collection[bytes], trainings: Sequence[ModelUse], policy: SumPolicy, session: SessionDescriptor | None = None
 ) -> None:
     """Check that what other rounds have summed of a model does not tell updates apart with what is summed now.
 
@@ -135,7 +137,7 @@ def require_unused(
     """
     if policy.repeats == "always":
         return
-    fault = reuse_fault(asked, trainings, policy.min_honest, policy.trainings_per_model)
+    fault = check_model_reuse(asked, trainings, policy.min_honest, policy.trainings_per_model)
     if fault and policy.repeats == "same-participants" and session is not None:
         difference = check_same_participants(session, trainings)
         fault = f"{fault}; {difference}" if difference else ""
@@ -154,8 +156,10 @@ def _require_fresh(session: SessionDescriptor, previous: SiteState | None) -> No
     if previous.exposures and session.model_digest != before.model_digest:
         # Else this round would be remembered as that of another model, and the first could be summed from again.
         raise abort(AbortCode.POLICY, "this site has sent an update of another model in this round")
-    if session.mode in (Mode.SKETCH, Mode.SHARES) and len(previous.exposures) >= MAX_SHARED:
-        reason = f"this site has sent its update in {MAX_SHARED} attempts, each of which may have shown products"
+    if session.mode in (Mode.SKETCH, Mode.SHARES) and len(previous.exposures) >= MAX_SHARING_ATTEMPTS:
+        reason = (
+            f"this site has sent its update in {MAX_SHARING_ATTEMPTS} attempts, each of which may have shown products"
+        )
         raise abort(AbortCode.POLICY, f"{reason} of it; another would show more")
     if session.attempt <= before.attempt:
         raise abort(AbortCode.POLICY, f"attempt {session.attempt} is not after attempt {before.attempt}")

@@ -15,19 +15,19 @@ import numpy.typing as npt
 
 from ....errors import InvalidUpdate
 from ...secrets import Secret
-from ..abort import AbortCode, Refusal
-from ..crypto.keys import derive, loaded, pair_mask, self_mask
-from ..crypto.padding import blinded
+from ..abort import AbortCode, Rejection
+from ..crypto.keys import derive, derive_pairwise_seed, derive_self_seed, load_private_key
+from ..crypto.padding import append_padding
 from ..crypto.prg import Words, stream
-from ..crypto.quantise import MAX_WEIGHT, quantise, whole_numbers
+from ..crypto.quantise import MAX_WEIGHT, encode_integers, quantise
 from ..crypto.signing import Kind, sign
 from ..parameters.descriptor import Mode, SessionDescriptor
 from ..parameters.noise import add_noise
 from ..protocol.checks import session_graph
 from ..protocol.messages import Keys
-from ..protocol.vectors import encode_vector, fold_masks
+from ..protocol.vectors import apply_session_masks, encode_vector
 from .member import Member
-from .state import Sharing, SiteState, Stage, Step
+from .state import SharingState, SiteState, Stage, Step
 
 
 def mask(
@@ -53,17 +53,17 @@ def mask(
     """
     session, sid = state.descriptor, state.descriptor.sid
     if state.stage not in (Stage.DELIVERED, Stage.MASKED):
-        refusal = Refusal(AbortCode.BAD_MESSAGE, f"nothing is to be masked after {state.stage.name.lower()}")
+        refusal = Rejection(AbortCode.BAD_MESSAGE, f"nothing is to be masked after {state.stage.name.lower()}")
         return Step(state, refusal=state.refusal or refusal)
     if len(update_D) != session.num_values:
         raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_values}")
     if (weight is not None) != session.weighted:
         raise InvalidUpdate(f"the weight is {weight}, and the session is {'' if session.weighted else 'not '}weighted")
     discount, site_clip_norm = session.discount(state.site), member.policy.clip_norms[1]
-    words_D = plain_words(session, update_D, state.rounding, weight, discount, site_clip_norm)
-    sharing = Sharing(update_digest(words_D)) if session.mode is Mode.SKETCH else None
+    words_D = encode_input(session, update_D, state.rounding, weight, discount, site_clip_norm)
+    sharing = SharingState(hash_input(words_D)) if session.mode is Mode.SKETCH else None
     plus, minus = _mask_seeds(state)
-    fold_masks(session, words_D, add=plus, subtract=minus)
+    apply_session_masks(session, words_D, add=plus, subtract=minus)
     digest = hashlib.sha256(words_D.data).digest()
     if state.masked is not None:
         if digest != state.masked_digest:
@@ -74,7 +74,7 @@ def mask(
     return Step(after, masked.to_bytes(), words_D)
 
 
-def plain_words(
+def encode_input(
     session: SessionDescriptor,
     update_D: npt.NDArray[Any],
     seed: Secret,
@@ -93,7 +93,7 @@ def plain_words(
         weight = 1 if weight is None else weight
         return encode_vector(session, update_D, seed, weight=weight, discount=discount, site_clip_norm=site_clip_norm)
     if session.whole:
-        words_D = whole_numbers(update_D, largest=math.floor(session.clip_norm), ring=session.ring)
+        words_D = encode_integers(update_D, largest=math.floor(session.clip_norm), ring=session.ring)
     else:
         words_D = quantise(
             update_D,
@@ -106,11 +106,11 @@ def plain_words(
         )
     add_noise(words_D, session, seed)
     if session.num_blinds:
-        words_D = blinded(words_D, session.ring, stream(derive(session.sid, seed, "blinds")))
+        words_D = append_padding(words_D, session.ring, stream(derive(session.sid, seed, "blinds")))
     return words_D
 
 
-def update_digest(words_D: Words) -> Secret:
+def hash_input(words_D: Words) -> Secret:
     """By which a site knows its update again: SHA-256 of its whole numbers."""
     return Secret(hashlib.sha256(words_D.data).digest())
 
@@ -119,11 +119,11 @@ def _mask_seeds(state: SiteState) -> tuple[list[Secret], list[Secret]]:
     """Seeds of the masks that this site adds, its own first, and of those that it subtracts, as the later of a pair."""
     sid, dealers = state.descriptor.sid, set(state.dealers)
     bodies = {message.sender: Keys.from_bytes(message.body) for message in state.keys}
-    plus = [self_mask(sid, state.seed, state.site)]
+    plus = [derive_self_seed(sid, state.seed, state.site)]
     minus: list[Secret] = []
-    mask_key = loaded(state.mask_key)
+    mask_key = load_private_key(state.mask_key)
     for other in session_graph(state.descriptor, state.keys).neighbours(state.site):
         if other in dealers:
-            seed = pair_mask(sid, mask_key, bodies[other].mask_key, state.site, other)
+            seed = derive_pairwise_seed(sid, mask_key, bodies[other].mask_key, state.site, other)
             (plus if state.site < other else minus).append(seed)
     return plus, minus

@@ -9,11 +9,11 @@ from typing import BinaryIO, Protocol
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..crypto.signing import site_id
-from .model_reuse import Training
+from .model_reuse import ModelUse
 from .policy import SumPolicy
 
 
-class Files(Protocol):
+class SessionFileStore(Protocol):
     """Where a site keeps what is too long for its state: files of a session, by name, that only it can read."""
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
@@ -62,7 +62,7 @@ class Member:
     federation: str
     operator_key: bytes | None
     policy: SumPolicy
-    files: Files = field(default=NoFiles(), repr=False, compare=False)
+    files: SessionFileStore = field(default=NoFiles(), repr=False, compare=False)
 
     @property
     def site(self) -> bytes:
@@ -71,7 +71,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class BufferedUpdate:
     """An update that lay ready before there was a session for it.
 
     Attributes:
@@ -84,7 +84,7 @@ class Prepared:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Local:
+class LocalContext:
     """What the site has found out for itself about the work it is offered.
 
     Attributes:
@@ -102,10 +102,10 @@ class Local:
     layout_digest: bytes
     model_digest: bytes
     config_digest: bytes
-    trainings: tuple[Training, ...] = ()
+    trainings: tuple[ModelUse, ...] = ()
     roster_version: int = 0
     group: tuple[bytes, ...] = ()
-    prepared: Prepared | None = None
+    prepared: BufferedUpdate | None = None
     num_buffers: int = 0
 
     @property

@@ -15,7 +15,7 @@ Cohort = frozenset[bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class Training:
+class ModelUse:
     """An attempt at a round in which this site has sent its update of a model, masked or shared.
 
     Attributes:
@@ -41,7 +41,7 @@ def find_fixed_cohort(session: SessionDescriptor) -> Cohort:
     return frozenset(session.participants if fixed else ())
 
 
-def check_same_participants(session: SessionDescriptor, earlier: Sequence[Training]) -> str:
+def check_same_participants(session: SessionDescriptor, earlier: Sequence[ModelUse]) -> str:
     """Return why the session may sum other sites than the earlier sums of its model did, or "" if it cannot."""
     cohort = find_fixed_cohort(session)
     if not cohort:
@@ -51,7 +51,7 @@ def check_same_participants(session: SessionDescriptor, earlier: Sequence[Traini
     return ""
 
 
-def reuse_fault(participants: Collection[bytes], earlier: Sequence[Training], min_honest: int, most: int) -> str:
+def check_model_reuse(participants: Collection[bytes], earlier: Sequence[ModelUse], min_honest: int, most: int) -> str:
     """Why no update of a model must be sent once more; "" if it may be.
 
     Of each earlier sum, so many sites must neither take part now nor be in a sum after it, that ``min_honest`` are

@@ -8,14 +8,14 @@ from typing import Literal
 
 from ....errors import ConfigError, SecureSumFailed
 from ..abort import AbortCode, abort
-from ..parameters.descriptor import WHOLE_NUMBERS, Mode, Noise, SessionDescriptor
+from ..parameters.descriptor import INTEGER_SUM, Mode, Noise, SessionDescriptor
 from ..parameters.graph import num_holders
-from ..parameters.groups import fewest_groups, fewest_selected_groups, group_sessions, group_sizes, group_threshold
-from ..parameters.noise import noise_fault
-from ..parameters.sketch import sketch_fault
-from ..parameters.staleness import hides_each
+from ..parameters.groups import derive_group_sessions, group_sizes, group_threshold, min_groups, min_selected_groups
+from ..parameters.noise import check_noise
+from ..parameters.sketch import check_sketch_session
+from ..parameters.staleness import is_balanced
 from ..parameters.thresholds import share_threshold
-from ..protocol.share_sizes import UNEQUAL_RULES, share_fault
+from ..protocol.share_sizes import UNEQUAL_RULES, check_shares_session
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +119,7 @@ class SumPolicy:
             case Mode.MASKS:
                 _require(
                     (
-                        session.rule in ("mean", WHOLE_NUMBERS),
+                        session.rule in ("mean", INTEGER_SUM),
                         f"the rule {session.rule!r} needs more than a sum of masked updates",
                     )
                 )
@@ -127,7 +127,7 @@ class SumPolicy:
             case Mode.GROUPS:
                 self._require_groups(session)
             case Mode.SKETCH | Mode.SHARES:
-                fault = sketch_fault(session) if mode is Mode.SKETCH else share_fault(session)
+                fault = check_sketch_session(session) if mode is Mode.SKETCH else check_shares_session(session)
                 _require(
                     (fault is None, fault or ""),
                     (
@@ -163,7 +163,7 @@ class SumPolicy:
             return
         weights, least = dict(zip(session.participants, session.staleness, strict=True)), session.colluders
         least += self.min_honest
-        if not hides_each([weights[site] for site in summed], least):
+        if not is_balanced([weights[site] for site in summed], least):
             reason = f"the youngest updates outweigh the others: the sum hides them less than one of {least} alike"
             raise abort(AbortCode.SELECTION_TOO_SMALL, reason)
 
@@ -211,12 +211,12 @@ class SumPolicy:
             (session.threshold == t, f"the threshold is {session.threshold}, this site works out {t}"),
             (t <= num_holders(n, session.degree), f"{t} shares are needed, more than there are holders"),
             (session.fits, f"a sum of {n} sites can overflow words of {session.ring.value} bits"),
-            (not (fault := noise_fault(session)), fault),
+            (not (fault := check_noise(session)), fault),
         )
 
     def _require_selected_groups(self, session: SessionDescriptor) -> None:
         """A sum in every group of those selected. Who makes the selection can put all colluders into one group."""
-        g, c, fewest = session.group_size, session.colluders, fewest_selected_groups(session.byzantine)
+        g, c, fewest = session.group_size, session.colluders, min_selected_groups(session.byzantine)
         _require(
             (
                 Mode.GROUPS in self.modes,
@@ -247,10 +247,10 @@ class SumPolicy:
                 "this site does not allow groups that change from round to round",
             ),
             (not session.weighted, "sums over groups are not weighted: a weight that is a lie would outweigh the rest"),
-            (len(sizes) >= fewest_groups(f), f"{f} attackers can outvote {len(sizes)} groups of {g} from {n} sites"),
+            (len(sizes) >= min_groups(f), f"{f} attackers can outvote {len(sizes)} groups of {g} from {n} sites"),
             (session.threshold == t, f"the threshold is {session.threshold}, this site works out {t}"),
         )
-        for size, group in {group.num_sites: group for group in group_sessions(session)}.items():
+        for size, group in {group.num_sites: group for group in derive_group_sessions(session)}.items():
             try:
                 self._require_sum(group)
             except SecureSumFailed as error:

@@ -16,33 +16,33 @@ import numpy as np
 from ....errors import Corrupt, InvalidUpdate
 from ...secrets import Secret
 from ...sharing.field import ELEMENT_BYTES, Integers, Stream, to_bytes
-from ..crypto.encoding import number
-from ..crypto.keys import derive, fresh_secret
+from ..crypto.encoding import encode_uint
+from ..crypto.keys import derive, generate_secret
 from ..crypto.prg import Words
-from ..crypto.signing import Kind, Signed, sign
-from ..crypto.stream_encryption import Envelope, Opener, Sealer, chunks_of, sealed_bytes
-from ..protocol.dealing import Take, dealing_of, dealt_in_parts, sums_read
-from ..protocol.share_messages import Deal, box_offset
-from ..protocol.share_sizes import BOX_HEAD_BYTES, apart
+from ..crypto.signing import Kind, SignedMessage, sign
+from ..crypto.stream_encryption import Envelope, StreamDecryptor, StreamEncryptor, ciphertext_size, count_chunks
+from ..protocol.dealing import ElementReader, build_scheme, deal_share_chunks, stream_sum_share
+from ..protocol.share_messages import Deal, share_offset
+from ..protocol.share_sizes import SHARE_HEADER_BYTES, is_out_of_band
 from .member import Member
-from .sketching import box_key
+from .sketching import derive_share_key
 from .state import SiteState, Stage
 
 # Names of a session's files. A box of another site has its SHA-256 in hex.
 VECTOR, DEAL, OWN, SUMMED, ANSWER = "vector", "deal", "own", "summed", "answer"
-PIECE_BYTES = 1 << 20
+IO_BYTES = 1 << 20
 
 
-def files_needed(state: SiteState) -> frozenset[str]:
+def list_needed_files(state: SiteState) -> frozenset[str]:
     """Which files a site still needs; all others are to be removed once this state is stored."""
-    if not apart(state.descriptor) or not state.answers:
+    if not is_out_of_band(state.descriptor) or not state.answers:
         return frozenset()
     sharing = state.sharing
     match state.stage:
         case Stage.DEALT:
             return frozenset({VECTOR, DEAL, OWN})
         case Stage.AGREED | Stage.CONFIRMED | Stage.ANSWERED:
-            boxes = [sha256.hex() for sha256, _ in boxes_wanted(state).values()] if sharing else []
+            boxes = [sha256.hex() for sha256, _ in list_expected_shares(state).values()] if sharing else []
             return frozenset({OWN, *boxes})
         case Stage.ACKED:
             return frozenset({SUMMED})
@@ -52,38 +52,38 @@ def files_needed(state: SiteState) -> frozenset[str]:
             return frozenset()
 
 
-def boxes_wanted(state: SiteState) -> dict[bytes, tuple[bytes, int]]:
+def list_expected_shares(state: SiteState) -> dict[bytes, tuple[bytes, int]]:
     """By dealer the SHA-256 and the size of its box for this site, as it was signed and agreed on."""
     assert state.sharing is not None  # noqa: S101  (deals are agreed on)
-    dealing = dealing_of(state.descriptor, state.survivors)
+    dealing = build_scheme(state.descriptor, state.survivors)
     return {
         deal.sender: (
             Deal.from_bytes(deal.body).digests[state.site],
-            sealed_bytes(ELEMENT_BYTES * dealing.num_elements(deal.sender)),
+            ciphertext_size(ELEMENT_BYTES * dealing.num_elements(deal.sender)),
         )
         for deal in state.sharing.deals
         if deal.sender != state.site
     }
 
 
-def file_beside(state: SiteState, reply: bytes) -> str:
+def get_attachment_name(state: SiteState, reply: bytes) -> str:
     """The name of the file that an answer goes with; empty where it goes alone."""
-    if not apart(state.descriptor):
+    if not is_out_of_band(state.descriptor):
         return ""
     return {Kind.MASKED: DEAL, Kind.SUM: ANSWER}.get(Kind(reply[0]), "")
 
 
-def keep_vector(state: SiteState, words_D: Words, draw: Secret, member: Member) -> Secret:
+def write_vector(state: SiteState, words_D: Words, draw: Secret, member: Member) -> Secret:
     """Put this site's update in whole numbers into a file; the key that opens it."""
     key = derive(state.descriptor.sid, draw, "file/vector")
     with member.files.create(state.descriptor.sid, VECTOR) as file:
-        sealer = Sealer(_own(state, key, VECTOR, words_D.nbytes), file.write)
-        for start in range(0, len(words_D), PIECE_BYTES):
-            sealer.write(words_D[start : start + PIECE_BYTES].astype("<u4").tobytes())
+        sealer = StreamEncryptor(_own(state, key, VECTOR, words_D.nbytes), file.write)
+        for start in range(0, len(words_D), IO_BYTES):
+            sealer.write(words_D[start : start + IO_BYTES].astype("<u4").tobytes())
     return key
 
 
-def filed_vector(state: SiteState, key: Secret, member: Member) -> Integers:
+def read_vector(state: SiteState, key: Secret, member: Member) -> Integers:
     """The same read again, int32.
 
     Raises:
@@ -99,7 +99,7 @@ def filed_vector(state: SiteState, key: Secret, member: Member) -> Integers:
 
 def write_deal(
     state: SiteState, vector_D: Integers, member: Member, draw: Stream, own_key: Secret
-) -> tuple[Signed, bytes]:
+) -> tuple[SignedMessage, bytes]:
     """Write this site's Deal message with its boxes to a file, and its own box to another.
 
     Returns:
@@ -108,30 +108,30 @@ def write_deal(
     Raises:
         InvalidUpdate: a value is too large to be shared; or as ``require_same_deal``, and no file is changed.
     """
-    sid, dealing = state.descriptor.sid, dealing_of(state.descriptor, state.survivors)
+    sid, dealing = state.descriptor.sid, build_scheme(state.descriptor, state.survivors)
     num_bytes, digests = ELEMENT_BYTES * dealing.num_elements(state.site), {}
     others = [holder for holder in dealing.members if holder != state.site]
     with member.files.create(sid, OWN) as own_file, member.files.create(sid, DEAL) as file:
-        sealers = {state.site: Sealer(_own(state, own_key, OWN, num_bytes), own_file.write)}
+        sealers = {state.site: StreamEncryptor(_own(state, own_key, OWN, num_bytes), own_file.write)}
         for place, holder in enumerate(others):
-            key = box_key(state, Kind.DEAL, state.site, holder)
+            key = derive_share_key(state, Kind.DEAL, state.site, holder)
             envelope = Envelope(key, sid, Kind.DEAL.label, state.site, holder, num_bytes)
-            box = _BoxWriter(file, box_offset(len(dealing.members), num_bytes // ELEMENT_BYTES, place), holder)
-            box.begin(sealed_bytes(num_bytes))
+            box = _BoxWriter(file, share_offset(len(dealing.members), num_bytes // ELEMENT_BYTES, place), holder)
+            box.begin(ciphertext_size(num_bytes))
             digests[holder] = box
-            sealers[holder] = Sealer(envelope, box.write)
-        for part_NC in dealt_in_parts(dealing, state.site, vector_D, draw):
+            sealers[holder] = StreamEncryptor(envelope, box.write)
+        for part_NC in deal_share_chunks(dealing, state.site, vector_D, draw):
             for holder, row_C in zip(dealing.members, part_NC, strict=True):
                 sealers[holder].write(to_bytes(row_C))
         signed = {holder: box.sha256.digest() for holder, box in digests.items()}
         deal = sign(member.key, Kind.DEAL, sid, Deal(state.view, signed).to_bytes())
         require_same_deal(state, deal)
         file.seek(0)
-        file.write(deal.to_bytes() + number(len(others), 4))
-    return deal, digest_of_deal(state, member)
+        file.write(deal.to_bytes() + encode_uint(len(others), 4))
+    return deal, hash_deal_file(state, member)
 
 
-def require_same_deal(state: SiteState, deal: Signed) -> None:
+def require_same_deal(state: SiteState, deal: SignedMessage) -> None:
     """Check that what is dealt again is what was dealt: its boxes are sealed under the same keys and nonces.
 
     Raises:
@@ -141,11 +141,11 @@ def require_same_deal(state: SiteState, deal: Signed) -> None:
         raise InvalidUpdate("the shares made again are not those that were signed; this round goes on without them")
 
 
-def digest_of_deal(state: SiteState, member: Member) -> bytes:
+def hash_deal_file(state: SiteState, member: Member) -> bytes:
     """The SHA-256 of the file that holds the Deal message."""
     found = hashlib.sha256()
     with member.files.open(state.descriptor.sid, DEAL) as file:
-        while piece := file.read(PIECE_BYTES):
+        while piece := file.read(IO_BYTES):
             found.update(piece)
     return found.digest()
 
@@ -161,8 +161,8 @@ class _BoxWriter:
 
     def begin(self, num_bytes: int) -> None:
         """The head of the box: whose it is, and how long."""
-        self._file.seek(self._at - BOX_HEAD_BYTES)
-        self._file.write(self._holder + number(num_bytes, 4))
+        self._file.seek(self._at - SHARE_HEADER_BYTES)
+        self._file.write(self._holder + encode_uint(num_bytes, 4))
 
     def write(self, sealed: bytes) -> None:
         """Some more of it."""
@@ -172,45 +172,49 @@ class _BoxWriter:
         self._at += len(sealed)
 
 
-def box_keys(state: SiteState) -> dict[bytes, Secret]:
+def derive_share_keys(state: SiteState) -> dict[bytes, Secret]:
     """By dealer the key that opens its box for this site, its own among them."""
     assert state.sharing is not None  # noqa: S101  (deals are agreed on)
     return {
         deal.sender: state.sharing.own
         if deal.sender == state.site
-        else box_key(state, Kind.DEAL, deal.sender, state.site)
+        else derive_share_key(state, Kind.DEAL, deal.sender, state.site)
         for deal in state.sharing.deals
     }
 
 
 @contextmanager
-def boxes_read(state: SiteState, keys: Mapping[bytes, Secret], member: Member) -> Iterator[dict[bytes, Take]]:
+def open_share_readers(
+    state: SiteState, keys: Mapping[bytes, Secret], member: Member
+) -> Iterator[dict[bytes, ElementReader]]:
     """From where the boxes of these dealers are read, element after element."""
-    session, wanted = state.descriptor, boxes_wanted(state)
-    dealing = dealing_of(session, state.survivors)
+    session, wanted = state.descriptor, list_expected_shares(state)
+    dealing = build_scheme(session, state.survivors)
     with ExitStack() as stack:
-        boxes: dict[bytes, Take] = {}
+        boxes: dict[bytes, ElementReader] = {}
         for dealer, key in keys.items():
             num_bytes = ELEMENT_BYTES * dealing.num_elements(dealer)
             own = dealer == state.site
             name = OWN if own else wanted[dealer][0].hex()
             file = stack.enter_context(member.files.open(session.sid, name))
             sealed_as = Envelope(key, session.sid, Kind.DEAL.label, dealer, state.site, num_bytes)
-            boxes[dealer] = Opener(_own(state, key, OWN, num_bytes) if own else sealed_as, file.read).elements
+            boxes[dealer] = StreamDecryptor(
+                _own(state, key, OWN, num_bytes) if own else sealed_as, file.read
+            ).read_elements
         yield boxes
 
 
-def keep_sums(
+def write_sums(
     state: SiteState, keys: Mapping[bytes, Secret], groups: Sequence[Mapping[bytes, int]], member: Member
 ) -> Secret:
     """Add up the shares of each group, by these weights, into a file; the key that opens it."""
-    dealing, key = dealing_of(state.descriptor, state.survivors), fresh_secret()
+    dealing, key = build_scheme(state.descriptor, state.survivors), generate_secret()
     num_bytes = ELEMENT_BYTES * dealing.columns * len(groups)
     with member.files.create(state.descriptor.sid, SUMMED) as file:
-        sealer = Sealer(_own(state, key, SUMMED, num_bytes), file.write)
+        sealer = StreamEncryptor(_own(state, key, SUMMED, num_bytes), file.write)
         for weights in groups:
-            with boxes_read(state, {site: keys[site] for site in weights}, member) as boxes:
-                for sum_C in sums_read(dealing, boxes, weights):
+            with open_share_readers(state, {site: keys[site] for site in weights}, member) as boxes:
+                for sum_C in stream_sum_share(dealing, boxes, weights):
                     sealer.write(to_bytes(sum_C))
     return key
 
@@ -221,7 +225,7 @@ def reveal_sums(state: SiteState, key: Secret, num_sums: int, member: Member) ->
     Raises:
         Corrupt: the file was changed.
     """
-    dealing, sha256 = dealing_of(state.descriptor, state.survivors), hashlib.sha256()
+    dealing, sha256 = build_scheme(state.descriptor, state.survivors), hashlib.sha256()
     with member.files.create(state.descriptor.sid, ANSWER) as file:
         for plain in _opened(state, key, SUMMED, ELEMENT_BYTES * dealing.columns * num_sums, member):
             file.write(plain)
@@ -235,9 +239,9 @@ def _own(state: SiteState, key: Secret, name: str, num_bytes: int) -> Envelope:
 
 def _opened(state: SiteState, key: Secret, name: str, num_bytes: int, member: Member) -> Iterator[bytes]:
     with member.files.open(state.descriptor.sid, name) as file:
-        opener = Opener(_own(state, key, name, num_bytes), file.read)
-        for _ in range(chunks_of(num_bytes)):
-            chunk = opener.chunk()
+        opener = StreamDecryptor(_own(state, key, name, num_bytes), file.read)
+        for _ in range(count_chunks(num_bytes)):
+            chunk = opener.read_chunk()
             if chunk is None:
                 raise Corrupt(f"the file {name!r} of a secure sum was changed since it was written")
             yield chunk.reveal_bytes()

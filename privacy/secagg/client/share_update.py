@@ -12,17 +12,17 @@ import numpy as np
 import numpy.typing as npt
 
 from ....errors import InvalidUpdate
-from ..abort import AbortCode, Refusal
-from ..crypto.keys import derive, fresh_secret
+from ..abort import AbortCode, Rejection
+from ..crypto.keys import derive, generate_secret
 from ..crypto.prg import Words, stream
-from ..crypto.signing import Kind, Signed, sign
-from ..protocol.share_messages import with_boxes
-from ..protocol.share_sizes import apart
-from .masking import plain_words
+from ..crypto.signing import Kind, SignedMessage, sign
+from ..protocol.share_messages import attach_shares
+from ..protocol.share_sizes import is_out_of_band
+from .masking import encode_input
 from .member import Member
-from .share_files import DEAL, digest_of_deal, filed_vector, keep_vector, require_same_deal, write_deal
-from .sketching import deal_vector, kept_vector, vector_kept
-from .state import ERASED, Exposure, Sharing, SiteState, Stage, Step
+from .share_files import DEAL, hash_deal_file, read_vector, require_same_deal, write_deal, write_vector
+from .sketching import deal_vector, pack_vector, unpack_vector
+from .state import ERASED, Exposure, SharingState, SiteState, Stage, Step
 
 
 def share_update(state: SiteState, update_D: npt.NDArray[np.float32] | npt.NDArray[np.int64], member: Member) -> Step:
@@ -44,30 +44,30 @@ def share_update(state: SiteState, update_D: npt.NDArray[np.float32] | npt.NDArr
     if state.stage is Stage.SETTLED:
         if len(update_D) != session.num_coordinates:
             raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_coordinates}")
-        words_D = plain_words(session, update_D, state.rounding)
-        seed, vector_D = fresh_secret(), words_D.view(session.ring.signed)
-        if apart(session):
-            sharing = Sharing(vector=keep_vector(state, words_D, seed, member), draw=seed)
+        words_D = encode_input(session, update_D, state.rounding)
+        seed, vector_D = generate_secret(), words_D.view(session.ring.signed)
+        if is_out_of_band(session):
+            sharing = SharingState(vector=write_vector(state, words_D, seed, member), draw=seed)
         else:
-            sharing = Sharing(vector=kept_vector(vector_D.astype(np.int64)), draw=seed)
+            sharing = SharingState(vector=pack_vector(vector_D.astype(np.int64)), draw=seed)
     elif state.sharing is not None and state.stage is Stage.DEALT:
         sharing = state.sharing
     else:
-        refusal = Refusal(AbortCode.BAD_MESSAGE, f"nothing is to be shared after {state.stage.name.lower()}")
+        refusal = Rejection(AbortCode.BAD_MESSAGE, f"nothing is to be shared after {state.stage.name.lower()}")
         return Step(state, refusal=state.refusal or refusal)
     draw = stream(derive(session.sid, sharing.draw, "deal"))
     words: Words | None = None
-    if not apart(session):
-        deal, boxes, own = deal_vector(state, vector_kept(sharing), member, draw)
+    if not is_out_of_band(session):
+        deal, boxes, own = deal_vector(state, unpack_vector(sharing), member, draw)
         require_same_deal(state, deal)
-        sent = with_boxes(deal, boxes)
+        sent = attach_shares(deal, boxes)
         words, sha256 = np.frombuffer(sent, np.uint8), hashlib.sha256(sent).digest()
     elif state.stage is Stage.DEALT and member.files.has(session.sid, DEAL):
-        deal, own, sha256 = Signed.from_bytes(sharing.deal), sharing.own, digest_of_deal(state, member)
+        deal, own, sha256 = SignedMessage.from_bytes(sharing.deal), sharing.own, hash_deal_file(state, member)
     else:
         own = derive(session.sid, sharing.draw, "file/own")
         if state.stage is Stage.DEALT:
-            vector_D = filed_vector(state, sharing.vector, member)
+            vector_D = read_vector(state, sharing.vector, member)
         deal, sha256 = write_deal(state, vector_D, member, draw, own)
     if state.stage is Stage.SETTLED:
         sharing = replace(sharing, deal=deal.to_bytes(), own=own)

@@ -16,18 +16,18 @@ import numpy.typing as npt
 from ....errors import InvalidUpdate
 from ...secrets import Secret
 from ...sharing.field import ELEMENT_BYTES, Elements, Integers, Stream, to_bytes
-from ...sharing.sketches import coarse
-from ..abort import AbortCode, Refusal
-from ..crypto.keys import agree, derive, loaded
-from ..crypto.signing import Kind, Signed, sign
-from ..crypto.stream_encryption import Envelope, Opener, Sealer, sealed_bytes
-from ..parameters.sketch import shift_of, sketch_of
-from ..protocol.dealing import dealing_of, dealt, proved
+from ...sharing.sketches import round_sketch
+from ..abort import AbortCode, Rejection
+from ..crypto.keys import agree, derive, load_private_key
+from ..crypto.signing import Kind, SignedMessage, sign
+from ..crypto.stream_encryption import Envelope, StreamDecryptor, StreamEncryptor, ciphertext_size
+from ..parameters.sketch import sketch_shift, sketch_update
+from ..protocol.dealing import build_scheme, deal_norm_proof, deal_shares
 from ..protocol.messages import Keys
-from ..protocol.share_messages import Box, Deal, digests_of, with_boxes
-from .masking import plain_words, update_digest
+from ..protocol.share_messages import Deal, EncryptedShare, attach_shares, hash_shares
+from .masking import encode_input, hash_input
 from .member import Member
-from .state import ERASED, Sharing, SiteState, Stage, Step
+from .state import ERASED, SharingState, SiteState, Stage, Step
 
 
 def share_sketch(state: SiteState, update_D: npt.NDArray[np.float32], member: Member) -> Step:
@@ -47,20 +47,22 @@ def share_sketch(state: SiteState, update_D: npt.NDArray[np.float32], member: Me
     if sharing is not None and state.stage is Stage.DEALT:
         return Step(state, sharing.deal)
     if sharing is None or state.stage is not Stage.SETTLED:
-        refusal = Refusal(AbortCode.BAD_MESSAGE, f"nothing is to be sketched after {state.stage.name.lower()}")
+        refusal = Rejection(AbortCode.BAD_MESSAGE, f"nothing is to be sketched after {state.stage.name.lower()}")
         return Step(state, refusal=state.refusal or refusal)
     session = state.descriptor
-    words_D = plain_words(session, update_D, state.rounding, None, session.discount(state.site))
-    if update_digest(words_D) != sharing.update_digest:
+    words_D = encode_input(session, update_D, state.rounding, None, session.discount(state.site))
+    if hash_input(words_D) != sharing.update_digest:
         raise InvalidUpdate("the update is not the one that was masked; this round goes on without it")
-    sketch_S = coarse(sketch_of(session, state.view, words_D), shift_of(session))
+    sketch_S = round_sketch(sketch_update(session, state.view, words_D), sketch_shift(session))
     deal, boxes, own = deal_vector(state, sketch_S, member, os.urandom)
-    sent = with_boxes(deal, boxes)
-    kept = Sharing(vector=kept_vector(sketch_S) if session.strict else ERASED, deal=sent, own=own)
+    sent = attach_shares(deal, boxes)
+    kept = SharingState(vector=pack_vector(sketch_S) if session.strict else ERASED, deal=sent, own=own)
     return Step(replace(state, stage=Stage.DEALT, rounding=ERASED, sharing=kept), sent)
 
 
-def deal_vector(state: SiteState, vector_L: Integers, member: Member, draw: Stream) -> tuple[Signed, list[Box], Secret]:
+def deal_vector(
+    state: SiteState, vector_L: Integers, member: Member, draw: Stream
+) -> tuple[SignedMessage, list[EncryptedShare], Secret]:
     """Share a vector among all survivors: the Deal message, its boxes, and this site's own.
 
     Args:
@@ -70,22 +72,22 @@ def deal_vector(state: SiteState, vector_L: Integers, member: Member, draw: Stre
         InvalidUpdate: a value is too large to be shared.
     """
     session = state.descriptor
-    dealing = dealing_of(session, state.survivors)
-    boxes, own = boxed(state, Kind.DEAL, dealing.members, dealt(dealing, state.site, vector_L, draw))
-    return sign(member.key, Kind.DEAL, session.sid, Deal(state.view, digests_of(boxes)).to_bytes()), boxes, own
+    dealing = build_scheme(session, state.survivors)
+    boxes, own = encrypt_shares(state, Kind.DEAL, dealing.members, deal_shares(dealing, state.site, vector_L, draw))
+    return sign(member.key, Kind.DEAL, session.sid, Deal(state.view, hash_shares(boxes)).to_bytes()), boxes, own
 
 
-def kept_vector(vector_L: Integers) -> Secret:
+def pack_vector(vector_L: Integers) -> Secret:
     """What a site has shared, to be kept until it is proved short."""
     return Secret(vector_L.astype("<i8").tobytes())
 
 
-def vector_kept(sharing: Sharing) -> Integers:
+def unpack_vector(sharing: SharingState) -> Integers:
     """The same read again."""
     return np.frombuffer(sharing.vector.reveal_bytes(), "<i8").astype(np.int64)
 
 
-def prove_short(state: SiteState, vector_L: Integers, agreement: bytes) -> tuple[list[Box], Secret]:
+def prove_norm(state: SiteState, vector_L: Integers, agreement: bytes) -> tuple[list[EncryptedShare], Secret]:
     """Boxes with proofs that this site's vector is short, and its own; none where nothing is to be proved.
 
     Raises:
@@ -93,11 +95,13 @@ def prove_short(state: SiteState, vector_L: Integers, agreement: bytes) -> tuple
     """
     if not state.descriptor.strict:
         return [], ERASED
-    dealing = dealing_of(state.descriptor, state.survivors)
-    return boxed(state, Kind.AGREE, dealing.members, proved(dealing, vector_L, agreement, os.urandom))
+    dealing = build_scheme(state.descriptor, state.survivors)
+    return encrypt_shares(state, Kind.AGREE, dealing.members, deal_norm_proof(dealing, vector_L, agreement, os.urandom))
 
 
-def boxed(state: SiteState, kind: Kind, members: Sequence[bytes], rows: Elements) -> tuple[list[Box], Secret]:
+def encrypt_shares(
+    state: SiteState, kind: Kind, members: Sequence[bytes], rows: Elements
+) -> tuple[list[EncryptedShare], Secret]:
     """A sealed box for each other member, and this site's own."""
     boxes, own, sid = [], ERASED, state.descriptor.sid
     for holder, row in zip(members, rows, strict=True):
@@ -105,24 +109,24 @@ def boxed(state: SiteState, kind: Kind, members: Sequence[bytes], rows: Elements
             own = Secret(to_bytes(row))
             continue
         sealed: list[bytes] = []
-        plain, key = to_bytes(row), box_key(state, kind, state.site, holder)
-        Sealer(Envelope(key, sid, kind.label, state.site, holder, len(plain)), sealed.append).write(plain)
-        boxes.append(Box(holder, b"".join(sealed)))
+        plain, key = to_bytes(row), derive_share_key(state, kind, state.site, holder)
+        StreamEncryptor(Envelope(key, sid, kind.label, state.site, holder, len(plain)), sealed.append).write(plain)
+        boxes.append(EncryptedShare(holder, b"".join(sealed)))
     return boxes, own
 
 
-def unboxed(state: SiteState, kind: Kind, box: Box, num_elements: int) -> Elements:
+def decrypt_share(state: SiteState, kind: Kind, box: EncryptedShare, num_elements: int) -> Elements:
     """What a dealer has sealed for this site; zeros where it does not open."""
-    key, num_bytes = box_key(state, kind, box.other, state.site), ELEMENT_BYTES * num_elements
+    key, num_bytes = derive_share_key(state, kind, box.other, state.site), ELEMENT_BYTES * num_elements
     envelope = Envelope(key, state.descriptor.sid, kind.label, box.other, state.site, num_bytes)
-    if len(box.ciphertext) != sealed_bytes(num_bytes):
+    if len(box.ciphertext) != ciphertext_size(num_bytes):
         return np.zeros(num_elements, np.uint64)
-    return Opener(envelope, BytesIO(box.ciphertext).read).elements(num_elements)
+    return StreamDecryptor(envelope, BytesIO(box.ciphertext).read).read_elements(num_elements)
 
 
-def box_key(state: SiteState, kind: Kind, dealer: bytes, holder: bytes) -> Secret:
+def derive_share_key(state: SiteState, kind: Kind, dealer: bytes, holder: bytes) -> Secret:
     """The key of one box: HKDF of the two seal keys' X25519 secret, "seal/deal" or "seal/agree", dealer, holder."""
     other = holder if dealer == state.site else dealer
     keys = next(Keys.from_bytes(message.body) for message in state.keys if message.sender == other)
-    shared = agree(loaded(state.seal_key), keys.seal_key)
+    shared = agree(load_private_key(state.seal_key), keys.seal_key)
     return derive(state.descriptor.sid, shared, f"seal/{kind.label}", dealer, holder)

@@ -13,11 +13,11 @@ from enum import IntEnum
 from typing import Any, TypeAlias
 
 from ...secrets import Secret
-from ..abort import AbortCode, Refusal
+from ..abort import AbortCode, Rejection
 from ..crypto.prg import Words
-from ..crypto.signing import Kind, Signed
+from ..crypto.signing import Kind, SignedMessage
 from ..parameters.descriptor import Mode, SessionDescriptor
-from ..protocol.messages import read_messages, signed_list
+from ..protocol.messages import encode_signed_list, read_messages
 from .member import Member
 
 ERASED = Secret(b"")
@@ -44,7 +44,7 @@ _DEALT = (Stage.DEALT, Stage.AGREED, Stage.CONFIRMED, Stage.ANSWERED)
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class HeldShares:
     """The shares of one dealer that this site holds."""
 
     owner: bytes
@@ -64,7 +64,7 @@ class Exposure:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class CachedReply:
     """What was answered to a message, so that the same message gets the same bytes again."""
 
     request: bytes
@@ -72,7 +72,7 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
-class Sharing:
+class SharingState:
     """What a site keeps of computing on shares.
 
     Attributes:
@@ -95,8 +95,8 @@ class Sharing:
     deal: bytes = field(default=b"", repr=False)
     own: Secret = field(default_factory=lambda: ERASED)
     own_proof: Secret = field(default_factory=lambda: ERASED)
-    deals: tuple[Signed, ...] = ()
-    proofs: tuple[Signed, ...] = ()
+    deals: tuple[SignedMessage, ...] = ()
+    proofs: tuple[SignedMessage, ...] = ()
     agreement: bytes = b""
     challenge: bytes = b""
     shares: tuple[tuple[bytes, Secret], ...] = ()
@@ -142,21 +142,21 @@ class SiteState:
     mask_key: Secret = field(default_factory=lambda: ERASED)
     seed: Secret = field(default_factory=lambda: ERASED)
     rounding: Secret = field(default_factory=lambda: ERASED)
-    keys: tuple[Signed, ...] = ()
+    keys: tuple[SignedMessage, ...] = ()
     dealers: tuple[bytes, ...] = ()
-    held: tuple[Held, ...] = ()
+    held: tuple[HeldShares, ...] = ()
     masked_digest: bytes = b""
-    masked: Signed | None = None
+    masked: SignedMessage | None = None
     survivors: tuple[bytes, ...] = ()
     view: bytes = b""
-    answers: tuple[Answer, ...] = ()
+    answers: tuple[CachedReply, ...] = ()
     asked: tuple[bytes, ...] = ()
     earlier: tuple[Exposure, ...] = ()
-    sharing: Sharing | None = None
-    refusal: Refusal | None = None
+    sharing: SharingState | None = None
+    refusal: Rejection | None = None
 
     @property
-    def public_key_of(self) -> Mapping[bytes, bytes]:
+    def keys_by_site(self) -> Mapping[bytes, bytes]:
         """The Ed25519 key of each participant."""
         return dict(zip(self.descriptor.participants, self.public_keys, strict=True))
 
@@ -193,20 +193,20 @@ class SiteState:
         shared = self.descriptor.mode is Mode.SHARES and self.stage in _DEALT
         return self.masked is not None or shared or self.stage in (Stage.ACKED, Stage.REVEALED)
 
-    def answer_to(self, message: bytes) -> Answer | None:
+    def find_reply(self, message: bytes) -> CachedReply | None:
         """What was answered to this very message, if it was."""
         digest = hashlib.sha256(message).digest()
         return next((answer for answer in self.answers if answer.request == digest), None)
 
-    def ended(self, refusal: Refusal) -> SiteState:
+    def to_aborted(self, refusal: Rejection) -> SiteState:
         """The same, over: no secret and no answer is left, only what a later attempt must know."""
-        gone = replace(self.erased(), held=(), answers=(), dealers=(), survivors=(), view=b"", sharing=None)
+        gone = replace(self.without_secrets(), held=(), answers=(), dealers=(), survivors=(), view=b"", sharing=None)
         return replace(gone, stage=Stage.ENDED, refusal=refusal)
 
-    def remembered(self) -> SiteState:
+    def to_tombstone(self) -> SiteState:
         """What is worth keeping once the round is over: that it was, and what a later attempt must be held against."""
         return replace(
-            self.erased(),
+            self.without_secrets(),
             keys=(),
             dealers=(),
             held=(),
@@ -218,7 +218,7 @@ class SiteState:
             earlier=self.exposures,
         )
 
-    def erased(self) -> SiteState:
+    def without_secrets(self) -> SiteState:
         """The same without this site's own secrets; the shares it holds stay."""
         return replace(self, seal_key=ERASED, mask_key=ERASED, seed=ERASED, rounding=ERASED)
 
@@ -237,25 +237,25 @@ class Step:
     state: SiteState
     reply: bytes | None = field(default=None, repr=False)
     words: Words | None = field(default=None, repr=False)
-    refusal: Refusal | None = None
+    refusal: Rejection | None = None
 
 
 # By kind of message: after which stage it is expected, and how it is answered.
-Answers: TypeAlias = dict[Kind, tuple[Stage, Callable[[SiteState, bytes, Member], tuple[SiteState, bytes]]]]
+Handlers: TypeAlias = dict[Kind, tuple[Stage, Callable[[SiteState, bytes, Member], tuple[SiteState, bytes]]]]
 
 
-def answered(state: SiteState, message: bytes, reply: bytes) -> Step:
+def record_reply(state: SiteState, message: bytes, reply: bytes) -> Step:
     """The step that answers a message, and remembers the answer."""
-    answer = Answer(hashlib.sha256(message).digest(), reply)
+    answer = CachedReply(hashlib.sha256(message).digest(), reply)
     return Step(replace(state, answers=(*state.answers, answer)), reply or None)
 
 
-def stored(state: SiteState) -> Secret:
+def serialise_state(state: SiteState) -> Secret:
     """All of it as bytes, which hold secrets: store them where only this site can read."""
     return Secret(json.dumps(_table(state)))
 
 
-def restored(secret: Secret) -> SiteState:
+def deserialise_state(secret: Secret) -> SiteState:
     """The state of which ``stored`` gave the bytes."""
     return _state(json.loads(secret.reveal()))
 
@@ -272,7 +272,7 @@ def _table(state: SiteState) -> dict[str, Any]:
         "secrets": [
             secret.reveal_bytes().hex() for secret in (state.seal_key, state.mask_key, state.seed, state.rounding)
         ],
-        "keys": signed_list(state.keys).hex(),
+        "keys": encode_signed_list(state.keys).hex(),
         "dealers": [site.hex() for site in state.dealers],
         "held": [
             [item.owner.hex(), item.seed_share.reveal_bytes().hex(), item.mask_share.reveal_bytes().hex()]
@@ -308,14 +308,14 @@ def _state(table: dict[str, Any]) -> SiteState:
         keys=_messages(table["keys"]),
         dealers=_ids(table["dealers"]),
         held=tuple(
-            Held(bytes.fromhex(owner), Secret(bytes.fromhex(seed_share)), Secret(bytes.fromhex(mask_share)))
+            HeldShares(bytes.fromhex(owner), Secret(bytes.fromhex(seed_share)), Secret(bytes.fromhex(mask_share)))
             for owner, seed_share, mask_share in table["held"]
         ),
         masked_digest=bytes.fromhex(table["masked_digest"]),
-        masked=Signed.from_bytes(bytes.fromhex(table["masked"])) if table["masked"] else None,
+        masked=SignedMessage.from_bytes(bytes.fromhex(table["masked"])) if table["masked"] else None,
         survivors=_ids(table["survivors"]),
         view=bytes.fromhex(table["view"]),
-        answers=tuple(Answer(bytes.fromhex(request), bytes.fromhex(reply)) for request, reply in table["answers"]),
+        answers=tuple(CachedReply(bytes.fromhex(request), bytes.fromhex(reply)) for request, reply in table["answers"]),
         asked=_ids(table["asked"]),
         earlier=tuple(Exposure(_ids(members), threshold) for members, threshold in table["earlier"]),
         sharing=_sharing(table["sharing"]) if table["sharing"] else None,
@@ -323,7 +323,7 @@ def _state(table: dict[str, Any]) -> SiteState:
     )
 
 
-def _sharing_table(sharing: Sharing) -> dict[str, Any]:
+def _sharing_table(sharing: SharingState) -> dict[str, Any]:
     return {
         "update_digest": sharing.update_digest.reveal_bytes().hex(),
         "vector": sharing.vector.reveal_bytes().hex(),
@@ -331,8 +331,8 @@ def _sharing_table(sharing: Sharing) -> dict[str, Any]:
         "deal": sharing.deal.hex(),
         "own": sharing.own.reveal_bytes().hex(),
         "own_proof": sharing.own_proof.reveal_bytes().hex(),
-        "deals": signed_list(sharing.deals).hex(),
-        "proofs": signed_list(sharing.proofs).hex(),
+        "deals": encode_signed_list(sharing.deals).hex(),
+        "proofs": encode_signed_list(sharing.proofs).hex(),
         "agreement": sharing.agreement.hex(),
         "challenge": sharing.challenge.hex(),
         "shares": [[dealer.hex(), share.reveal_bytes().hex()] for dealer, share in sharing.shares],
@@ -341,8 +341,8 @@ def _sharing_table(sharing: Sharing) -> dict[str, Any]:
     }
 
 
-def _sharing(table: dict[str, Any]) -> Sharing:
-    return Sharing(
+def _sharing(table: dict[str, Any]) -> SharingState:
+    return SharingState(
         update_digest=Secret(bytes.fromhex(table["update_digest"])),
         vector=Secret(bytes.fromhex(table["vector"])),
         draw=Secret(bytes.fromhex(table["draw"])),
@@ -359,7 +359,7 @@ def _sharing(table: dict[str, Any]) -> Sharing:
     )
 
 
-def _messages(text: str) -> tuple[Signed, ...]:
+def _messages(text: str) -> tuple[SignedMessage, ...]:
     return read_messages(bytes.fromhex(text), "stored messages")
 
 
@@ -367,5 +367,5 @@ def _ids(texts: list[str]) -> tuple[bytes, ...]:
     return tuple(bytes.fromhex(text) for text in texts)
 
 
-def _refusal(stored: list[Any] | None) -> Refusal | None:
-    return Refusal(AbortCode(stored[0]), stored[1], _ids(stored[2])) if stored else None
+def _refusal(stored: list[Any] | None) -> Rejection | None:
+    return Rejection(AbortCode(stored[0]), stored[1], _ids(stored[2])) if stored else None

@@ -10,8 +10,8 @@ from dataclasses import replace
 
 from ....errors import SecureSumFailed
 from ...secrets import Secret
-from ..abort import AbortCode, Refusal, abort, refusal_of
-from ..crypto.keys import agree, derive, loaded, seal, unseal
+from ..abort import AbortCode, Rejection, abort, to_rejection
+from ..crypto.keys import agree, decrypt, derive, encrypt, load_private_key
 from ..crypto.shamir import SHARE_BYTES, is_share, share
 from ..crypto.signing import Kind, sign
 from ..parameters.descriptor import Mode, SessionDescriptor
@@ -19,8 +19,8 @@ from ..protocol.checks import require_enough, session_graph
 from ..protocol.messages import (
     Complaint,
     Deliver,
+    EncryptedPair,
     Keys,
-    Sealed,
     Shares,
     Unmask,
     read_signed_list,
@@ -28,36 +28,42 @@ from ..protocol.messages import (
     unframe,
 )
 from ..protocol.share_messages import max_session_message_bytes
-from .consistency import require_agreement, require_one_opening, shares_given, with_keys, with_survivors
+from .consistency import (
+    accept_key_list,
+    accept_survivors,
+    require_agreement,
+    require_single_unmasking,
+    select_revealed_shares,
+)
 from .member import Member
-from .share_phases import PROVED, SHARED, SKETCHED
-from .state import Answers, Held, SiteState, Stage, Step, answered
+from .share_phases import SHARES_HANDLERS, SKETCH_HANDLERS, STRICT_SKETCH_HANDLERS
+from .state import Handlers, HeldShares, SiteState, Stage, Step, record_reply
 
 
 def receive(state: SiteState, message: bytes, member: Member) -> Step:
     """Answer a message of the server in a session that this site has joined."""
-    if answer := state.answer_to(message):
+    if answer := state.find_reply(message):
         return Step(state, answer.reply or None)
     try:
         kind, body = _framed(state, message)
     except SecureSumFailed as error:
-        return Step(state, refusal=refusal_of(error))
+        return Step(state, refusal=to_rejection(error))
     if state.stage is Stage.REVEALED:
-        return Step(state, refusal=Refusal(AbortCode.ALREADY_REVEALED, "this site has given its shares away"))
+        return Step(state, refusal=Rejection(AbortCode.ALREADY_REVEALED, "this site has given its shares away"))
     if state.stage is Stage.ENDED:
         return Step(state, refusal=state.refusal)
     if not state.answers:
         reason = "the round is over, and nothing more is expected of its secure sum"
-        return Step(state, refusal=Refusal(AbortCode.BAD_MESSAGE, reason))
+        return Step(state, refusal=Rejection(AbortCode.BAD_MESSAGE, reason))
     try:
         expected, answer_with = _answers_in(state.descriptor).get(kind, (None, None))
         if answer_with is None or state.stage is not expected:
             raise abort(AbortCode.BAD_MESSAGE, f"no {kind.label} message is expected after {state.stage.name.lower()}")
         after, reply = answer_with(state, body, member)
     except SecureSumFailed as error:
-        refusal = refusal_of(error)
-        return Step(state.ended(refusal), refusal=refusal)
-    return answered(after, message, reply)
+        refusal = to_rejection(error)
+        return Step(state.to_aborted(refusal), refusal=refusal)
+    return record_reply(after, message, reply)
 
 
 def _framed(state: SiteState, message: bytes) -> tuple[Kind, bytes]:
@@ -73,18 +79,18 @@ def _framed(state: SiteState, message: bytes) -> tuple[Kind, bytes]:
 def _deal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
     """KeyList -> Shares: check everybody's keys, then seal shares of both secrets to each holder."""
     session, sid = state.descriptor, state.descriptor.sid
-    state = replace(with_keys(state, body), stage=Stage.SHARES_SENT)
+    state = replace(accept_key_list(state, body), stage=Stage.SHARES_SENT)
     holders = session_graph(session, state.keys).holders(state.site)
     require_enough(len(holders), state.threshold, "sites would hold shares of this site's secrets")
-    require_one_opening(state, state.members, state.threshold)
+    require_single_unmasking(state, state.members, state.threshold)
     bodies = {message.sender: Keys.from_bytes(message.body) for message in state.keys}
     seed_shares = share(state.seed, state.threshold, len(holders))
     mask_shares = share(state.mask_key, state.threshold, len(holders))
-    seal_key, mask_key = loaded(state.seal_key), loaded(state.mask_key)
+    seal_key, mask_key = load_private_key(state.seal_key), load_private_key(state.mask_key)
     sealed = []
     for holder, seed_share, mask_share in zip(holders, seed_shares, mask_shares, strict=True):
         if holder == state.site:
-            state = replace(state, held=(Held(holder, seed_share, mask_share),))
+            state = replace(state, held=(HeldShares(holder, seed_share, mask_share),))
             continue
         try:
             agree(mask_key, bodies[holder].mask_key)  # before any share leaves
@@ -93,7 +99,9 @@ def _deal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, byt
             raise abort(AbortCode.BAD_KEY, str(error), [holder]) from None
         plain = seed_share.reveal_bytes() + mask_share.reveal_bytes()
         kind = Kind.SHARES.label
-        sealed.append(Sealed(holder, seal(key, plain, sid=sid, kind=kind, sender=state.site, receiver=holder)))
+        sealed.append(
+            EncryptedPair(holder, encrypt(key, plain, sid=sid, kind=kind, sender=state.site, receiver=holder))
+        )
     return state, sign(member.key, Kind.SHARES, sid, Shares(tuple(sealed)).to_bytes()).to_bytes()
 
 
@@ -111,17 +119,17 @@ def _take_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteSta
     if [item.other for item in delivered.sealed] != neighbours:
         raise abort(AbortCode.BAD_LIST, "the shares delivered are not those of this site's neighbours, in order")
     bodies = {message.sender: Keys.from_bytes(message.body) for message in state.keys}
-    held, bad, seal_key = list(state.held), [], loaded(state.seal_key)
+    held, bad, seal_key = list(state.held), [], load_private_key(state.seal_key)
     for item in delivered.sealed:
         key = derive(sid, agree(seal_key, bodies[item.other].seal_key), "seal/shares", item.other, state.site)
         kind = Kind.SHARES.label
-        opened = unseal(key, item.ciphertext, sid=sid, kind=kind, sender=item.other, receiver=state.site)
+        opened = decrypt(key, item.ciphertext, sid=sid, kind=kind, sender=item.other, receiver=state.site)
         plain = b"" if opened is None else opened.reveal_bytes()
         halves = Secret(plain[:SHARE_BYTES]), Secret(plain[SHARE_BYTES:])
         if not plain or not all(map(is_share, halves)):  # or the server would blame this site when it reveals them
             bad.append(item.other)
             continue
-        held.append(Held(item.other, *halves))
+        held.append(HeldShares(item.other, *halves))
     held.sort(key=lambda item: item.owner)
     after = replace(state, stage=Stage.DELIVERED, dealers=delivered.dealers, held=tuple(held))
     if not bad:
@@ -131,9 +139,9 @@ def _take_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteSta
 
 def _acknowledge(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
     """Survivors -> Ack: this one view, and from now on no other. Its own secrets are not needed any more."""
-    agreed = with_survivors(state, body)
+    agreed = accept_survivors(state, body)
     member.policy.require_mixed(state.descriptor, agreed.survivors)
-    after = replace(agreed.erased(), stage=Stage.ACKED)
+    after = replace(agreed.without_secrets(), stage=Stage.ACKED)
     return after, sign(member.key, Kind.ACK, state.descriptor.sid, agreed.view).to_bytes()
 
 
@@ -141,26 +149,26 @@ def _reveal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, b
     """AckList -> Unmask: of each dealer one share, of the secret that the acknowledged survivors call for."""
     sid = state.descriptor.sid
     require_agreement(state, read_signed_list(body, Kind.ACK, sid), state.view, state.survivors)
-    unmask = Unmask(shares_given(state, state.survivors))
+    unmask = Unmask(select_revealed_shares(state, state.survivors))
     after = replace(state, stage=Stage.REVEALED, held=())
     return after, sign(member.key, Kind.UNMASK, sid, unmask.to_bytes()).to_bytes()
 
 
-_DEALING: Answers = {
+_DEALING: Handlers = {
     Kind.KEY_LIST: (Stage.KEYS_SENT, _deal),
     Kind.DELIVER: (Stage.SHARES_SENT, _take_shares),
 }
-_SUM: Answers = _DEALING | {
+_SUM: Handlers = _DEALING | {
     Kind.SURVIVORS: (Stage.MASKED, _acknowledge),
     Kind.ACK_LIST: (Stage.ACKED, _reveal),
 }
 
 
-def _answers_in(session: SessionDescriptor) -> Answers:
+def _answers_in(session: SessionDescriptor) -> Handlers:
     match session.mode:
         case Mode.SKETCH:
-            return _DEALING | (PROVED if session.strict else SKETCHED)
+            return _DEALING | (STRICT_SKETCH_HANDLERS if session.strict else SKETCH_HANDLERS)
         case Mode.SHARES:
-            return SHARED
+            return SHARES_HANDLERS
         case _:
             return _SUM

@@ -12,26 +12,26 @@ DIGEST_BYTES = 32
 MAX_TEXT_BYTES = 255
 
 
-def number(value: int, size: int) -> bytes:
+def encode_uint(value: int, size: int) -> bytes:
     """An unsigned integer of ``size`` bytes."""
     return value.to_bytes(size, "big")
 
 
-def real(value: float) -> bytes:
+def encode_float(value: float) -> bytes:
     """An IEEE double."""
     return struct.pack(">d", value)
 
 
-def text(value: str) -> bytes:
+def encode_text(value: str) -> bytes:
     """UTF-8 after its length in one byte."""
     data = value.encode()
-    return number(len(data), 1) + data
+    return encode_uint(len(data), 1) + data
 
 
-def listed(items: Iterable[bytes]) -> bytes:
+def encode_list(items: Iterable[bytes]) -> bytes:
     """Items of one size, or items that tell their own, after their count in four bytes."""
     parts = list(items)
-    return number(len(parts), 4) + b"".join(parts)
+    return encode_uint(len(parts), 4) + b"".join(parts)
 
 
 class Reader:

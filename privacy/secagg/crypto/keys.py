@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ...secrets import Secret
 from ..abort import AbortCode, abort
-from .encoding import number
+from .encoding import encode_uint
 
 PROTOCOL = b"fl-sa/v1/"
 KEY_BYTES = 32
@@ -21,19 +21,19 @@ TAG_BYTES = 16
 _NONCE_BYTES = 12
 
 
-def fresh_secret() -> Secret:
+def generate_secret() -> Secret:
     """32 bytes from the operating system; also an X25519 private key."""
     return Secret(os.urandom(KEY_BYTES))
 
 
-def loaded(private: Secret) -> X25519PrivateKey:
+def load_private_key(private: Secret) -> X25519PrivateKey:
     """A private key ready for agreements; loading it costs more than one agreement."""
     return X25519PrivateKey.from_private_bytes(private.reveal_bytes())
 
 
 def public_key(private: Secret) -> bytes:
     """The X25519 public key, 32 bytes, of a private one."""
-    return loaded(private).public_key().public_bytes_raw()
+    return load_private_key(private).public_key().public_bytes_raw()
 
 
 def agree(private: X25519PrivateKey, public: bytes) -> Secret:
@@ -55,22 +55,22 @@ def derive(sid: bytes, ikm: Secret, label: str, *ids: bytes) -> Secret:
     return Secret(HKDF(SHA256(), KEY_BYTES, sid, info).derive(ikm.reveal_bytes()))
 
 
-def pair_mask(sid: bytes, private: X25519PrivateKey, public: bytes, one: bytes, other: bytes) -> Secret:
+def derive_pairwise_seed(sid: bytes, private: X25519PrivateKey, public: bytes, one: bytes, other: bytes) -> Secret:
     """The mask seed of two sites: the same from either side."""
     return derive(sid, agree(private, public), "mask", *sorted((one, other)))
 
 
-def self_mask(sid: bytes, seed: Secret, site: bytes) -> Secret:
+def derive_self_seed(sid: bytes, seed: Secret, site: bytes) -> Secret:
     """The mask seed that only ``site`` knows until its seed is recovered."""
     return derive(sid, seed, "self", site)
 
 
-def commitment(sid: bytes, site: bytes, seed: Secret) -> bytes:
+def commit_to_seed(sid: bytes, site: bytes, seed: Secret) -> bytes:
     """What a site publishes of its seed, so that a seed recovered wrongly is noticed."""
     return hashlib.sha256(PROTOCOL + b"com" + sid + site + seed.reveal_bytes()).digest()
 
 
-def seal(
+def encrypt(
     key: Secret, plain: bytes, *, sid: bytes, kind: str, sender: bytes, receiver: bytes, chunk: int = 0, chunks: int = 1
 ) -> bytes:
     """AES-256-GCM under a key that seals nothing else: one message, or each chunk of one.
@@ -82,7 +82,7 @@ def seal(
     return AESGCM(key.reveal_bytes()).encrypt(nonce, plain, beside)
 
 
-def unseal(
+def decrypt(
     key: Secret,
     sealed: bytes,
     *,
@@ -102,5 +102,5 @@ def unseal(
 
 
 def _bound(sid: bytes, kind: str, sender: bytes, receiver: bytes, chunk: int, chunks: int) -> tuple[bytes, bytes]:
-    count = number(chunks, 4) if chunks > 1 else b""
-    return number(chunk, _NONCE_BYTES), sid + kind.encode() + sender + receiver + count
+    count = encode_uint(chunks, 4) if chunks > 1 else b""
+    return encode_uint(chunk, _NONCE_BYTES), sid + kind.encode() + sender + receiver + count

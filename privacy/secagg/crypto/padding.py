@@ -18,20 +18,20 @@ import numpy as np
 
 from .prg import Ring, Words
 
-NUM_BLINDS = 256  # four for each of the most sites that share; an update of as many values needs none
+PADDING_VALUES = 256  # four for each of the most sites that share; an update of as many values needs none
 
 
-def blinds_behind(num_coordinates: int) -> int:
+def count_padding(num_coordinates: int) -> int:
     """How many follow an update of so many values."""
-    return NUM_BLINDS if num_coordinates < NUM_BLINDS else 0
+    return PADDING_VALUES if num_coordinates < PADDING_VALUES else 0
 
 
-def blinded_bound(bound: int, num_coordinates: int) -> int:
+def padded_norm_bound(bound: int, num_coordinates: int) -> int:
     """The greatest norm of an update with its blinds, if it is B without: B² + 256 (√B + 1)² is below (B + 256)²."""
-    return bound + blinds_behind(num_coordinates)
+    return bound + count_padding(num_coordinates)
 
 
-def blinded(words_D: Words, ring: Ring, draw: Callable[[int], bytes]) -> Words:
+def append_padding(words_D: Words, ring: Ring, draw: Callable[[int], bytes]) -> Words:
     """An update's words and its blinds, each uniform within ±√|x|: as small as will do, for distances hold them too.
 
     Args:
@@ -39,5 +39,5 @@ def blinded(words_D: Words, ring: Ring, draw: Callable[[int], bytes]) -> Words:
     """
     values_D = words_D.view(ring.signed).astype(np.int64)
     reach = isqrt(isqrt(int(values_D @ values_D))) + 1
-    drawn = np.frombuffer(draw(4 * NUM_BLINDS), "<u4").astype(np.int64)
+    drawn = np.frombuffer(draw(4 * PADDING_VALUES), "<u4").astype(np.int64)
     return np.concatenate((words_D, (drawn % (2 * reach + 1) - reach).astype(ring.unsigned)))

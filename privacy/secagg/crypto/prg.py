@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algori
 from ...secrets import Secret
 
 SEED_BYTES = 32
-PIECE_BYTES = 256 << 10  # what is added at once, so that a piece of keystream never leaves the cache
+KEYSTREAM_BYTES = 256 << 10  # what is added at once, so that a piece of keystream never leaves the cache
 MAX_OPEN_STREAMS = 256
 
 Words = npt.NDArray[np.unsignedinteger[Any]]
@@ -71,7 +71,7 @@ class Keystream:
             cipher = Cipher(algorithms.ChaCha20(key, bytes(16)), None)
         self._context: CipherContext = cipher.encryptor()
 
-    def into(self, buffer: npt.NDArray[np.uint8], num_bytes: int) -> None:
+    def read_into(self, buffer: npt.NDArray[np.uint8], num_bytes: int) -> None:
         """Write ``num_bytes``, at most PIECE_BYTES, to the start of ``buffer``, which must be 15 bytes longer."""
         self._context.update_into(_ZEROS[:num_bytes], buffer.data)
 
@@ -82,15 +82,15 @@ def stream(seed: Secret) -> Callable[[int], bytes]:
     return lambda num_bytes: context.update(bytes(num_bytes))
 
 
-_ZEROS = memoryview(bytes(PIECE_BYTES))
+_ZEROS = memoryview(bytes(KEYSTREAM_BYTES))
 
 
-def piece_buffer() -> npt.NDArray[np.uint8]:
+def make_keystream_buffer() -> npt.NDArray[np.uint8]:
     """A buffer that ``Keystream.into`` can fill with a piece."""
-    return np.empty(PIECE_BYTES + 16, np.uint8)
+    return np.empty(KEYSTREAM_BYTES + 16, np.uint8)
 
 
-def fold(
+def apply_masks(
     words_D: Words, *, add: Sequence[Secret] = (), subtract: Sequence[Secret] = (), suite: Suite = Suite.AES_256_CTR
 ) -> None:
     """Add and subtract the masks of seeds, in place, modulo 2^w.
@@ -101,9 +101,9 @@ def fold(
     Args:
         words_D: contiguous ``<u2``, ``<u4`` or ``<u8``.
     """
-    buffer = piece_buffer()
+    buffer = make_keystream_buffer()
     operations = [(seed, np.add) for seed in add] + [(seed, np.subtract) for seed in subtract]
-    per_piece = PIECE_BYTES // words_D.itemsize
+    per_piece = KEYSTREAM_BYTES // words_D.itemsize
     for first in range(0, len(operations), MAX_OPEN_STREAMS):
         some = operations[first : first + MAX_OPEN_STREAMS]
         streams = [(Keystream(seed, suite), operation) for seed, operation in some]
@@ -111,5 +111,5 @@ def fold(
             piece = words_D[start : start + per_piece]
             keystream = buffer[: piece.nbytes].view(words_D.dtype)
             for stream, operation in streams:
-                stream.into(buffer, piece.nbytes)
+                stream.read_into(buffer, piece.nbytes)
                 operation(piece, keystream, out=piece)

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from ....errors import InvalidUpdate
 from ...secrets import Secret
-from .prg import Keystream, Ring, Words, piece_buffer
+from .prg import Keystream, Ring, Words, make_keystream_buffer
 
 MAX_WEIGHT = 1024
 MAX_STEPS = 2**50  # scale · clip norm: above, a double no longer holds a coordinate and its fraction
@@ -35,7 +35,7 @@ def norm_bound(scale: float, clip_norm: float, num_coordinates: int) -> float:
     return min(steps + root, math.sqrt(steps**2 + num_coordinates / 4 + steps + root / 2))
 
 
-def fits(
+def fits_ring(
     ring: Ring, num_sites: int, scale: float, clip_norm: float, *, weighted: bool, noise_deviation: float = 0.0
 ) -> bool:
     """Whether no sum of so many sites can wrap around: n · x_max · weight + 8σ <= 2^(w-1) - 1.
@@ -47,18 +47,18 @@ def fits(
     return num_sites * largest + math.ceil(8 * noise_deviation) <= ring.largest
 
 
-def smallest_ring(
+def choose_ring(
     num_sites: int, scale: float, clip_norm: float, *, weighted: bool, noise_deviation: float = 0.0
 ) -> Ring | None:
     """The ring with the shortest words that holds the sum, arguments as in ``fits``; None where none does."""
 
     def holds(ring: Ring) -> bool:
-        return fits(ring, num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise_deviation)
+        return fits_ring(ring, num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise_deviation)
 
     return next((ring for ring in Ring if holds(ring)), None)
 
 
-def finest_scale(num_sites: int, clip_norm: float, *, weighted: bool, ring: Ring = Ring.W32) -> float:
+def choose_scale(num_sites: int, clip_norm: float, *, weighted: bool, ring: Ring = Ring.W32) -> float:
     """The largest power of two of steps per unit, up to 2^40, with which a sum of so many sites fits the ring."""
     room = ring.largest // num_sites // (MAX_WEIGHT if weighted else 1)
     scale = 2.0 ** min(
@@ -108,7 +108,7 @@ def quantise(
     return words_D
 
 
-def whole_numbers(counters_D: npt.NDArray[np.int64], *, largest: int, ring: Ring) -> Words:
+def encode_integers(counters_D: npt.NDArray[np.int64], *, largest: int, ring: Ring) -> Words:
     """Whole numbers as words of the ring, each exactly itself.
 
     Raises:
@@ -152,12 +152,12 @@ def _round_all(
     update_D: npt.NDArray[np.float32], factor: float, stream: Keystream, words_D: Words, weight: int
 ) -> float:
     """Write the rounded update into ``words_D``, one draw of the rounding; its norm, without the weight."""
-    buffer, squared = piece_buffer(), 0.0
+    buffer, squared = make_keystream_buffer(), 0.0
     room_2B, signed_D = np.empty((2, _BLOCK)), words_D.view(f"<i{words_D.itemsize}")
     for start in range(0, len(update_D), _BLOCK):
         part_B = update_D[start : start + _BLOCK]
         value_B, draw_B = room_2B[:, : len(part_B)]
-        stream.into(buffer, 4 * len(part_B))
+        stream.read_into(buffer, 4 * len(part_B))
         draw_B[:] = buffer[: 4 * len(part_B)].view("<u4")
         draw_B *= 2.0**-32
         value_B[:] = part_B

@@ -12,12 +12,12 @@ from itertools import combinations, islice
 from math import comb
 
 from ...secrets import Secret
-from .shamir import PRIME, combine, outliers
+from .shamir import PRIME, combine, find_outliers
 
 Polynomial = list[int]
 
 
-def agreeing(shares: Mapping[int, Secret], threshold: int) -> tuple[int, ...]:
+def find_consistent_shares(shares: Mapping[int, Secret], threshold: int) -> tuple[int, ...]:
     """The x of the shares on the one polynomial of degree below t that all but ⌊(m - t)/2⌋ of m shares lie on.
 
     Empty where there is no such polynomial, so that more shares are wrong than can be told apart.
@@ -118,7 +118,7 @@ def recover(
         secret = combine(good)
         if secret is None or not is_right(secret):
             continue
-        wrong = outliers(good, shares)
+        wrong = find_outliers(good, shares)
         if not wrong or len(shares) - len(wrong) >= needed:
             return secret, wrong
         found = secret
@@ -127,7 +127,7 @@ def recover(
     return (found, frozenset()) if found else None
 
 
-def surely_none(num_shares: int, threshold: int, colluders: int) -> bool:
+def can_blame_dealer(num_shares: int, threshold: int, colluders: int) -> bool:
     """Whether a ``recover`` that found nothing proves the dealer wrong: the honest holders alone would be enough."""
     spare = num_shares - threshold
     return colluders <= spare and (2 * colluders <= spare or comb(num_shares, threshold) < MAX_TRIES)
@@ -136,7 +136,7 @@ def surely_none(num_shares: int, threshold: int, colluders: int) -> bool:
 def _candidates(shares: Mapping[int, Secret], places: Sequence[int], threshold: int) -> Iterator[tuple[int, ...]]:
     subsets = _subsets(places, threshold)
     yield next(subsets)
-    if found := agreeing(shares, threshold):
+    if found := find_consistent_shares(shares, threshold):
         yield found
     yield from subsets
 

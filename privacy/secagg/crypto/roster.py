@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from ....errors import ConfigError
 from ..abort import AbortCode, abort
-from .encoding import Reader, listed, number, text
+from .encoding import Reader, encode_list, encode_text, encode_uint
 from .keys import KEY_BYTES, PROTOCOL
 from .signing import SIGNATURE_BYTES, site_id
 
@@ -51,7 +51,7 @@ class Roster:
         return hashlib.sha256(self.to_bytes()).digest()
 
     def _fields(self) -> bytes:
-        return text(self.federation) + number(self.version, 8) + listed(self.public_keys)
+        return encode_text(self.federation) + encode_uint(self.version, 8) + encode_list(self.public_keys)
 
     def _signed_bytes(self) -> bytes:
         return PROTOCOL + b"roster\0" + hashlib.sha256(self._fields()).digest()
@@ -96,7 +96,7 @@ class Roster:
             raise abort(AbortCode.POLICY, reason)
 
 
-def signed_roster(operator: Ed25519PrivateKey, federation: str, version: int, public_keys: tuple[bytes, ...]) -> Roster:
+def create_roster(operator: Ed25519PrivateKey, federation: str, version: int, public_keys: tuple[bytes, ...]) -> Roster:
     """A roster of these keys, in any order, signed by the operator."""
     unsigned = Roster(federation, version, tuple(sorted(public_keys, key=site_id)))
     return Roster(federation, version, unsigned.public_keys, operator.sign(unsigned._signed_bytes()))

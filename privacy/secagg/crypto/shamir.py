@@ -41,7 +41,7 @@ def combine(shares: Mapping[int, Secret]) -> Secret | None:
     return Secret(value.to_bytes(32, "big")) if value < 2**256 else None
 
 
-def outliers(good: Mapping[int, Secret], shares: Mapping[int, Secret]) -> frozenset[int]:
+def find_outliers(good: Mapping[int, Secret], shares: Mapping[int, Secret]) -> frozenset[int]:
     """The x at which ``shares`` leave the polynomial through the ``good`` ones."""
     return frozenset(
         x

@@ -10,7 +10,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from ..abort import AbortCode, abort
-from .encoding import DIGEST_BYTES, SITE_ID_BYTES, Reader, number
+from .encoding import DIGEST_BYTES, SITE_ID_BYTES, Reader, encode_uint
 from .keys import PROTOCOL
 
 SIGNATURE_BYTES = 64
@@ -56,7 +56,7 @@ def site_id(public: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Signed:
+class SignedMessage:
     """One message of one site.
 
     Attributes:
@@ -75,11 +75,11 @@ class Signed:
 
     def to_bytes(self) -> bytes:
         """kind 1 ‖ sid 32 ‖ sender 16 ‖ length 4 ‖ body ‖ signature 64."""
-        head = number(self.kind, 1) + self.sid + self.sender + number(len(self.body), 4)
+        head = encode_uint(self.kind, 1) + self.sid + self.sender + encode_uint(len(self.body), 4)
         return head + self.body + self.signature
 
     @staticmethod
-    def read(reader: Reader) -> Signed:
+    def read(reader: Reader) -> SignedMessage:
         """Read one from a list of them.
 
         Raises:
@@ -90,17 +90,17 @@ class Signed:
             raise abort(AbortCode.BAD_MESSAGE, f"there is no message of kind {code}")
         sid, sender = reader.take(DIGEST_BYTES), reader.take(SITE_ID_BYTES)
         body = reader.take(reader.number(4))
-        return Signed(Kind(code), sid, sender, body, reader.take(SIGNATURE_BYTES))
+        return SignedMessage(Kind(code), sid, sender, body, reader.take(SIGNATURE_BYTES))
 
     @staticmethod
-    def from_bytes(data: bytes) -> Signed:
+    def from_bytes(data: bytes) -> SignedMessage:
         """Read what ``to_bytes`` wrote, and nothing more.
 
         Raises:
             SecureSumFailed: "bad-message".
         """
         reader = Reader(data, "a signed message")
-        message = Signed.read(reader)
+        message = SignedMessage.read(reader)
         reader.end()
         return message
 
@@ -109,13 +109,13 @@ def _signed_bytes(kind: Kind, sid: bytes, sender: bytes, body: bytes) -> bytes:
     return PROTOCOL + b"sig/" + kind.label.encode() + b"\0" + sid + sender + hashlib.sha256(body).digest()
 
 
-def sign(key: Ed25519PrivateKey, kind: Kind, sid: bytes, body: bytes) -> Signed:
+def sign(key: Ed25519PrivateKey, kind: Kind, sid: bytes, body: bytes) -> SignedMessage:
     """A message of the site that holds ``key``."""
     sender = site_id(key.public_key().public_bytes_raw())
-    return Signed(kind, sid, sender, body, key.sign(_signed_bytes(kind, sid, sender, body)))
+    return SignedMessage(kind, sid, sender, body, key.sign(_signed_bytes(kind, sid, sender, body)))
 
 
-def verify(message: Signed, public: bytes) -> None:
+def verify(message: SignedMessage, public: bytes) -> None:
     """Check a message against its sender's Ed25519 key.
 
     Raises:

@@ -13,20 +13,20 @@ import numpy as np
 from ....errors import ProtocolError
 from ...secrets import Secret
 from ...sharing.field import ELEMENT_BYTES, Elements, from_bytes
-from .keys import TAG_BYTES, seal, unseal
+from .keys import TAG_BYTES, decrypt, encrypt
 
 CHUNK_BYTES = 1 << 20  # of what is sealed; whole field elements
 CHUNK_ELEMENTS = CHUNK_BYTES // ELEMENT_BYTES
 
 
-def chunks_of(num_bytes: int) -> int:
+def count_chunks(num_bytes: int) -> int:
     """In how many chunks so many bytes are sealed; one at least."""
     return max(1, -(-num_bytes // CHUNK_BYTES))
 
 
-def sealed_bytes(num_bytes: int) -> int:
+def ciphertext_size(num_bytes: int) -> int:
     """How long so many bytes are once they are sealed."""
-    return num_bytes + TAG_BYTES * chunks_of(num_bytes)
+    return num_bytes + TAG_BYTES * count_chunks(num_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +40,9 @@ class Envelope:
     receiver: bytes
     num_bytes: int
 
-    def sealed(self, plain: bytes, chunk: int) -> bytes:
+    def encrypt_chunk(self, plain: bytes, chunk: int) -> bytes:
         """One chunk, sealed."""
-        return seal(
+        return encrypt(
             self.key,
             plain,
             sid=self.sid,
@@ -50,12 +50,12 @@ class Envelope:
             sender=self.sender,
             receiver=self.receiver,
             chunk=chunk,
-            chunks=chunks_of(self.num_bytes),
+            chunks=count_chunks(self.num_bytes),
         )
 
-    def opened(self, sealed: bytes, chunk: int) -> Secret | None:
+    def decrypt_chunk(self, sealed: bytes, chunk: int) -> Secret | None:
         """One chunk, opened; None where it is another one."""
-        return unseal(
+        return decrypt(
             self.key,
             sealed,
             sid=self.sid,
@@ -63,11 +63,11 @@ class Envelope:
             sender=self.sender,
             receiver=self.receiver,
             chunk=chunk,
-            chunks=chunks_of(self.num_bytes),
+            chunks=count_chunks(self.num_bytes),
         )
 
 
-class Sealer:
+class StreamEncryptor:
     """Seals what is written to it, in order, and passes each chunk on when it is full."""
 
     __slots__ = ("_chunk", "_envelope", "_out", "_pending", "_written")
@@ -84,14 +84,14 @@ class Sealer:
         self._pending += plain
         self._written += len(plain)
         whole = self._envelope.num_bytes
-        while len(self._pending) >= CHUNK_BYTES or (self._written == whole and self._chunk < chunks_of(whole)):
+        while len(self._pending) >= CHUNK_BYTES or (self._written == whole and self._chunk < count_chunks(whole)):
             part = bytes(self._pending[:CHUNK_BYTES])
             del self._pending[:CHUNK_BYTES]
-            self._out(self._envelope.sealed(part, self._chunk))
+            self._out(self._envelope.encrypt_chunk(part, self._chunk))
             self._chunk += 1
 
 
-class Opener:
+class StreamDecryptor:
     """Opens in order what a ``Sealer`` has sealed.
 
     Args:
@@ -107,14 +107,14 @@ class Opener:
         self._chunk = 0
         self._opened = b""
 
-    def chunk(self) -> Secret | None:
+    def read_chunk(self) -> Secret | None:
         """The next chunk; None where it does not open."""
         left = self._envelope.num_bytes - CHUNK_BYTES * self._chunk
-        found = self._envelope.opened(self._read(min(left, CHUNK_BYTES) + TAG_BYTES), self._chunk)
+        found = self._envelope.decrypt_chunk(self._read(min(left, CHUNK_BYTES) + TAG_BYTES), self._chunk)
         self._chunk += 1
         return found
 
-    def elements(self, count: int) -> Elements:
+    def read_elements(self, count: int) -> Elements:
         """The next field elements; zeros for every chunk that does not open, or holds something else.
 
         That costs nobody a secret: the chunk is what its dealer has signed, and whoever deals so is found out by the
@@ -135,7 +135,7 @@ class Opener:
         num_bytes = min(self._envelope.num_bytes - CHUNK_BYTES * self._chunk, CHUNK_BYTES)
         if num_bytes <= 0:
             raise ValueError("more elements are asked for than were sealed")
-        chunk = self.chunk()
+        chunk = self.read_chunk()
         plain = chunk.reveal_bytes() if chunk else b""
         try:
             from_bytes(plain, num_bytes // ELEMENT_BYTES)

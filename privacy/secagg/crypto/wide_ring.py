@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...secrets import Secret
-from .prg import MAX_OPEN_STREAMS, Keystream, Suite, Words, piece_buffer
+from .prg import MAX_OPEN_STREAMS, Keystream, Suite, Words, make_keystream_buffer
 
 LIMB_BITS = 16
 _BLOCK = 1 << 13
@@ -48,9 +48,9 @@ def add_limbs(total_DL: Words, other_DL: Words) -> None:
         _carry(np.add(total_BL, other_DL[start : start + _BLOCK], dtype=np.int32), total_BL)
 
 
-def fold_limbs(limbs_DL: Words, *, add: Sequence[Secret], subtract: Sequence[Secret], suite: Suite) -> None:
+def apply_limb_masks(limbs_DL: Words, *, add: Sequence[Secret], subtract: Sequence[Secret], suite: Suite) -> None:
     """Add and subtract the masks of seeds in place, as ``prg.fold`` does for machine words."""
-    buffer = piece_buffer()
+    buffer = make_keystream_buffer()
     operations = [(seed, np.add) for seed in add] + [(seed, np.subtract) for seed in subtract]
     for first in range(0, len(operations), MAX_OPEN_STREAMS):  # also keeps the limb sums within int32
         batch = operations[first : first + MAX_OPEN_STREAMS]
@@ -60,7 +60,7 @@ def fold_limbs(limbs_DL: Words, *, add: Sequence[Secret], subtract: Sequence[Sec
             sums_BL = limbs_BL.astype(np.int32)
             mask_BL = buffer[: limbs_BL.nbytes].view("<u2").reshape(limbs_BL.shape)
             for stream, operation in streams:
-                stream.into(buffer, limbs_BL.nbytes)
+                stream.read_into(buffer, limbs_BL.nbytes)
                 operation(sums_BL, mask_BL, out=sums_BL)
             _carry(sums_BL, limbs_BL)
 

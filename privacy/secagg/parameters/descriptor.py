@@ -9,20 +9,29 @@ from enum import IntEnum
 
 from ....errors import ConfigError
 from ..abort import AbortCode, abort
-from ..crypto.encoding import DIGEST_BYTES, MAX_TEXT_BYTES, SITE_ID_BYTES, Reader, listed, number, real, text
+from ..crypto.encoding import (
+    DIGEST_BYTES,
+    MAX_TEXT_BYTES,
+    SITE_ID_BYTES,
+    Reader,
+    encode_float,
+    encode_list,
+    encode_text,
+    encode_uint,
+)
 from ..crypto.keys import PROTOCOL
-from ..crypto.padding import blinds_behind
+from ..crypto.padding import count_padding
 from ..crypto.prg import Ring, Suite
-from ..crypto.quantise import MAX_STEPS, MAX_WEIGHT, fits, largest_coordinate
+from ..crypto.quantise import MAX_STEPS, MAX_WEIGHT, fits_ring, largest_coordinate
 from .fixed_point import FixedPoint
 from .thresholds import majority, share_threshold
 
 VERSION = 1
 STALE_VERSION = 2  # of sessions whose updates start from different models
 FIXED_POINT_VERSION = 3  # of sessions with a fixed-point format
-FRESH = MAX_WEIGHT  # what an update of the newest model weighs
+FRESH_WEIGHT = MAX_WEIGHT  # what an update of the newest model weighs
 MAX_SITES = 10_000
-WHOLE_NUMBERS = "sum"  # the rule of sessions that add up whole numbers, as analytics do
+INTEGER_SUM = "sum"  # the rule of sessions that add up whole numbers, as analytics do
 NUM_DEADLINES = 5  # for Keys, Shares, Masked, Ack, Unmask
 
 
@@ -161,8 +170,9 @@ class SessionDescriptor:
                 f"the noise is {self.noise.name.lower()}, its multiplier {self.noise_multiplier}",
             ),
             (
-                len(self.staleness) not in (0, len(people)) or any(not 1 <= part <= FRESH for part in self.staleness),
-                f"what updates weigh for their age is not a number from 1 to {FRESH} for each site",
+                len(self.staleness) not in (0, len(people))
+                or any(not 1 <= part <= FRESH_WEIGHT for part in self.staleness),
+                f"what updates weigh for their age is not a number from 1 to {FRESH_WEIGHT} for each site",
             ),
             (
                 bool(self.staleness) and (self.mode not in (Mode.MASKS, Mode.SKETCH) or self.whole),
@@ -214,11 +224,11 @@ class SessionDescriptor:
     @property
     def num_blinds(self) -> int:
         """Random values behind an update that is compared with others, if it is short."""
-        return blinds_behind(self.num_coordinates) if self.mode in (Mode.SKETCH, Mode.SHARES) else 0
+        return count_padding(self.num_coordinates) if self.mode in (Mode.SKETCH, Mode.SHARES) else 0
 
     def discount(self, site: bytes) -> float:
         """By what a participant multiplies its update before it makes it whole numbers: s(δ), 1 at the most."""
-        return self.staleness[self.participants.index(site)] / FRESH if self.staleness else 1.0
+        return self.staleness[self.participants.index(site)] / FRESH_WEIGHT if self.staleness else 1.0
 
     @property
     def needed_acks(self) -> int:
@@ -242,7 +252,7 @@ class SessionDescriptor:
     @property
     def whole(self) -> bool:
         """Whether the sites send whole numbers (int64), and not updates (float32)."""
-        return self.rule == WHOLE_NUMBERS
+        return self.rule == INTEGER_SUM
 
     @property
     def honest_survivors(self) -> int:
@@ -256,7 +266,7 @@ class SessionDescriptor:
             return True  # each site keeps within its share of the ring
         noise = self.noise_multiplier * self.scale * self.clip_norm  # of the honest survivors
         noise *= math.sqrt(self.num_sites / max(self.honest_survivors, 1))
-        return fits(
+        return fits_ring(
             self.ring, self.num_sites, self.scale, self.clip_norm, weighted=self.weighted, noise_deviation=noise
         )
 
@@ -274,39 +284,39 @@ class SessionDescriptor:
         """Every field in the order of the class; integers big-endian, reals IEEE doubles, lists after their count."""
         return b"".join(
             (
-                number(self.version, 2),
-                number(self.suite, 1),
-                text(self.federation),
-                text(self.run),
-                number(self.round, 8),
-                number(self.attempt, 4),
-                number(self.mode, 1),
+                encode_uint(self.version, 2),
+                encode_uint(self.suite, 1),
+                encode_text(self.federation),
+                encode_text(self.run),
+                encode_uint(self.round, 8),
+                encode_uint(self.attempt, 4),
+                encode_uint(self.mode, 1),
                 self.roster_digest,
-                listed(self.participants),
-                number(self.num_coordinates, 8),
+                encode_list(self.participants),
+                encode_uint(self.num_coordinates, 8),
                 self.layout_digest + self.model_digest + self.config_digest,
-                number(self.ring, 1),
-                real(self.clip_norm),
-                real(self.scale),
-                number(self.weighted, 1),
-                number(self.degree, 4),
-                number(self.threshold, 4),
-                number(self.dropouts, 4),
-                number(self.colluders, 4),
-                text(self.rule),
-                number(self.min_sites, 4),
-                number(self.min_survivors, 4),
-                listed(number(seconds, 4) for seconds in self.deadlines_seconds),
-                number(self.group_size, 4),
-                number(self.regroups, 1),
-                number(self.byzantine, 4),
-                number(self.privacy_threshold, 4),
-                number(self.packing, 4),
-                number(self.wrong_holders, 4),
-                number(self.strict, 1),
-                number(self.noise, 1),
-                real(self.noise_multiplier),
-                listed(number(part, 2) for part in self.staleness) if self.version >= STALE_VERSION else b"",
+                encode_uint(self.ring, 1),
+                encode_float(self.clip_norm),
+                encode_float(self.scale),
+                encode_uint(self.weighted, 1),
+                encode_uint(self.degree, 4),
+                encode_uint(self.threshold, 4),
+                encode_uint(self.dropouts, 4),
+                encode_uint(self.colluders, 4),
+                encode_text(self.rule),
+                encode_uint(self.min_sites, 4),
+                encode_uint(self.min_survivors, 4),
+                encode_list(encode_uint(seconds, 4) for seconds in self.deadlines_seconds),
+                encode_uint(self.group_size, 4),
+                encode_uint(self.regroups, 1),
+                encode_uint(self.byzantine, 4),
+                encode_uint(self.privacy_threshold, 4),
+                encode_uint(self.packing, 4),
+                encode_uint(self.wrong_holders, 4),
+                encode_uint(self.strict, 1),
+                encode_uint(self.noise, 1),
+                encode_float(self.noise_multiplier),
+                encode_list(encode_uint(part, 2) for part in self.staleness) if self.version >= STALE_VERSION else b"",
                 _write_fixed_point(self.fixed_point) if self.fixed_point else b"",
             )
         )
@@ -372,7 +382,12 @@ def _read(reader: Reader, version: int) -> SessionDescriptor:
 
 
 def _write_fixed_point(form: FixedPoint) -> bytes:
-    return number(form.bits, 1) + number(form.max_weight, 8) + number(form.num_buffers, 8) + number(form.clips, 1)
+    return (
+        encode_uint(form.bits, 1)
+        + encode_uint(form.max_weight, 8)
+        + encode_uint(form.num_buffers, 8)
+        + encode_uint(form.clips, 1)
+    )
 
 
 def _read_fixed_point(reader: Reader) -> FixedPoint:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ...secrets import Secret
 from ..crypto.keys import PROTOCOL
-from ..crypto.prg import Keystream, piece_buffer
+from ..crypto.prg import Keystream, make_keystream_buffer
 
 COMPLETE_UP_TO = 256
 _DRAWN_BYTES = 4096
@@ -25,7 +25,7 @@ def num_holders(num_sites: int, degree: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Graph:
+class MaskingGraph:
     """The neighbours of each site.
 
     Attributes:
@@ -49,7 +49,7 @@ class Graph:
         return tuple(sorted((*self.neighbours(site), site)))
 
 
-def graph_of(sites: Sequence[bytes], sid: bytes, key_bodies: Sequence[bytes], degree: int) -> Graph:
+def build_graph(sites: Sequence[bytes], sid: bytes, key_bodies: Sequence[bytes], degree: int) -> MaskingGraph:
     """The graph that everybody finds who has seen the same keys.
 
     Args:
@@ -58,21 +58,21 @@ def graph_of(sites: Sequence[bytes], sid: bytes, key_bodies: Sequence[bytes], de
             its own keys are but a part of what the order hangs on.
     """
     if is_complete(len(sites), degree):
-        return Graph(tuple(sites), 0)
+        return MaskingGraph(tuple(sites), 0)
     seed = hashlib.sha256(PROTOCOL + b"graph" + sid + b"".join(key_bodies)).digest()
-    return Graph(shuffled(sites, seed), degree)
+    return MaskingGraph(shuffle_sites(sites, seed), degree)
 
 
-def shuffled(sites: Sequence[bytes], seed: bytes) -> tuple[bytes, ...]:
+def shuffle_sites(sites: Sequence[bytes], seed: bytes) -> tuple[bytes, ...]:
     """Fisher-Yates from the last place down; a draw is a 32-bit little-endian word, drawn again where it is uneven."""
-    buffer, stream = piece_buffer(), Keystream(Secret(seed))
+    buffer, stream = make_keystream_buffer(), Keystream(Secret(seed))
     order, words = list(sites), iter(tuple[int, ...]())
     for last in range(len(order) - 1, 0, -1):
         limit = 2**32 - 2**32 % (last + 1)
         while True:
             word = next(words, None)
             if word is None:
-                stream.into(buffer, _DRAWN_BYTES)
+                stream.read_into(buffer, _DRAWN_BYTES)
                 words = iter(buffer[:_DRAWN_BYTES].view("<u4").tolist())
             elif word < limit:
                 break

@@ -14,11 +14,11 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ..crypto.encoding import number, text
+from ..crypto.encoding import encode_text, encode_uint
 from ..crypto.keys import PROTOCOL
 from .descriptor import SessionDescriptor
-from .graph import shuffled
-from .thresholds import majority, most_colluders, share_threshold
+from .graph import shuffle_sites
+from .thresholds import majority, max_colluders, share_threshold
 
 
 def num_groups(num_sites: int, group_size: int) -> int:
@@ -32,7 +32,7 @@ def group_sizes(num_sites: int, group_size: int) -> tuple[int, ...]:
     return tuple(least + (place < more) for place in range(num_groups(num_sites, group_size)))
 
 
-def cut(order: Sequence[bytes], group_size: int) -> tuple[tuple[bytes, ...], ...]:
+def split_into_groups(order: Sequence[bytes], group_size: int) -> tuple[tuple[bytes, ...], ...]:
     """Sites in an order, cut into groups from its start; each group sorted."""
     groups, start = [], 0
     for size in group_sizes(len(order), group_size):
@@ -41,14 +41,14 @@ def cut(order: Sequence[bytes], group_size: int) -> tuple[tuple[bytes, ...], ...
     return tuple(groups)
 
 
-def fewest_groups(byzantine: int) -> int:
+def min_groups(byzantine: int) -> int:
     """2f + 1: f attackers spoil up to f groups, and no rule withstands as many spoilt inputs as good ones."""
     return 2 * byzantine + 1
 
 
-def fewest_selected_groups(byzantine: int) -> int:
+def min_selected_groups(byzantine: int) -> int:
     """The same for groups of those selected; and 3 at the least, since fewer have no median but their mean."""
-    return max(3, fewest_groups(byzantine))
+    return max(3, min_groups(byzantine))
 
 
 def colluders_in_group(num_sites: int, colluders: int, group_size: int) -> int:
@@ -57,7 +57,7 @@ def colluders_in_group(num_sites: int, colluders: int, group_size: int) -> int:
     For all of n honest sites at once, and for groups drawn at random. Among few sites that is all of them: what can
     happen at all, a server can bring about by trying names for a run.
     """
-    return most_colluders(num_sites, colluders, max(group_sizes(num_sites, group_size)) - 1)
+    return max_colluders(num_sites, colluders, max(group_sizes(num_sites, group_size)) - 1)
 
 
 def group_threshold(num_sites: int, colluders: int, degree: int, group_size: int) -> int:
@@ -66,18 +66,20 @@ def group_threshold(num_sites: int, colluders: int, degree: int, group_size: int
     return share_threshold(min(group_sizes(num_sites, group_size)), among, degree)
 
 
-def fewest_in_group(num_sites: int, group_size: int, colluders: int, *, min_sites: int = 5, min_honest: int = 3) -> int:
+def min_group_survivors(
+    num_sites: int, group_size: int, colluders: int, *, min_sites: int = 5, min_honest: int = 3
+) -> int:
     """The least ``min_sites`` and ``min_survivors`` that sites with these conditions agree to, for every group."""
     among = colluders_in_group(num_sites, colluders, group_size)
     return max(min_sites, among + min_honest, -(-max(group_sizes(num_sites, group_size)) // 2))
 
 
-def groups_left(
+def count_surviving_groups(
     num_sites: int, group_size: int, colluders: int, *, away: int, min_sites: int = 5, min_honest: int = 3
 ) -> int:
     """The fewest groups that still have a sum, whichever ``away`` of the sites a round is without."""
     among = colluders_in_group(num_sites, colluders, group_size)
-    fewest = fewest_in_group(num_sites, group_size, colluders, min_sites=min_sites, min_honest=min_honest)
+    fewest = min_group_survivors(num_sites, group_size, colluders, min_sites=min_sites, min_honest=min_honest)
     left = num_groups(num_sites, group_size)
     spares = [size - max(fewest, majority(size, among)) for size in group_sizes(num_sites, group_size)]
     for spare in sorted(spares):  # the groups that are lost first are those that bear least
@@ -86,7 +88,7 @@ def groups_left(
     return left
 
 
-def grouping_fault(
+def check_grouping(
     num_sites: int,
     group_size: int,
     *,
@@ -119,36 +121,36 @@ def grouping_fault(
         return f"{n} sites are fewer than one group of {g}"
     found = num_groups(n, g)
     what = f"groups of {g} from {n} sites are {found} group{'s' if found > 1 else ''}"
-    if found < fewest_groups(f):
-        size = n // fewest_groups(f)
-        mend = f"make groups of at most {size}" if size >= least else f"{fewest_groups(f) * g} sites would be enough"
-        spoilt = f"{f} attackers spoil up to {f} groups, and {rule} with f = {f} needs at least {fewest_groups(f)}"
+    if found < min_groups(f):
+        size = n // min_groups(f)
+        mend = f"make groups of at most {size}" if size >= least else f"{min_groups(f) * g} sites would be enough"
+        spoilt = f"{f} attackers spoil up to {f} groups, and {rule} with f = {f} needs at least {min_groups(f)}"
         return f"{what}; {spoilt}: {mend}"
     among = colluders_in_group(n, colluders, g)
     if g - among < min_honest:
         met = f"{among} of {colluders} colluding sites may meet in one, which leaves {g - among} honest"
         return f"{what}; {met}, expected at least {min_honest}: make groups larger, or assume fewer to collude"
-    left = groups_left(n, g, colluders, away=away, min_sites=min_sites, min_honest=min_honest)
-    if left < fewest_groups(f):
+    left = count_surviving_groups(n, g, colluders, away=away, min_sites=min_sites, min_honest=min_honest)
+    if left < min_groups(f):
         lost = f"with {away} away, {found - left} of them can be lost"
-        return f"{what}; {lost}, and {rule} with f = {f} needs at least {fewest_groups(f)}: ask more sites"
+        return f"{what}; {lost}, and {rule} with f = {f} needs at least {min_groups(f)}: ask more sites"
     return None
 
 
-def groups_of(session: SessionDescriptor) -> tuple[tuple[bytes, ...], ...]:
+def assign_groups(session: SessionDescriptor) -> tuple[tuple[bytes, ...], ...]:
     """The groups, each sorted: the participants in an order drawn from the run's name, cut.
 
     The order is Fisher-Yates, keyed by SHA-256("fl-sa/v1/groups" ‖ federation ‖ run), and ‖ round where groups change
     from round to round. It hangs on nothing else that a session has, so every attempt has the groups of the first.
     """
-    drawn_for = text(session.federation) + text(session.run)
+    drawn_for = encode_text(session.federation) + encode_text(session.run)
     if session.regroups:
-        drawn_for += number(session.round, 8)
+        drawn_for += encode_uint(session.round, 8)
     seed = hashlib.sha256(PROTOCOL + b"groups" + drawn_for).digest()
-    return cut(shuffled(session.participants, seed), session.group_size)
+    return split_into_groups(shuffle_sites(session.participants, seed), session.group_size)
 
 
-def group_sessions(session: SessionDescriptor) -> tuple[SessionDescriptor, ...]:
+def derive_group_sessions(session: SessionDescriptor) -> tuple[SessionDescriptor, ...]:
     """The session of each group: its sites, its colluders, its threshold; the rest as it was offered.
 
     The whole session and the group's number take the place of the configuration, as
@@ -161,14 +163,14 @@ def group_sessions(session: SessionDescriptor) -> tuple[SessionDescriptor, ...]:
         replace(
             session,
             participants=members,
-            config_digest=hashlib.sha256(PROTOCOL + b"group" + sid + number(place, 4)).digest(),
+            config_digest=hashlib.sha256(PROTOCOL + b"group" + sid + encode_uint(place, 4)).digest(),
             colluders=among,
             threshold=share_threshold(len(members), among, session.degree),
         )
-        for place, members in enumerate(groups_of(session))
+        for place, members in enumerate(assign_groups(session))
     )
 
 
-def group_session(session: SessionDescriptor, site: bytes) -> SessionDescriptor:
+def find_group_session(session: SessionDescriptor, site: bytes) -> SessionDescriptor:
     """The session of the group that a participant is in."""
-    return next(group for group in group_sessions(session) if site in group.participants)
+    return next(group for group in derive_group_sessions(session) if site in group.participants)

@@ -18,11 +18,11 @@ from ...mechanisms import discrete as inverse
 from ...mechanisms.discrete import InverseTable, discrete_gaussian_table, skellam_table
 from ...secrets import Secret
 from ..crypto.keys import derive
-from ..crypto.prg import PIECE_BYTES, Keystream, Ring, Words, piece_buffer
-from ..crypto.quantise import finest_scale, fits
+from ..crypto.prg import KEYSTREAM_BYTES, Keystream, Ring, Words, make_keystream_buffer
+from ..crypto.quantise import choose_scale, fits_ring
 from .descriptor import Noise, SessionDescriptor
 
-_PER_PIECE = PIECE_BYTES // 8
+_PER_PIECE = KEYSTREAM_BYTES // 8
 
 
 def total_variance(session: SessionDescriptor) -> Fraction:
@@ -35,7 +35,7 @@ def site_variance(session: SessionDescriptor) -> Fraction:
     return total_variance(session) / session.honest_survivors
 
 
-def noise_fault(session: SessionDescriptor) -> str:
+def check_noise(session: SessionDescriptor) -> str:
     """Why the sum of a session cannot have the noise that it asks for; "" if it can."""
     if session.noise is Noise.NONE:
         return ""
@@ -49,17 +49,17 @@ def noise_fault(session: SessionDescriptor) -> str:
     return f"the noise of one site has a standard deviation of {math.sqrt(variance):.6g} steps, {expected}"
 
 
-def finest_noisy_scale(num_sites: int, honest_survivors: int, clip_norm: float, noise_multiplier: float) -> float:
+def choose_noisy_scale(num_sites: int, honest_survivors: int, clip_norm: float, noise_multiplier: float) -> float:
     """The largest power of two of steps per unit with which the noise can be drawn, and a sum fits 32-bit words.
 
     1 where none does: then ``noise_fault`` or the ring says so.
     """
-    scale = finest_scale(num_sites, clip_norm, weighted=False)
+    scale = choose_scale(num_sites, clip_norm, weighted=False)
 
     def too_fine() -> bool:
         variance = _variance(noise_multiplier, scale, clip_norm) / honest_survivors
         summed = math.sqrt(variance * num_sites)
-        holds = fits(Ring.W32, num_sites, scale, clip_norm, weighted=False, noise_deviation=summed)
+        holds = fits_ring(Ring.W32, num_sites, scale, clip_norm, weighted=False, noise_deviation=summed)
         return variance > inverse.MAX_DEVIATION**2 or not holds
 
     while scale > 1 and too_fine():
@@ -93,14 +93,14 @@ def add_noise(words_D: Words, session: SessionDescriptor, seed: Secret) -> None:
     if table is None:
         return
     stream, ties = (Keystream(derive(session.sid, seed, label)) for label in ("noise", "noise/ties"))
-    buffer, tie_buffer = piece_buffer(), piece_buffer()
+    buffer, tie_buffer = make_keystream_buffer(), make_keystream_buffer()
 
     def tie_words(count: int) -> Words:
-        ties.into(tie_buffer, 8 * count)
+        ties.read_into(tie_buffer, 8 * count)
         return tie_buffer[: 8 * count].view("<u8")
 
     for start in range(0, len(words_D), _PER_PIECE):
         words_B = words_D[start : start + _PER_PIECE]
-        stream.into(buffer, 8 * len(words_B))
+        stream.read_into(buffer, 8 * len(words_B))
         noise_B = table.values(buffer[: 8 * len(words_B)].view("<u8"), tie_words)
         np.add(words_B, noise_B.astype(words_D.dtype), out=words_B)

@@ -12,7 +12,7 @@ MAX_HOLDERS = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Reserves:
+class Tolerances:
     """What a session of sketches or shares holds in reserve.
 
     Attributes:
@@ -34,13 +34,13 @@ def answers_needed(privacy_threshold: int, wrong_holders: int, packing: int = 1)
     return 2 * (privacy_threshold + packing - 1) + 1 + 2 * wrong_holders
 
 
-def widest_packing(num_sites: int, reserves: Reserves) -> int:
+def max_packing(num_sites: int, reserves: Tolerances) -> int:
     """The largest K with n >= 2(T + K - 1) + 1 + D + 2E; below 1 if there is none."""
     room = num_sites + 1 - reserves.dropouts - 2 * reserves.wrong_holders
     return room // 2 - reserves.privacy_threshold
 
 
-def sharing_fault(
+def check_tolerances(
     num_sites: int,
     *,
     byzantine: int,

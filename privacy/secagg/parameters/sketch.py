@@ -7,26 +7,26 @@ import math
 
 from ...secrets import Secret
 from ...sharing.field import Integers
-from ...sharing.sketches import shift_for, sketch
+from ...sharing.sketches import choose_shift, sketch
 from ..crypto.keys import PROTOCOL
-from ..crypto.padding import blinded_bound
+from ..crypto.padding import padded_norm_bound
 from ..crypto.prg import Ring, Words, stream
 from ..crypto.quantise import norm_bound
 from .descriptor import SessionDescriptor
-from .share_thresholds import sharing_fault
+from .share_thresholds import check_tolerances
 
 MAX_BOUND = 1 << 20
 
 
-def bound_of(session: SessionDescriptor) -> int:
+def update_norm_bound(session: SessionDescriptor) -> int:
     """B, the greatest norm that an update has in steps, with its blinds."""
     bound = math.ceil(norm_bound(session.scale, session.clip_norm, session.num_coordinates))
-    return blinded_bound(bound, session.num_coordinates)
+    return padded_norm_bound(bound, session.num_coordinates)
 
 
-def sketched_scale_fault(scale: float, clip_norm: float, num_coordinates: int) -> str | None:
+def check_sketch_scale(scale: float, clip_norm: float, num_coordinates: int) -> str | None:
     """Why updates of so many values are too long for sketches with this scale, in one sentence, or None."""
-    bound = blinded_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
+    bound = padded_norm_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
     return (
         f"updates may be {bound} steps long, expected at most {MAX_BOUND}: lower the scale"
         if bound > MAX_BOUND
@@ -34,22 +34,22 @@ def sketched_scale_fault(scale: float, clip_norm: float, num_coordinates: int) -
     )
 
 
-def finest_sketched_scale(clip_norm: float, num_coordinates: int) -> float:
+def choose_sketch_scale(clip_norm: float, num_coordinates: int) -> float:
     """The largest power of two of steps per unit with which no update is longer than sketches allow; 1 at least."""
     scale = 2.0 ** math.floor(math.log2(MAX_BOUND / clip_norm))
-    while scale > 1 and sketched_scale_fault(scale, clip_norm, num_coordinates):
+    while scale > 1 and check_sketch_scale(scale, clip_norm, num_coordinates):
         scale /= 2
     return max(1.0, scale)
 
 
-def shift_of(session: SessionDescriptor) -> int:
+def sketch_shift(session: SessionDescriptor) -> int:
     """r, the bits that every sketch loses."""
-    return shift_for(bound_of(session))
+    return choose_shift(update_norm_bound(session))
 
 
-def sketch_fault(session: SessionDescriptor) -> str | None:
+def check_sketch_session(session: SessionDescriptor) -> str | None:
     """The first condition that this session does not fulfil, in one sentence, or None."""
-    fault = sharing_fault(
+    fault = check_tolerances(
         session.num_sites,
         byzantine=session.byzantine,
         privacy_threshold=session.privacy_threshold,
@@ -57,7 +57,7 @@ def sketch_fault(session: SessionDescriptor) -> str | None:
         wrong_holders=session.wrong_holders,
     )
     t, c = session.privacy_threshold, session.colluders
-    too_fine = sketched_scale_fault(session.scale, session.clip_norm, session.num_coordinates)
+    too_fine = check_sketch_scale(session.scale, session.clip_norm, session.num_coordinates)
     conditions = (
         (fault is None, f"sketches cannot be shared: {fault}"),
         (c <= t, f"{c} sites may collude, and the privacy threshold T is {t}: together they could see a sketch"),
@@ -70,7 +70,7 @@ def sketch_fault(session: SessionDescriptor) -> str | None:
     return next((reason for holds, reason in conditions if not holds), None)
 
 
-def sketch_of(session: SessionDescriptor, view: bytes, words_D: Words) -> Integers:
+def sketch_update(session: SessionDescriptor, view: bytes, words_D: Words) -> Integers:
     """Jx, S whole numbers; J from SHA-256("fl-sa/v1/J" ‖ sid ‖ view), so from everybody's masked update."""
     seed = Secret(hashlib.sha256(PROTOCOL + b"J" + session.sid + view).digest())
     return sketch(words_D.view(session.ring.signed), stream(seed))

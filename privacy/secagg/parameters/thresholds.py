@@ -31,18 +31,18 @@ def share_threshold(num_sites: int, colluders: int, degree: int) -> int:
     """
     if is_complete(num_sites, degree):
         return majority(num_sites, colluders)
-    among = most_colluders(num_sites, colluders, degree)
-    in_a_row = most_colluders(num_sites, colluders, degree // 2)
+    among = max_colluders(num_sites, colluders, degree)
+    in_a_row = max_colluders(num_sites, colluders, degree // 2)
     return max((degree + 1 + among) // 2 + 1, degree // 2 + 2 + in_a_row)
 
 
 @lru_cache(maxsize=1024)
-def most_colluders(num_sites: int, colluders: int, draws: int) -> int:
+def max_colluders(num_sites: int, colluders: int, draws: int) -> int:
     """The least m with n · P(more than m of c colluders among ``draws`` of n - 1 sites) < 2^-80, exactly."""
-    return most_marked(num_sites, colluders, draws, TAIL_BITS)
+    return hypergeometric_bound(num_sites, colluders, draws, TAIL_BITS)
 
 
-def most_marked(num_sites: int, marked: int, draws: int, bits: int) -> int:
+def hypergeometric_bound(num_sites: int, marked: int, draws: int, bits: int) -> int:
     """The least m with n · P(X > m) < 2^-bits, X hypergeometric: ``marked`` among ``draws`` of n - 1."""
     others = num_sites - 1
     marked = min(marked, others)
@@ -58,6 +58,9 @@ def ring_degree(num_sites: int, colluders: int, dropouts: int) -> int:
     """The least even k that is safe, and live but for a chance of 2^-20; 0 where everybody must be a neighbour."""
     for degree in range(8, num_sites - 1, 2):
         threshold = share_threshold(num_sites, colluders, degree)
-        if threshold <= degree and most_marked(num_sites, dropouts, degree, LIVENESS_BITS) <= degree + 1 - threshold:
+        if (
+            threshold <= degree
+            and hypergeometric_bound(num_sites, dropouts, degree, LIVENESS_BITS) <= degree + 1 - threshold
+        ):
             return degree
     return 0

@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 from ....plan import Plan, Protection
-from .session import HONEST_BESIDE_COLLUDERS, colluders_of
+from .session import MIN_HONEST, resolve_colluders
 
 
-def protected_by(plan: Plan, protection: Protection) -> Plan:
+def replace_mode(plan: Plan, protection: Protection) -> Plan:
     """The plan with another protection, and no fallback."""
     secure = plan.secure.model_copy(update={"fallback": None})
     return plan.model_copy(update={"protection": protection, "secure": secure})
 
 
-def fallback_of(plan: Plan) -> Plan | None:
+def make_fallback_plan(plan: Plan) -> Plan | None:
     """The plan for a round after a spent one with no more sites than it asks for; None where it names no fallback."""
     fallback = plan.secure.fallback
     if fallback is None or fallback == "none":
         return None
-    return for_fewer(protected_by(plan, fallback), spoilers=0, resting=num_resting(plan, plan.cohort.sites_needed))
+    return shrink_plan(replace_mode(plan, fallback), spoilers=0, resting=count_held_out(plan, plan.cohort.sites_needed))
 
 
-def num_resting(plan: Plan, num_sites: int) -> int:
+def count_held_out(plan: Plan, num_sites: int) -> int:
     """How many of the sites in a sum over some of so many must be in no later sum of updates of the same model."""
-    return colluders_of(plan, num_sites) + HONEST_BESIDE_COLLUDERS
+    return resolve_colluders(plan, num_sites) + MIN_HONEST
 
 
-def for_fewer(plan: Plan, *, spoilers: int, resting: int) -> Plan:
+def shrink_plan(plan: Plan, *, spoilers: int, resting: int) -> Plan:
     """The plan with its numbers of sites lowered.
 
     With sketches and shares at least every other site that has spoilt an attempt has lied (``contradictions``), so that

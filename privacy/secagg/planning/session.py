@@ -13,27 +13,27 @@ from types import MappingProxyType
 from ....layout import Layout
 from ....plan import DEFAULT_MIN_SITES, Plan
 from ..crypto.prg import Ring, Suite
-from ..crypto.quantise import finest_scale, smallest_ring
+from ..crypto.quantise import choose_ring, choose_scale
 from ..crypto.roster import Roster
 from ..parameters.descriptor import FIXED_POINT_VERSION, Mode, Noise, SessionDescriptor
 from ..parameters.fixed_point import choose_fixed_point, supports_fixed_point
-from ..parameters.groups import colluders_in_group, fewest_in_group, group_threshold
-from ..parameters.noise import finest_noisy_scale
-from ..parameters.share_thresholds import Reserves, answers_needed, widest_packing
-from ..parameters.sketch import finest_sketched_scale
-from ..parameters.staleness import evened
+from ..parameters.groups import colluders_in_group, group_threshold, min_group_survivors
+from ..parameters.noise import choose_noisy_scale
+from ..parameters.share_thresholds import Tolerances, answers_needed, max_packing
+from ..parameters.sketch import choose_sketch_scale
+from ..parameters.staleness import balance_weights
 from ..parameters.thresholds import ring_degree, share_threshold
-from ..protocol.share_sizes import GROUPED_RULES, finest_shared_scale
+from ..protocol.share_sizes import GROUPED_RULES, choose_shares_scale
 
 COMPLETE_UP_TO = 256  # sites; above, each has neighbours on a ring
 EXPECTED_DROPOUTS = 0.1  # of the sites, for which a ring has neighbours enough
-HONEST_BESIDE_COLLUDERS = 3
+MIN_HONEST = 3
 MODES = {"masks": Mode.MASKS, "groups": Mode.GROUPS, "sketch": Mode.SKETCH, "shares": Mode.SHARES}
 NOISES = {"none": Noise.NONE, "skellam": Noise.SKELLAM, "discrete-gaussian": Noise.DISCRETE_GAUSSIAN}
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class ModeParameters:
     """What hangs on the protection."""
 
     degree: int
@@ -48,7 +48,7 @@ class Terms:
     wrong_holders: int = 0
 
 
-def session_of(
+def build_session(
     plan: Plan,
     *,
     quorum: int,
@@ -81,9 +81,9 @@ def session_of(
         ConfigError: there can be no such session; the reason says which of its numbers is out of range.
     """
     wanted, n, d = plan.secure, len(participants), num_coordinates
-    colluders = colluders_of(plan, n)
+    colluders = resolve_colluders(plan, n)
     terms = _terms(plan, n, colluders, quorum)
-    weighted, fixed_point = weighs_examples(plan), None
+    weighted, fixed_point = is_example_weighted(plan), None
     if version >= FIXED_POINT_VERSION and supports_fixed_point(plan):
         fixed_point, scale = choose_fixed_point(
             plan, num_sites=n, num_coordinates=d, num_buffers=num_buffers, weighted=weighted
@@ -126,53 +126,53 @@ def session_of(
         strict=plan.protection == "shares" or (plan.protection == "sketch" and wanted.strict),
         noise=NOISES[wanted.noise],
         noise_multiplier=wanted.noise_multiplier,
-        staleness=evened(
+        staleness=balance_weights(
             [staleness[site] for site in sorted(staleness)],
-            colluders + HONEST_BESIDE_COLLUDERS,
+            colluders + MIN_HONEST,
             n if plan.protection == "masks" else terms.min_survivors,  # a rule may select so few
         ),
     )
 
 
-def masked_terms(num_sites: int, colluders: int, least: int) -> Terms:
+def choose_masking_parameters(num_sites: int, colluders: int, least: int) -> ModeParameters:
     """Those of one sum over all sites, of whom so many may collude with the server; ``least`` are in it."""
     dropouts = math.ceil(EXPECTED_DROPOUTS * num_sites)
     degree = ring_degree(num_sites, colluders, dropouts) if num_sites > COMPLETE_UP_TO else 0
-    return Terms(
+    return ModeParameters(
         degree=degree,
         threshold=share_threshold(num_sites, colluders, degree),
         dropouts=dropouts,
-        min_survivors=max(least, colluders + HONEST_BESIDE_COLLUDERS, math.ceil(num_sites / 2)),
+        min_survivors=max(least, colluders + MIN_HONEST, math.ceil(num_sites / 2)),
     )
 
 
-def usual_colluders(num_sites: int) -> int:
+def default_colluders(num_sites: int) -> int:
     """How many of so many sites are taken to collude with the server, unless somebody says otherwise."""
     return math.ceil(num_sites / 5)
 
 
-def colluders_of(plan: Plan, num_sites: int) -> int:
+def resolve_colluders(plan: Plan, num_sites: int) -> int:
     """The same, as a plan says."""
-    return usual_colluders(num_sites) if plan.secure.colluders is None else plan.secure.colluders
+    return default_colluders(num_sites) if plan.secure.colluders is None else plan.secure.colluders
 
 
-def reserves_of(plan: Plan, num_sites: int) -> Reserves:
+def resolve_tolerances(plan: Plan, num_sites: int) -> Tolerances:
     """How many of the sites that share sketches or updates may collude, lie or vanish.
 
     Unless the plan says otherwise, as many may lie as its rule withstands, one at least, and all but those that are
     needed may vanish. Of those that share whole updates that is a twentieth, since each that may vanish or lie makes
     the shares longer.
     """
-    wanted, colluding = plan.secure, max(1, colluders_of(plan, num_sites))
+    wanted, colluding = plan.secure, max(1, resolve_colluders(plan, num_sites))
     lying = max(1, plan.aggregator.f or 0) if wanted.wrong_holders is None else wanted.wrong_holders
     shares = plan.protection == "shares"
     spare = -(-num_sites // 20) if shares else max(0, num_sites - answers_needed(colluding, lying))
-    return Reserves(colluding, spare if wanted.dropouts is None else wanted.dropouts, lying)
+    return Tolerances(colluding, spare if wanted.dropouts is None else wanted.dropouts, lying)
 
 
-def packing_of(plan: Plan, num_sites: int) -> int:
+def resolve_packing(plan: Plan, num_sites: int) -> int:
     """Into how many blocks a shared update is cut: as many as there is room for, unless the plan says otherwise."""
-    return plan.secure.packing or max(1, widest_packing(num_sites, reserves_of(plan, num_sites)))
+    return plan.secure.packing or max(1, max_packing(num_sites, resolve_tolerances(plan, num_sites)))
 
 
 def selected_group_size(plan: Plan, num_sites: int) -> int:
@@ -180,10 +180,10 @@ def selected_group_size(plan: Plan, num_sites: int) -> int:
     if plan.protection != "shares" or plan.aggregator.name not in GROUPED_RULES:
         return 0
     wanted = plan.secure
-    return max(wanted.group_size, wanted.min_sites, colluders_of(plan, num_sites) + HONEST_BESIDE_COLLUDERS)
+    return max(wanted.group_size, wanted.min_sites, resolve_colluders(plan, num_sites) + MIN_HONEST)
 
 
-def weighs_examples(plan: Plan) -> bool:
+def is_example_weighted(plan: Plan) -> bool:
     """Whether the sum is weighted by numbers of examples, which it then hides as well."""
     alike = plan.aggregator.weighting == "uniform" or plan.secure.noise != "none" or plan.site_privacy is not None
     return plan.protection == "masks" and not alike
@@ -194,51 +194,51 @@ def count_averaged_buffers(plan: Plan, layout: Layout) -> int:
     return layout.num_buffers if plan.aggregator.buffers == "average" else 0
 
 
-def _honest(plan: Plan, terms: Terms, num_sites: int) -> int:
+def _honest(plan: Plan, terms: ModeParameters, num_sites: int) -> int:
     """How many sites' noise is in a sum for certain, beside what colluders say of theirs."""
-    colluders = colluders_of(plan, num_sites)
+    colluders = resolve_colluders(plan, num_sites)
     if plan.protection == "groups":
         colluders = colluders_in_group(num_sites, colluders, plan.secure.group_size)
     return max(1, max(plan.secure.min_sites, terms.min_sites, terms.min_survivors) - colluders)
 
 
-def _noise(plan: Plan, terms: Terms, num_sites: int, scale: float) -> float:
+def _noise(plan: Plan, terms: ModeParameters, num_sites: int, scale: float) -> float:
     """The standard deviation of all sites' noise together, in steps."""
     one = plan.secure.noise_multiplier * scale * plan.secure.clip_norm / math.sqrt(_honest(plan, terms, num_sites))
     return one * math.sqrt(num_sites)
 
 
-def _ring(plan: Plan, terms: Terms, num_sites: int, scale: float) -> Ring:
+def _ring(plan: Plan, terms: ModeParameters, num_sites: int, scale: float) -> Ring:
     if plan.protection in ("sketch", "shares"):
         return Ring.W32
     clip_norm, weighted, noise = (
         plan.secure.clip_norm,
-        weighs_examples(plan),
+        is_example_weighted(plan),
         _noise(plan, terms, num_sites, scale),
     )
-    return smallest_ring(num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise) or Ring.W64
+    return choose_ring(num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise) or Ring.W64
 
 
-def _scale(plan: Plan, terms: Terms, num_sites: int, num_coordinates: int) -> float:
+def _scale(plan: Plan, terms: ModeParameters, num_sites: int, num_coordinates: int) -> float:
     wanted = plan.secure
     if plan.protection == "sketch":
-        return finest_sketched_scale(wanted.clip_norm, num_coordinates)
+        return choose_sketch_scale(wanted.clip_norm, num_coordinates)
     if plan.protection == "shares":
-        return finest_shared_scale(wanted.clip_norm, num_coordinates, terms.packing)
+        return choose_shares_scale(wanted.clip_norm, num_coordinates, terms.packing)
     if wanted.noise != "none":
         honest = _honest(plan, terms, num_sites)
-        return finest_noisy_scale(num_sites, honest, wanted.clip_norm, wanted.noise_multiplier)
+        return choose_noisy_scale(num_sites, honest, wanted.clip_norm, wanted.noise_multiplier)
     ring = Ring.W64 if supports_fixed_point(plan) and wanted.max_word_bits != 32 else Ring.W32
-    return finest_scale(num_sites, wanted.clip_norm, weighted=weighs_examples(plan), ring=ring)
+    return choose_scale(num_sites, wanted.clip_norm, weighted=is_example_weighted(plan), ring=ring)
 
 
-def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> Terms:
+def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> ModeParameters:
     wanted = plan.secure
-    least = max(wanted.min_sites, colluders + HONEST_BESIDE_COLLUDERS)
+    least = max(wanted.min_sites, colluders + MIN_HONEST)
     match plan.protection:
         case "groups":
-            least = fewest_in_group(n, wanted.group_size, colluders, min_sites=wanted.min_sites)
-            return Terms(
+            least = min_group_survivors(n, wanted.group_size, colluders, min_sites=wanted.min_sites)
+            return ModeParameters(
                 degree=0,
                 threshold=group_threshold(n, colluders, 0, wanted.group_size),
                 dropouts=0,
@@ -248,15 +248,15 @@ def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> Terms:
                 regroups=wanted.regroup == "round",
             )
         case "sketch" | "shares":
-            reserves = reserves_of(plan, n)
-            return Terms(
+            reserves = resolve_tolerances(plan, n)
+            return ModeParameters(
                 degree=0,
                 threshold=share_threshold(n, colluders, 0),
                 dropouts=reserves.dropouts,
                 min_sites=least,
                 min_survivors=max(least, math.ceil(n / 2)),
                 privacy_threshold=reserves.privacy_threshold,
-                packing=packing_of(plan, n) if plan.protection == "shares" else 1,
+                packing=resolve_packing(plan, n) if plan.protection == "shares" else 1,
                 group_size=(size := selected_group_size(plan, n)),
                 regroups=size > 0,
                 wrong_holders=reserves.wrong_holders,
@@ -266,4 +266,4 @@ def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> Terms:
             strict = min(quorum, max(DEFAULT_MIN_SITES, least))
             least = max(wanted.min_sites, colluders + wanted.min_honest, strict)
             survivors = max(least, quorum, math.ceil(n / 2))
-            return replace(masked_terms(n, colluders, least), min_sites=least, min_survivors=survivors)
+            return replace(choose_masking_parameters(n, colluders, least), min_sites=least, min_survivors=survivors)

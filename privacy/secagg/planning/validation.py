@@ -13,29 +13,29 @@ from ....errors import ConfigError
 from ....layout import Layout
 from ....plan import Plan
 from ..parameters.fixed_point import supports_fixed_point
-from ..parameters.groups import fewest_selected_groups, grouping_fault, groups_left
-from ..parameters.share_thresholds import MAX_HOLDERS, answers_needed, sharing_fault
-from ..parameters.sketch import sketched_scale_fault
-from ..parameters.staleness import as_one_round
-from ..protocol.share_sizes import GROUPED_RULES, MAX_COORDINATES, UNEQUAL_RULES, shared_scale_fault
-from .fallback import fallback_of
-from .session import HONEST_BESIDE_COLLUDERS, colluders_of, packing_of, reserves_of, selected_group_size
+from ..parameters.groups import check_grouping, count_surviving_groups, min_selected_groups
+from ..parameters.share_thresholds import MAX_HOLDERS, answers_needed, check_tolerances
+from ..parameters.sketch import check_sketch_scale
+from ..parameters.staleness import to_round_plan
+from ..protocol.share_sizes import GROUPED_RULES, MAX_COORDINATES, UNEQUAL_RULES, check_shares_scale
+from .fallback import make_fallback_plan
+from .session import MIN_HONEST, resolve_colluders, resolve_packing, resolve_tolerances, selected_group_size
 
 
-def selected_grouping_fault(plan: Plan) -> str | None:
+def check_selected_grouping(plan: Plan) -> str | None:
     """What is wrong with the first cohort that may have too few groups of those selected, in one sentence, or None."""
     f = plan.aggregator.f or 0
     for size, asked in _cohorts(plan):
         selected, group = _selected(plan, asked, plan.cohort.quorum or size), selected_group_size(plan, asked)
-        if selected < fewest_selected_groups(f) * group:
+        if selected < min_selected_groups(f) * group:
             return (
                 f"aggregator {plan.aggregator.name!r} selects {selected} updates where {asked} are asked, and needs "
-                f"{fewest_selected_groups(f)} groups of {group} that hide an update each, with f = {f}: {_mend(plan)}"
+                f"{min_selected_groups(f)} groups of {group} that hide an update each, with f = {f}: {_mend(plan)}"
             )
     return None
 
 
-def bulyan_selects(plan: Plan, num_updates: int) -> int:
+def count_bulyan_selected(plan: Plan, num_updates: int) -> int:
     """How many of so many updates Bulyan's first stage selects."""
     return num_updates - 2 * (plan.aggregator.f or 0) - (0 if plan.aggregator.selections == "n-2f" else 2)
 
@@ -49,14 +49,14 @@ def _cohorts(plan: Plan) -> Iterator[tuple[int, int]]:
 
 def _selected(plan: Plan, asked: int, quorum: int) -> int:
     """The fewest that a round may select: of its quorum, and of as many as it takes to decode products."""
-    reserves = reserves_of(plan, asked)
-    needed = answers_needed(reserves.privacy_threshold, reserves.wrong_holders, packing_of(plan, asked))
-    return bulyan_selects(plan, min(asked, max(quorum, needed)))
+    reserves = resolve_tolerances(plan, asked)
+    needed = answers_needed(reserves.privacy_threshold, reserves.wrong_holders, resolve_packing(plan, asked))
+    return count_bulyan_selected(plan, min(asked, max(quorum, needed)))
 
 
 def _mend(plan: Plan) -> str:
     """The fewest sites that would do, with as many of them away."""
-    away, groups = plan.cohort.sites_needed - plan.cohort.fewest_updates, fewest_selected_groups(plan.aggregator.f or 0)
+    away, groups = plan.cohort.sites_needed - plan.cohort.fewest_updates, min_selected_groups(plan.aggregator.f or 0)
     for n in range(plan.cohort.sites_needed, MAX_HOLDERS + 1):
         if _selected(plan, n, n - away) >= groups * selected_group_size(plan, n):
             return f"set cohort.count to {n}" + (f" and cohort.quorum to {n - away}" if away else "")
@@ -64,27 +64,27 @@ def _mend(plan: Plan) -> str:
 
 
 # What decides by distances alone, and whose decision is a plain mean of those it selects.
-SELECTING = ("multi-krum", "bulyan-selection", "mda", "mean")
+SKETCH_RULES = ("multi-krum", "bulyan-selection", "mda", "mean")
 # What decides by distances alone, though it weighs one more than another; or by those, and then by means of groups.
-SHARED = (*SELECTING, *UNEQUAL_RULES, *GROUPED_RULES)
+SHARES_RULES = (*SKETCH_RULES, *UNEQUAL_RULES, *GROUPED_RULES)
 
 
-def require_protectable(plan: Plan) -> None:
+def validate_secagg_plan(plan: Plan) -> None:
     """Refuse what cannot be done under the plan's protection.
 
     Raises:
         ConfigError: with the first such thing, and what to do about it.
     """
-    plan = as_one_round(plan)
+    plan = to_round_plan(plan)
     for wrong, reason in (*_always(plan), *_by_mode(plan)):
         if wrong:
             raise ConfigError(f"protection {plan.protection!r}: {reason}")
-    if (fallback := fallback_of(plan)) is not None:
+    if (fallback := make_fallback_plan(plan)) is not None:
         with _saying_that_sites_rest(plan, fallback):
-            require_protectable(fallback)
+            validate_secagg_plan(fallback)
 
 
-def require_protectable_model(plan: Plan, layout: Layout) -> None:
+def validate_secagg_model(plan: Plan, layout: Layout) -> None:
     """Refuse a model of which a secure sum would leave something out, or whose updates are too long for it.
 
     Args:
@@ -95,9 +95,9 @@ def require_protectable_model(plan: Plan, layout: Layout) -> None:
         ConfigError: it has buffers that the mode cannot average, or too many values; or the plan's scale is too
             fine for its updates.
     """
-    if (fallback := fallback_of(plan)) is not None:
+    if (fallback := make_fallback_plan(plan)) is not None:
         with _saying_that_sites_rest(plan, fallback):
-            require_protectable_model(fallback, layout)
+            validate_secagg_model(fallback, layout)
     others = layout.num_buffers + layout.num_counters
     if plan.protection != "none" and others and plan.aggregator.buffers != "local" and not supports_fixed_point(plan):
         raise ConfigError(
@@ -123,9 +123,9 @@ def _scale_fault(plan: Plan, num_coordinates: int) -> str | None:
     if wanted.scale is None or protection not in ("sketch", "shares"):
         return None
     if protection == "sketch":
-        return sketched_scale_fault(wanted.scale, wanted.clip_norm, num_coordinates)
-    packing = packing_of(plan, plan.cohort.sites_needed)
-    return shared_scale_fault(wanted.scale, wanted.clip_norm, num_coordinates, packing)
+        return check_sketch_scale(wanted.scale, wanted.clip_norm, num_coordinates)
+    packing = resolve_packing(plan, plan.cohort.sites_needed)
+    return check_shares_scale(wanted.scale, wanted.clip_norm, num_coordinates, packing)
 
 
 @contextmanager
@@ -139,15 +139,15 @@ def _saying_that_sites_rest(plan: Plan, fallback: Plan) -> Iterator[None]:
         raise ConfigError(f"secure.fallback {plan.secure.fallback!r}: {reason}", hint=hint) from None
 
 
-def inputs_of_the_rule(plan: Plan) -> int:
+def min_rule_inputs(plan: Plan) -> int:
     """How many updates, or means of groups, the rule may be given at the least."""
     fewest, asked = plan.fewest_updates, plan.cohort.sites_needed
     if plan.protection != "groups":
         return fewest
-    return groups_left(
+    return count_surviving_groups(
         asked,
         plan.secure.group_size,
-        colluders_of(plan, asked),
+        resolve_colluders(plan, asked),
         away=asked - fewest,
         min_sites=plan.secure.min_sites,
     )
@@ -196,7 +196,7 @@ def _by_mode(plan: Plan) -> tuple[tuple[bool, str], ...]:
         case "masks":
             sees = f"aggregator {wanted.name!r} looks at single updates, and masks show the server their sum alone"
             asked = plan.cohort.sites_needed
-            colluding = colluders_of(plan, asked)
+            colluding = resolve_colluders(plan, asked)
             return (
                 (wanted.name != "mean", f"{sees}: take sketch or groups"),
                 (bool(wanted.pre), "aggregator.pre mixes single updates, which the server does not see"),
@@ -209,11 +209,11 @@ def _by_mode(plan: Plan) -> tuple[tuple[bool, str], ...]:
             )
         case "groups":
             asked = plan.cohort.sites_needed
-            fault = grouping_fault(
+            fault = check_grouping(
                 asked,
                 plan.secure.group_size,
                 byzantine=wanted.f or 0,
-                colluders=colluders_of(plan, asked),
+                colluders=resolve_colluders(plan, asked),
                 rule=wanted.name,
                 away=asked - n,
                 min_sites=plan.secure.min_sites,
@@ -222,15 +222,15 @@ def _by_mode(plan: Plan) -> tuple[tuple[bool, str], ...]:
         case _:
             shares = plan.protection == "shares"
             n = plan.cohort.sites_needed if shares else n
-            reserves = reserves_of(plan, n)
-            allowed, grouped = SHARED if shares else SELECTING, wanted.name in GROUPED_RULES
-            fault = sharing_fault(
+            reserves = resolve_tolerances(plan, n)
+            allowed, grouped = SHARES_RULES if shares else SKETCH_RULES, wanted.name in GROUPED_RULES
+            fault = check_tolerances(
                 n,
                 byzantine=wanted.f or 0,
                 privacy_threshold=reserves.privacy_threshold,
                 dropouts=reserves.dropouts,
                 wrong_holders=reserves.wrong_holders,
-                packing=packing_of(plan, n) if shares else 1,
+                packing=resolve_packing(plan, n) if shares else 1,
             )
             return (
                 (
@@ -254,7 +254,7 @@ def _by_mode(plan: Plan) -> tuple[tuple[bool, str], ...]:
                     "raise cohort.quorum (or minimum), or lower f",
                 ),
                 (fault is not None, f"{fault}"),
-                ((small := selected_grouping_fault(plan) if grouped and shares else None) is not None, f"{small}"),
+                ((small := check_selected_grouping(plan) if grouped and shares else None) is not None, f"{small}"),
             )
 
 
@@ -266,11 +266,11 @@ def _fewest_selected(plan: Plan, n: int) -> int:
         case "mda":
             return n - f
         case "bulyan" | "bulyan-selection":
-            return bulyan_selects(plan, n)
+            return count_bulyan_selected(plan, n)
         case _:
             return n
 
 
 def _fewest_in_sum(plan: Plan, n: int) -> int:
     """What a site's usual policy asks for."""
-    return max(plan.secure.min_sites, colluders_of(plan, n) + HONEST_BESIDE_COLLUDERS, -(-n // 2))
+    return max(plan.secure.min_sites, resolve_colluders(plan, n) + MIN_HONEST, -(-n // 2))

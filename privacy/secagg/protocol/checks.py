@@ -7,16 +7,16 @@ from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 
-from ...sharing.selection import hides_enough
+from ...sharing.selection import has_effective_size
 from ..abort import AbortCode, abort
 from ..crypto.keys import PROTOCOL
-from ..crypto.signing import Signed, verify
+from ..crypto.signing import SignedMessage, verify
 from ..parameters.descriptor import Mode, SessionDescriptor
-from ..parameters.graph import Graph, graph_of
-from .messages import Keys, read_messages, signed_list
+from ..parameters.graph import MaskingGraph, build_graph
+from .messages import Keys, encode_signed_list, read_messages
 
 
-def require_signed(messages: Sequence[Signed], public_keys: Mapping[bytes, bytes]) -> None:
+def require_signed(messages: Sequence[SignedMessage], public_keys: Mapping[bytes, bytes]) -> None:
     """Every message is of a participant and signed by it.
 
     Raises:
@@ -42,7 +42,7 @@ def require_group(session: SessionDescriptor, key_list: bytes) -> None:
             raise abort(AbortCode.BAD_GROUPING, f"site {message.sender.hex()} is not in this site's group")
 
 
-def require_distinct_keys(messages: Sequence[Signed]) -> None:
+def require_distinct_keys(messages: Sequence[SignedMessage]) -> None:
     """No X25519 key is used twice, by whomever.
 
     Raises:
@@ -64,23 +64,25 @@ def require_enough(count: int, needed: int, what: str) -> None:
         raise abort(AbortCode.TOO_FEW, f"{count} {what}, expected at least {needed}")
 
 
-def require_hidden(weights: Collection[int], least: int) -> None:
+def require_effective_size(weights: Collection[int], least: int) -> None:
     """Raise SecureSumFailed("selection-too-small") unless a sum with these weights mixes as much as ``least`` alike."""
-    if not hides_enough(np.array(list(weights), np.int64), least):
+    if not has_effective_size(np.array(list(weights), np.int64), least):
         reason = f"the selection of {len(weights)} sites does not hide an update as {least} alike do"
         raise abort(AbortCode.SELECTION_TOO_SMALL, reason)
 
 
-def session_graph(session: SessionDescriptor, keys: Sequence[Signed]) -> Graph:
+def session_graph(session: SessionDescriptor, keys: Sequence[SignedMessage]) -> MaskingGraph:
     """Who masks with whom, given everybody's keys."""
     sites = [message.sender for message in keys]
-    return graph_of(sites, session.sid, [message.body for message in keys], session.degree)
+    return build_graph(sites, session.sid, [message.body for message in keys], session.degree)
 
 
-def view_digest(sid: bytes, keys: Sequence[Signed], dealers: Sequence[bytes], masked: Sequence[Signed]) -> bytes:
+def view_digest(
+    sid: bytes, keys: Sequence[SignedMessage], dealers: Sequence[bytes], masked: Sequence[SignedMessage]
+) -> bytes:
     """What an acknowledgement is for: SHA-256 over the keys (U1), the dealers (U2) and the masked updates (U3).
 
     So all who give shares agree on every list, and not on the last one only.
     """
-    parts = (signed_list(keys), b"".join(dealers), signed_list(masked))
+    parts = (encode_signed_list(keys), b"".join(dealers), encode_signed_list(masked))
     return hashlib.sha256(PROTOCOL + b"ack" + sid + b"".join(hashlib.sha256(part).digest() for part in parts)).digest()

@@ -21,26 +21,33 @@ from typing import TypeAlias
 import numpy as np
 
 from ...secrets import Secret
-from ...sharing.dealer_checks import combined, mask_answers
+from ...sharing.dealer_checks import combine_randomly, compute_mask_checks
 from ...sharing.field import Elements, Integers, Stream, add, from_bytes, from_integers, inner_products, to_bytes
-from ...sharing.gram import masked_products, pair_count
-from ...sharing.norm_proof import PROJECTIONS, bits_of, projections, shortness_answers
-from ...sharing.packing import Packing, deal, degree_masks, hidden, vanishing_masks, zero_sum_masks
-from ...sharing.sums import sum_answers
+from ...sharing.gram import mask_products, pair_count
+from ...sharing.norm_proof import PROJECTIONS, compute_norm_checks, decompose_bits, project_rows
+from ...sharing.packing import (
+    Packing,
+    append_random_rows,
+    deal,
+    deal_degree_masks,
+    deal_vanishing_masks,
+    deal_zero_sum_masks,
+)
+from ...sharing.sums import sum_shares
 from ..crypto.prg import stream
 from ..crypto.stream_encryption import CHUNK_ELEMENTS
 from ..parameters.descriptor import SessionDescriptor
 from ..parameters.share_thresholds import answers_needed
 from .checks import require_enough
 from .share_messages import Products
-from .share_sizes import length_of, width_of
+from .share_sizes import proof_width, shared_length
 
 PART = CHUNK_ELEMENTS  # columns that are computed on at a time
-Take: TypeAlias = Callable[[int], Elements]  # the next so many elements of a box
+ElementReader: TypeAlias = Callable[[int], Elements]  # the next so many elements of a box
 
 
 @dataclass(frozen=True, slots=True)
-class Dealing:
+class SharingScheme:
     """Who deals to whom, and how: the same for all who have the same survivors.
 
     Attributes:
@@ -76,7 +83,7 @@ class Dealing:
         """B, of a box of this dealer."""
         return self.columns + self.num_tests + (self.num_masks + 1) * (dealer in self.mask_dealers)
 
-    def places(self, sites: Sequence[bytes]) -> list[int]:
+    def indices(self, sites: Sequence[bytes]) -> list[int]:
         """The places of some members among all."""
         return [self.members.index(site) for site in sites]
 
@@ -90,7 +97,7 @@ class Dealing:
         require_enough(len(masking), self.packing.colluders + 1, "sites have dealt masks")
 
 
-def dealing_of(session: SessionDescriptor, survivors: Sequence[bytes]) -> Dealing:
+def build_scheme(session: SessionDescriptor, survivors: Sequence[bytes]) -> SharingScheme:
     """How these survivors share their sketches, or these members their updates.
 
     Masks come from the T + 1 + D of them with the lowest SHA-256(sid ‖ id): D may vanish, T collude.
@@ -105,10 +112,10 @@ def dealing_of(session: SessionDescriptor, survivors: Sequence[bytes]) -> Dealin
     drawn = sorted(survivors, key=lambda site: hashlib.sha256(sid + site).digest())
     masking = tuple(sorted(drawn[: t + 1 + session.dropouts]))
     packing = Packing(n, k, t, n - needed, e)
-    return Dealing(tuple(survivors), packing, length_of(session), masking, width_of(session))
+    return SharingScheme(tuple(survivors), packing, shared_length(session), masking, proof_width(session))
 
 
-def dealt(dealing: Dealing, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
+def deal_shares(dealing: SharingScheme, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
     """The boxes of a dealer, one row for each member.
 
     Args:
@@ -117,26 +124,26 @@ def dealt(dealing: Dealing, dealer: bytes, vector_L: Integers, draw: Stream) -> 
     Raises:
         InvalidUpdate: a value is too large to be shared.
     """
-    return np.hstack(list(dealt_in_parts(dealing, dealer, vector_L, draw)))
+    return np.hstack(list(deal_share_chunks(dealing, dealer, vector_L, draw)))
 
 
-def dealt_in_parts(dealing: Dealing, dealer: bytes, vector_L: Integers, draw: Stream) -> Iterator[Elements]:
+def deal_share_chunks(dealing: SharingScheme, dealer: bytes, vector_L: Integers, draw: Stream) -> Iterator[Elements]:
     """The same, ``PART`` columns after the other, and in the end the masks.
 
     Raises:
         InvalidUpdate: a value is too large to be shared.
     """
     packing = dealing.packing
-    for blocks_KC in blocks_in_parts(packing, vector_L):
-        yield deal(packing, hidden(packing, blocks_KC, draw))
-    yield degree_masks(packing, 1, draw)
+    for blocks_KC in iter_block_chunks(packing, vector_L):
+        yield deal(packing, append_random_rows(packing, blocks_KC, draw))
+    yield deal_degree_masks(packing, 1, draw)
     if dealing.width:
-        yield vanishing_masks(packing, 1, draw)
+        yield deal_vanishing_masks(packing, 1, draw)
     if dealer in dealing.mask_dealers:
-        yield zero_sum_masks(packing, dealing.num_masks + 1, draw)
+        yield deal_zero_sum_masks(packing, dealing.num_masks + 1, draw)
 
 
-def proved(dealing: Dealing, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
+def deal_norm_proof(dealing: SharingScheme, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
     """The proofs of a dealer that its vector is short, one row for each member.
 
     Args:
@@ -146,14 +153,14 @@ def proved(dealing: Dealing, vector_L: Integers, agreement: bytes, draw: Stream)
     Raises:
         InvalidUpdate: the vector is not short.
     """
-    packing, drawn = dealing.packing, challenged(agreement, b"projections")
+    packing, drawn = dealing.packing, challenge_stream(agreement, b"projections")
     projected_KR = np.zeros((packing.blocks, PROJECTIONS), np.uint64)
-    for blocks_KC in blocks_in_parts(packing, vector_L):
-        projected_KR = add(projected_KR, projections(blocks_KC, drawn))
-    return deal(packing, hidden(packing, bits_of(projected_KR, dealing.width), draw))
+    for blocks_KC in iter_block_chunks(packing, vector_L):
+        projected_KR = add(projected_KR, project_rows(blocks_KC, drawn))
+    return deal(packing, append_random_rows(packing, decompose_bits(projected_KR, dealing.width), draw))
 
 
-def blocks_in_parts(packing: Packing, vector_L: Integers) -> Iterator[Elements]:
+def iter_block_chunks(packing: Packing, vector_L: Integers) -> Iterator[Elements]:
     """The K blocks of a vector, the last one filled up with zeros, ``PART`` columns after the other."""
     columns = packing.columns(len(vector_L))
     for start in range(0, columns, PART):
@@ -165,27 +172,27 @@ def blocks_in_parts(packing: Packing, vector_L: Integers) -> Iterator[Elements]:
         yield from_integers(part_KC)
 
 
-def shares_of(dealing: Dealing, box_B: Elements) -> Secret:
+def extract_vector_share(dealing: SharingScheme, box_B: Elements) -> Secret:
     """The part of a box that is still needed for the sum."""
     return Secret(to_bytes(box_B[: dealing.columns]))
 
 
-def products(
-    dealing: Dealing,
+def compute_products(
+    dealing: SharingScheme,
     boxes: Mapping[bytes, Elements],
     proofs: Mapping[bytes, Elements],
     agreement: bytes,
     challenge: bytes,
 ) -> Products:
     """What a holder answers, given its boxes from all dealers; as ``products_read``."""
-    return products_read(
-        dealing, {dealer: taking(box_B) for dealer, box_B in boxes.items()}, proofs, agreement, challenge
+    return stream_products(
+        dealing, {dealer: make_element_reader(box_B) for dealer, box_B in boxes.items()}, proofs, agreement, challenge
     )
 
 
-def products_read(
-    dealing: Dealing,
-    boxes: Mapping[bytes, Take],
+def stream_products(
+    dealing: SharingScheme,
+    boxes: Mapping[bytes, ElementReader],
     proofs: Mapping[bytes, Elements],
     agreement: bytes,
     challenge: bytes,
@@ -203,42 +210,44 @@ def products_read(
     masking = [dealer for dealer in dealing.mask_dealers if dealer in boxes]
     gram_NN, degrees_N = np.zeros((n, n), np.uint64), np.zeros(n, np.uint64)
     projected_NR = np.zeros((n, PROJECTIONS), np.uint64)
-    projecting, degrees = challenged(agreement, b"projections"), challenged(challenge, b"degrees")
-    for shares_NC in in_parts(boxes, dealers, dealing.columns):
+    projecting, degrees = challenge_stream(agreement, b"projections"), challenge_stream(challenge, b"degrees")
+    for shares_NC in iter_share_chunks(boxes, dealers, dealing.columns):
         gram_NN = add(gram_NN, inner_products(shares_NC, shares_NC))
-        degrees_N = add(degrees_N, combined(shares_NC, degrees))
+        degrees_N = add(degrees_N, combine_randomly(shares_NC, degrees))
         if dealing.width:
-            projected_NR = add(projected_NR, projections(shares_NC, projecting))
+            projected_NR = add(projected_NR, project_rows(shares_NC, projecting))
     tests_NT = np.stack([boxes[dealer](dealing.num_tests) for dealer in dealers])
     masks_ZA = np.stack([boxes[dealer](dealing.num_masks + 1) for dealer in masking])
     bits_NB = np.stack([proofs[dealer] for dealer in dealers]) if proofs else np.zeros((n, 0), np.uint64)
     short_S = np.zeros(0, np.uint64)
     if dealing.width:
-        drawn = challenged(challenge, b"shortness")
-        short_S = shortness_answers(projected_NR, bits_NB, tests_NT[:, 1], dealing.width, drawn)
+        drawn = challenge_stream(challenge, b"shortness")
+        short_S = compute_norm_checks(projected_NR, bits_NB, tests_NT[:, 1], dealing.width, drawn)
     return Products(
-        masked_products(gram_NN, masks_ZA[:, [*pairs(dealing, dealers)]]),
-        add(add(degrees_N, combined(bits_NB, degrees)), tests_NT[:, 0]),
-        mask_answers(masks_ZA[:, :-1], masks_ZA[:, -1], challenged(challenge, b"masks")),
+        mask_products(gram_NN, masks_ZA[:, [*pair_indices(dealing, dealers)]]),
+        add(add(degrees_N, combine_randomly(bits_NB, degrees)), tests_NT[:, 0]),
+        compute_mask_checks(masks_ZA[:, :-1], masks_ZA[:, -1], challenge_stream(challenge, b"masks")),
         short_S,
     )
 
 
-def sums(dealing: Dealing, shares: Mapping[bytes, Secret], weights: Mapping[bytes, int]) -> Elements:
+def compute_sum_share(dealing: SharingScheme, shares: Mapping[bytes, Secret], weights: Mapping[bytes, int]) -> Elements:
     """What a holder answers for the sum of the selected vectors, L elements."""
-    held = {site: taking(from_bytes(shares[site].reveal_bytes(), dealing.columns)) for site in weights}
-    return np.hstack(list(sums_read(dealing, held, weights)))
+    held = {site: make_element_reader(from_bytes(shares[site].reveal_bytes(), dealing.columns)) for site in weights}
+    return np.hstack(list(stream_sum_share(dealing, held, weights)))
 
 
-def sums_read(dealing: Dealing, boxes: Mapping[bytes, Take], weights: Mapping[bytes, int]) -> Iterator[Elements]:
+def stream_sum_share(
+    dealing: SharingScheme, boxes: Mapping[bytes, ElementReader], weights: Mapping[bytes, int]
+) -> Iterator[Elements]:
     """The same, ``PART`` columns after the other."""
     sites = sorted(weights)
     weights_N = np.array([weights[site] for site in sites])
-    for shares_NC in in_parts(boxes, sites, dealing.columns):
-        yield sum_answers(shares_NC, weights_N)
+    for shares_NC in iter_share_chunks(boxes, sites, dealing.columns):
+        yield sum_shares(shares_NC, weights_N)
 
 
-def taking(elements: Elements) -> Take:
+def make_element_reader(elements: Elements) -> ElementReader:
     """Reads elements that are in memory."""
     at = 0
 
@@ -250,19 +259,21 @@ def taking(elements: Elements) -> Take:
     return take
 
 
-def in_parts(boxes: Mapping[bytes, Take], dealers: Sequence[bytes], columns: int) -> Iterator[Elements]:
+def iter_share_chunks(
+    boxes: Mapping[bytes, ElementReader], dealers: Sequence[bytes], columns: int
+) -> Iterator[Elements]:
     """The shares in the boxes of these dealers, N x C: ``PART`` columns of all after the other."""
     for start in range(0, columns, PART):
         yield np.stack([boxes[dealer](min(PART, columns - start)) for dealer in dealers])
 
 
-def pairs(dealing: Dealing, dealers: Sequence[bytes]) -> list[int]:
+def pair_indices(dealing: SharingScheme, dealers: Sequence[bytes]) -> list[int]:
     """Where the pairs of these dealers are among the pairs of all members, both as ``np.triu_indices`` has them."""
-    places, n = dealing.places(dealers), len(dealing.members)
+    places, n = dealing.indices(dealers), len(dealing.members)
     rows = [a * n - a * (a - 1) // 2 - a for a in range(n)]
     return [rows[a] + b for i, a in enumerate(places) for b in places[i:]]
 
 
-def challenged(challenge: bytes, what: bytes) -> Stream:
+def challenge_stream(challenge: bytes, what: bytes) -> Stream:
     """The public stream of one test."""
     return stream(Secret(hashlib.sha256(challenge + what).digest()))

@@ -9,12 +9,12 @@ from enum import IntEnum
 
 from ...secrets import Secret
 from ..abort import AbortCode, abort
-from ..crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES, Reader, listed, number
+from ..crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES, Reader, encode_list, encode_uint
 from ..crypto.keys import KEY_BYTES, TAG_BYTES
 from ..crypto.shamir import SHARE_BYTES
-from ..crypto.signing import HEADER_BYTES, KINDS, SIGNATURE_BYTES, Kind, Signed
+from ..crypto.signing import HEADER_BYTES, KINDS, SIGNATURE_BYTES, Kind, SignedMessage
 
-SEALED_BYTES = 2 * SHARE_BYTES + TAG_BYTES
+ENCRYPTED_PAIR_BYTES = 2 * SHARE_BYTES + TAG_BYTES
 KEYS_BYTES = 2 * KEY_BYTES + DIGEST_BYTES
 _FRAME_BYTES = 1 + DIGEST_BYTES
 _ENTRY_BYTES = HEADER_BYTES + KEYS_BYTES + SIGNATURE_BYTES  # the longest entry of any list
@@ -31,7 +31,7 @@ def max_message_bytes(num_sites: int) -> int:
 
 def frame(kind: Kind, sid: bytes, body: bytes) -> bytes:
     """A message of the server: kind 1 ‖ sid 32 ‖ body."""
-    return number(kind, 1) + sid + body
+    return encode_uint(kind, 1) + sid + body
 
 
 def unframe(data: bytes) -> tuple[Kind, bytes, bytes]:
@@ -56,7 +56,7 @@ class Offer:
 
     def to_bytes(self) -> bytes:
         """Each after its length in four bytes."""
-        return b"".join(number(len(part), 4) + part for part in (self.descriptor, self.roster))
+        return b"".join(encode_uint(len(part), 4) + part for part in (self.descriptor, self.roster))
 
     @staticmethod
     def from_bytes(body: bytes) -> Offer:
@@ -92,7 +92,7 @@ class Keys:
 
 
 @dataclass(frozen=True, slots=True)
-class Sealed:
+class EncryptedPair:
     """Two shares for one holder, or from one dealer: who the other is, and 82 bytes that only the two can read."""
 
     other: bytes
@@ -103,20 +103,20 @@ class Sealed:
         return self.other + self.ciphertext
 
     @staticmethod
-    def read(reader: Reader) -> Sealed:
+    def read(reader: Reader) -> EncryptedPair:
         """Read one from a list of them."""
-        return Sealed(reader.take(SITE_ID_BYTES), reader.take(SEALED_BYTES))
+        return EncryptedPair(reader.take(SITE_ID_BYTES), reader.take(ENCRYPTED_PAIR_BYTES))
 
 
 @dataclass(frozen=True, slots=True)
 class Shares:
     """Site: sealed shares of its two secrets for each of its holders but itself, sorted by holder."""
 
-    sealed: tuple[Sealed, ...]
+    sealed: tuple[EncryptedPair, ...]
 
     def to_bytes(self) -> bytes:
         """A list."""
-        return listed(item.to_bytes() for item in self.sealed)
+        return encode_list(item.to_bytes() for item in self.sealed)
 
     @staticmethod
     def from_bytes(body: bytes) -> Shares:
@@ -132,11 +132,11 @@ class Deliver:
     """Server to site: who has dealt shares (U2, sorted), and the sealed shares that are for this site."""
 
     dealers: tuple[bytes, ...]
-    sealed: tuple[Sealed, ...]
+    sealed: tuple[EncryptedPair, ...]
 
     def to_bytes(self) -> bytes:
         """Two lists."""
-        return listed(self.dealers) + listed(item.to_bytes() for item in self.sealed)
+        return encode_list(self.dealers) + encode_list(item.to_bytes() for item in self.sealed)
 
     @staticmethod
     def from_bytes(body: bytes) -> Deliver:
@@ -156,7 +156,7 @@ class Complaint:
 
     def to_bytes(self) -> bytes:
         """A list."""
-        return listed(self.dealers)
+        return encode_list(self.dealers)
 
     @staticmethod
     def from_bytes(body: bytes) -> Complaint:
@@ -167,7 +167,7 @@ class Complaint:
         return Complaint(dealers)
 
 
-class Which(IntEnum):
+class SecretKind(IntEnum):
     """Which of a site's two secrets a share belongs to."""
 
     SEED = 1
@@ -175,27 +175,27 @@ class Which(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Revealed:
+class RevealedShare:
     """A share that a holder gives away: of whom, of which secret, and the share."""
 
     owner: bytes
-    which: Which
+    which: SecretKind
     share: Secret
 
     def to_bytes(self) -> bytes:
         """id ‖ which 1 ‖ share 33."""
-        return self.owner + number(self.which, 1) + self.share.reveal_bytes()
+        return self.owner + encode_uint(self.which, 1) + self.share.reveal_bytes()
 
 
 @dataclass(frozen=True, slots=True)
 class Unmask:
     """Site: one share of each dealer whose shares it holds, sorted by dealer."""
 
-    shares: tuple[Revealed, ...]
+    shares: tuple[RevealedShare, ...]
 
     def to_bytes(self) -> bytes:
         """A list."""
-        return listed(item.to_bytes() for item in self.shares)
+        return encode_list(item.to_bytes() for item in self.shares)
 
     @staticmethod
     def from_bytes(body: bytes) -> Unmask:
@@ -204,19 +204,19 @@ class Unmask:
         shares = []
         for _ in range(reader.count(SITE_ID_BYTES + 1 + SHARE_BYTES)):
             owner, which = reader.take(SITE_ID_BYTES), reader.number(1)
-            if which not in set(Which):
+            if which not in set(SecretKind):
                 raise abort(AbortCode.BAD_MESSAGE, f"there is no secret of kind {which}")
-            shares.append(Revealed(owner, Which(which), Secret(reader.take(SHARE_BYTES))))
+            shares.append(RevealedShare(owner, SecretKind(which), Secret(reader.take(SHARE_BYTES))))
         reader.end()
         return Unmask(tuple(shares))
 
 
-def signed_list(messages: Sequence[Signed]) -> bytes:
+def encode_signed_list(messages: Sequence[SignedMessage]) -> bytes:
     """The body of a key list, a survivors list or an ack list: the sites' messages as they signed them."""
-    return listed(message.to_bytes() for message in messages)
+    return encode_list(message.to_bytes() for message in messages)
 
 
-def read_signed_list(body: bytes, kind: Kind, sid: bytes) -> tuple[Signed, ...]:
+def read_signed_list(body: bytes, kind: Kind, sid: bytes) -> tuple[SignedMessage, ...]:
     """Messages of one kind and session, sorted by sender, each sender once.
 
     Raises:
@@ -228,7 +228,7 @@ def read_signed_list(body: bytes, kind: Kind, sid: bytes) -> tuple[Signed, ...]:
     return found
 
 
-def read_signed(reader: Reader, kind: Kind, sid: bytes) -> tuple[Signed, ...]:
+def read_signed(reader: Reader, kind: Kind, sid: bytes) -> tuple[SignedMessage, ...]:
     """The same where more follows."""
     found = _read_messages(reader)
     if any(message.kind is not kind or message.sid != sid for message in found):
@@ -237,7 +237,7 @@ def read_signed(reader: Reader, kind: Kind, sid: bytes) -> tuple[Signed, ...]:
     return found
 
 
-def read_messages(body: bytes, what: str) -> tuple[Signed, ...]:
+def read_messages(body: bytes, what: str) -> tuple[SignedMessage, ...]:
     """Signed messages of any kind and session, in any order. Raises SecureSumFailed("bad-message")."""
     reader = Reader(body, what)
     found = _read_messages(reader)
@@ -245,8 +245,8 @@ def read_messages(body: bytes, what: str) -> tuple[Signed, ...]:
     return found
 
 
-def _read_messages(reader: Reader) -> tuple[Signed, ...]:
-    return tuple(Signed.read(reader) for _ in range(reader.count(HEADER_BYTES + SIGNATURE_BYTES)))
+def _read_messages(reader: Reader) -> tuple[SignedMessage, ...]:
+    return tuple(SignedMessage.read(reader) for _ in range(reader.count(HEADER_BYTES + SIGNATURE_BYTES)))
 
 
 def require_sorted(ids: Sequence[bytes], what: str) -> None:
@@ -260,5 +260,5 @@ def _read_ids(reader: Reader) -> tuple[bytes, ...]:
     return tuple(reader.take(SITE_ID_BYTES) for _ in range(reader.count(SITE_ID_BYTES)))
 
 
-def _read_sealed(reader: Reader) -> tuple[Sealed, ...]:
-    return tuple(Sealed.read(reader) for _ in range(reader.count(SITE_ID_BYTES + SEALED_BYTES)))
+def _read_sealed(reader: Reader) -> tuple[EncryptedPair, ...]:
+    return tuple(EncryptedPair.read(reader) for _ in range(reader.count(SITE_ID_BYTES + ENCRYPTED_PAIR_BYTES)))

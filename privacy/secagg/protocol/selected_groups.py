@@ -11,12 +11,12 @@ import hashlib
 from ..abort import AbortCode, abort
 from ..crypto.keys import PROTOCOL
 from ..parameters.descriptor import SessionDescriptor
-from ..parameters.graph import shuffled
-from ..parameters.groups import cut, fewest_selected_groups
+from ..parameters.graph import shuffle_sites
+from ..parameters.groups import min_selected_groups, split_into_groups
 from .share_messages import Selection
 
 
-def groups_of_selected(session: SessionDescriptor, selection: Selection) -> tuple[tuple[bytes, ...], ...]:
+def assign_selected_groups(session: SessionDescriptor, selection: Selection) -> tuple[tuple[bytes, ...], ...]:
     """The groups, each sorted: one of all that are selected, or where they are summed in groups, groups of at least g.
 
     The order that is cut is Fisher-Yates, keyed by SHA-256("fl-sa/v1/selected-groups" ‖ sid ‖ selection). So it needs
@@ -30,9 +30,9 @@ def groups_of_selected(session: SessionDescriptor, selection: Selection) -> tupl
         return (sites,)
     if set(selection.weights.values()) != {1}:
         raise abort(AbortCode.BAD_GROUPING, "updates that are summed in groups must all weigh 1")
-    found, least = len(sites) // size, fewest_selected_groups(session.byzantine)
+    found, least = len(sites) // size, min_selected_groups(session.byzantine)
     if found < least:
         reason = f"{len(sites)} selected sites are {found} groups of {size}, expected at least {least} groups"
         raise abort(AbortCode.BAD_GROUPING, reason)
     seed = hashlib.sha256(PROTOCOL + b"selected-groups" + session.sid + selection.to_bytes()).digest()
-    return cut(shuffled(sites, seed), size)
+    return split_into_groups(shuffle_sites(sites, seed), size)

@@ -14,14 +14,14 @@ from ....errors import ProtocolError
 from ...sharing.field import ELEMENT_BYTES, Elements, from_bytes, to_bytes
 from ...sharing.gram import pair_count
 from ..abort import AbortCode, abort
-from ..crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES, Reader, listed, number
+from ..crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES, Reader, encode_list, encode_uint
 from ..crypto.keys import PROTOCOL
-from ..crypto.signing import HEADER_BYTES, SIGNATURE_BYTES, Kind, Signed
-from ..crypto.stream_encryption import sealed_bytes
+from ..crypto.signing import HEADER_BYTES, SIGNATURE_BYTES, Kind, SignedMessage
+from ..crypto.stream_encryption import ciphertext_size
 from ..parameters.descriptor import Mode, SessionDescriptor
 from ..parameters.share_thresholds import MAX_HOLDERS
-from .messages import Unmask, max_message_bytes, read_signed, require_sorted, signed_list
-from .share_sizes import BOX_HEAD_BYTES, apart, boxes_bytes, length_of, width_of
+from .messages import Unmask, encode_signed_list, max_message_bytes, read_signed, require_sorted
+from .share_sizes import SHARE_HEADER_BYTES, is_out_of_band, max_share_bytes, proof_width, shared_length
 
 _WEIGHT_BYTES = 4
 
@@ -40,24 +40,24 @@ def max_session_message_bytes(session: SessionDescriptor) -> int:
     longest = max_message_bytes(session.num_sites)
     if session.mode not in (Mode.SKETCH, Mode.SHARES):
         return longest
-    columns = 0 if apart(session) else -(-length_of(session) // session.packing)
-    return longest + boxes_bytes(session.num_sites, columns, width_of(session))
+    columns = 0 if is_out_of_band(session) else -(-shared_length(session) // session.packing)
+    return longest + max_share_bytes(session.num_sites, columns, proof_width(session))
 
 
 def deal_bytes(num_members: int, num_elements: int) -> int:
     """How long a Deal message with its boxes is, each of so many elements."""
-    return box_offset(num_members, num_elements, num_members - 1) - BOX_HEAD_BYTES
+    return share_offset(num_members, num_elements, num_members - 1) - SHARE_HEADER_BYTES
 
 
-def box_offset(num_members: int, num_elements: int, place: int) -> int:
+def share_offset(num_members: int, num_elements: int, place: int) -> int:
     """Where in a Deal message with its boxes the sealed bytes of a box begin, by its place among them."""
     signed = HEADER_BYTES + DIGEST_BYTES + 4 + (num_members - 1) * (SITE_ID_BYTES + DIGEST_BYTES) + SIGNATURE_BYTES
-    one = BOX_HEAD_BYTES + sealed_bytes(ELEMENT_BYTES * num_elements)
-    return signed + 4 + place * one + BOX_HEAD_BYTES
+    one = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * num_elements)
+    return signed + 4 + place * one + SHARE_HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
-class Box:
+class EncryptedShare:
     """What a dealer has sealed for a holder: who the other of the two is, and bytes that only they can read."""
 
     other: bytes
@@ -70,20 +70,20 @@ class Box:
 
     def to_bytes(self) -> bytes:
         """id ‖ length 4 ‖ ciphertext."""
-        return self.other + number(len(self.ciphertext), 4) + self.ciphertext
+        return self.other + encode_uint(len(self.ciphertext), 4) + self.ciphertext
 
 
-def digests_of(boxes: Sequence[Box]) -> dict[bytes, bytes]:
+def hash_shares(boxes: Sequence[EncryptedShare]) -> dict[bytes, bytes]:
     """The digest of each box, by who the other is."""
     return {box.other: box.digest for box in boxes}
 
 
-def read_boxes(reader: Reader) -> tuple[Box, ...]:
+def read_shares(reader: Reader) -> tuple[EncryptedShare, ...]:
     """A list of boxes, sorted by who the other is. Raises SecureSumFailed("bad-message" or "bad-list")."""
     count = reader.count(SITE_ID_BYTES + 4)
     if count > MAX_HOLDERS:
         raise abort(AbortCode.BAD_MESSAGE, f"there are {count} boxes, expected one a site: at most {MAX_HOLDERS}")
-    found = tuple(Box(reader.take(SITE_ID_BYTES), reader.take(reader.number(4))) for _ in range(count))
+    found = tuple(EncryptedShare(reader.take(SITE_ID_BYTES), reader.take(reader.number(4))) for _ in range(count))
     require_sorted([box.other for box in found], "the list of boxes")
     return found
 
@@ -101,7 +101,7 @@ class Deal:
 
     def to_bytes(self) -> bytes:
         """view 32 ‖ list of holder 16 ‖ SHA-256 of its box 32, sorted."""
-        return self.view + listed(holder + self.digests[holder] for holder in sorted(self.digests))
+        return self.view + encode_list(holder + self.digests[holder] for holder in sorted(self.digests))
 
     @staticmethod
     def from_bytes(body: bytes) -> Deal:
@@ -114,56 +114,56 @@ class Deal:
         return Deal(view, dict(found))
 
 
-def agreement_on(sid: bytes, view: bytes, deals: Sequence[Signed]) -> bytes:
+def hash_deals(sid: bytes, view: bytes, deals: Sequence[SignedMessage]) -> bytes:
     """What everybody agrees on before answering: SHA-256("fl-sa/v1/deals" ‖ sid ‖ view ‖ the deals).
 
     It is the challenge of every test as well: nobody knew it when dealing.
     """
-    return hashlib.sha256(PROTOCOL + b"deals" + sid + view + signed_list(deals)).digest()
+    return hashlib.sha256(PROTOCOL + b"deals" + sid + view + encode_signed_list(deals)).digest()
 
 
-def agreement_on_proofs(sid: bytes, agreement: bytes, proofs: Sequence[Signed]) -> bytes:
+def hash_proofs(sid: bytes, agreement: bytes, proofs: Sequence[SignedMessage]) -> bytes:
     """The same for proofs: SHA-256("fl-sa/v1/proofs" ‖ sid ‖ agreement on the deals ‖ the agree messages)."""
-    return hashlib.sha256(PROTOCOL + b"proofs" + sid + agreement + signed_list(proofs)).digest()
+    return hashlib.sha256(PROTOCOL + b"proofs" + sid + agreement + encode_signed_list(proofs)).digest()
 
 
-def view_of_selection(sid: bytes, agreement: bytes, selection: Selection) -> bytes:
+def hash_selection(sid: bytes, agreement: bytes, selection: Selection) -> bytes:
     """What an acknowledgement of a selection is for: SHA-256("fl-sa/v1/select" ‖ sid ‖ agreement ‖ selection)."""
     return hashlib.sha256(PROTOCOL + b"select" + sid + agreement + selection.to_bytes()).digest()
 
 
-def with_boxes(deal: Signed, boxes: Sequence[Box]) -> bytes:
+def attach_shares(deal: SignedMessage, boxes: Sequence[EncryptedShare]) -> bytes:
     """A deal or an agreement as it is sent: the signed message, then the boxes."""
-    return deal.to_bytes() + listed(box.to_bytes() for box in boxes)
+    return deal.to_bytes() + encode_list(box.to_bytes() for box in boxes)
 
 
-def split_boxes(data: bytes) -> tuple[Signed, tuple[Box, ...]]:
+def detach_shares(data: bytes) -> tuple[SignedMessage, tuple[EncryptedShare, ...]]:
     """A site's message and the boxes behind it, if its kind has any. Raises SecureSumFailed("bad-message")."""
     reader = Reader(data, "a message of a site")
-    message = Signed.read(reader)
-    boxes = read_boxes(reader) if message.kind in _WITH_BOXES else ()
+    message = SignedMessage.read(reader)
+    boxes = read_shares(reader) if message.kind in _WITH_BOXES else ()
     reader.end()
     return message, boxes
 
 
 @dataclass(frozen=True, slots=True)
-class Boxes:
+class ShareDelivery:
     """Server to site: who has agreed to what was dealt, and each dealer's box and proof for this site."""
 
-    agreements: tuple[Signed, ...]
-    boxes: tuple[Box, ...]
-    proofs: tuple[Box, ...] = ()
+    agreements: tuple[SignedMessage, ...]
+    boxes: tuple[EncryptedShare, ...]
+    proofs: tuple[EncryptedShare, ...] = ()
 
     def to_bytes(self) -> bytes:
         """Three lists."""
-        boxes, proofs = (listed(box.to_bytes() for box in those) for those in (self.boxes, self.proofs))
-        return signed_list(self.agreements) + boxes + proofs
+        boxes, proofs = (encode_list(box.to_bytes() for box in those) for those in (self.boxes, self.proofs))
+        return encode_signed_list(self.agreements) + boxes + proofs
 
     @staticmethod
-    def from_bytes(body: bytes, kind: Kind, sid: bytes) -> Boxes:
+    def from_bytes(body: bytes, kind: Kind, sid: bytes) -> ShareDelivery:
         """Read it; the agreements are of a kind. Raises SecureSumFailed("bad-message" or "bad-list")."""
         reader = Reader(body, "boxes")
-        found = Boxes(read_signed(reader, kind, sid), read_boxes(reader), read_boxes(reader))
+        found = ShareDelivery(read_signed(reader, kind, sid), read_shares(reader), read_shares(reader))
         reader.end()
         return found
 
@@ -219,7 +219,7 @@ class Selection:
 
     def to_bytes(self) -> bytes:
         """List of id 16 ‖ weight 4, sorted."""
-        return listed(site + number(self.weights[site], _WEIGHT_BYTES) for site in self.sites)
+        return encode_list(site + encode_uint(self.weights[site], _WEIGHT_BYTES) for site in self.sites)
 
     @staticmethod
     def from_bytes(body: bytes) -> Selection:
@@ -233,7 +233,7 @@ class Selection:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class SumAnswer:
+class SumShares:
     """Site: its shares of the dealers' secrets, as in an unmask message, and its share of the selected vectors' sum.
 
     Where they are summed in groups, it is that of each group's sum, one behind the other.
@@ -247,16 +247,16 @@ class SumAnswer:
         return self.unmask.to_bytes() + to_bytes(self.sum_L)
 
     @staticmethod
-    def from_bytes(body: bytes, length: int) -> SumAnswer:
+    def from_bytes(body: bytes, length: int) -> SumShares:
         """Read it. Raises SecureSumFailed("bad-message")."""
         cut = max(0, len(body) - ELEMENT_BYTES * length)
         reader = Reader(body[cut:], "an answer of sums")
         sum_L = read_elements(reader, length)
-        return SumAnswer(Unmask.from_bytes(body[:cut]), sum_L)
+        return SumShares(Unmask.from_bytes(body[:cut]), sum_L)
 
 
 @dataclass(frozen=True, slots=True)
-class SumNamed:
+class SumDigest:
     """Site: the same where the shares of sums are too long for a message: their SHA-256, and they come as a file."""
 
     unmask: Unmask
@@ -267,8 +267,8 @@ class SumNamed:
         return self.unmask.to_bytes() + self.sha256
 
     @staticmethod
-    def from_bytes(body: bytes) -> SumNamed:
+    def from_bytes(body: bytes) -> SumDigest:
         """Read it. Raises SecureSumFailed("bad-message")."""
         cut = max(0, len(body) - DIGEST_BYTES)
         reader = Reader(body[cut:], "an answer of sums")
-        return SumNamed(Unmask.from_bytes(body[:cut]), reader.take(DIGEST_BYTES))
+        return SumDigest(Unmask.from_bytes(body[:cut]), reader.take(DIGEST_BYTES))

@@ -8,17 +8,17 @@ from math import isqrt
 from ....errors import ConfigError
 from ...sharing.field import ELEMENT_BYTES
 from ...sharing.gram import pair_count
-from ...sharing.norm_proof import PROJECTIONS, width_for
-from ...sharing.sketches import PLAUSIBLE, ROWS
+from ...sharing.norm_proof import PROJECTIONS, choose_width
+from ...sharing.sketches import MAX_SQUARED_NORM, ROWS
 from ..crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES
-from ..crypto.padding import blinded_bound, blinds_behind
+from ..crypto.padding import count_padding, padded_norm_bound
 from ..crypto.prg import Ring
 from ..crypto.quantise import norm_bound
 from ..crypto.signing import HEADER_BYTES, SIGNATURE_BYTES
-from ..crypto.stream_encryption import sealed_bytes
+from ..crypto.stream_encryption import ciphertext_size
 from ..parameters.descriptor import Mode, SessionDescriptor
-from ..parameters.share_thresholds import MAX_HOLDERS, sharing_fault
-from ..parameters.sketch import bound_of
+from ..parameters.share_thresholds import MAX_HOLDERS, check_tolerances
+from ..parameters.sketch import update_norm_bound
 from .messages import max_message_bytes
 
 # Rules that weigh one update more than another: only where a site allows that.
@@ -28,23 +28,23 @@ GROUPED_RULES = ("bulyan",)
 MAX_COORDINATES = 10**7
 MESSAGE_BYTES = 4 << 20  # what a message may hold; boxes that are longer together travel apart, as files
 MAX_BOUND_BITS = 24  # of updates of whatever length; above, the sum of 64 is beyond 32 bits
-BOX_HEAD_BYTES = SITE_ID_BYTES + 4  # before what is sealed
+SHARE_HEADER_BYTES = SITE_ID_BYTES + 4  # before what is sealed
 
 
-def length_of(session: SessionDescriptor) -> int:
+def shared_length(session: SessionDescriptor) -> int:
     """L, how many values a site shares: of a sketch, or of its whole update."""
     return session.num_words if session.mode is Mode.SHARES else ROWS
 
 
-def width_of(session: SessionDescriptor) -> int:
+def proof_width(session: SessionDescriptor) -> int:
     """w: projections of a vector as long as is plausible lie within ±2^w. 0 where nothing is proved of vectors.
 
     Raises:
         ConfigError: vectors that pass the proof could wrap around.
     """
     if session.mode is Mode.SHARES:
-        return width_for(bound_of(session), _padded(session.num_words, session.packing))
-    return width_for(isqrt(PLAUSIBLE), ROWS) if session.strict else 0
+        return choose_width(update_norm_bound(session), _padded(session.num_words, session.packing))
+    return choose_width(isqrt(MAX_SQUARED_NORM), ROWS) if session.strict else 0
 
 
 def proof_elements(width: int) -> int:
@@ -52,7 +52,7 @@ def proof_elements(width: int) -> int:
     return PROJECTIONS * (width + 1) if width else 0
 
 
-def boxes_bytes(num_sites: int, columns: int, width: int) -> int:
+def max_share_bytes(num_sites: int, columns: int, width: int) -> int:
     """What n boxes and proofs, and n signed deals with their digests, take at the most.
 
     Args:
@@ -60,13 +60,13 @@ def boxes_bytes(num_sites: int, columns: int, width: int) -> int:
         width: w; 0 where nothing is proved.
     """
     n = min(num_sites, MAX_HOLDERS)
-    box = BOX_HEAD_BYTES + sealed_bytes(ELEMENT_BYTES * (columns + pair_count(n) + 2))
-    proof = BOX_HEAD_BYTES + sealed_bytes(ELEMENT_BYTES * (proof_elements(width) + 1)) if width else 0
+    box = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * (columns + pair_count(n) + 2))
+    proof = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * (proof_elements(width) + 1)) if width else 0
     deal = HEADER_BYTES + DIGEST_BYTES + 4 + n * (SITE_ID_BYTES + DIGEST_BYTES) + SIGNATURE_BYTES
     return n * (box + proof + deal)
 
 
-def apart(session: SessionDescriptor) -> bool:
+def is_out_of_band(session: SessionDescriptor) -> bool:
     """Whether boxes, and the shares of sums, are too long for messages of this session, and lie in files of their own.
 
     Then a box goes from its dealer to its holder under its own SHA-256, which the dealer has signed.
@@ -74,29 +74,29 @@ def apart(session: SessionDescriptor) -> bool:
     if session.mode is not Mode.SHARES:
         return False
     columns = -(-session.num_words // session.packing)
-    boxes = boxes_bytes(session.num_sites, columns, width_of(session))
+    boxes = max_share_bytes(session.num_sites, columns, proof_width(session))
     return max_message_bytes(session.num_sites) + boxes > MESSAGE_BYTES
 
 
-def shared_scale_fault(scale: float, clip_norm: float, num_coordinates: int, packing: int) -> str | None:
+def check_shares_scale(scale: float, clip_norm: float, num_coordinates: int, packing: int) -> str | None:
     """Why updates of so many values are too long to be shared with this scale, in one sentence, or None."""
-    bound = blinded_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
-    if not _wraps(bound, _padded(num_coordinates + blinds_behind(num_coordinates), packing)):
+    bound = padded_norm_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
+    if not _wraps(bound, _padded(num_coordinates + count_padding(num_coordinates), packing)):
         return None
     return f"updates may be {bound} steps long, so that inner products could wrap around: lower the scale"
 
 
-def finest_shared_scale(clip_norm: float, num_coordinates: int, packing: int) -> float:
+def choose_shares_scale(clip_norm: float, num_coordinates: int, packing: int) -> float:
     """The largest power of two of steps per unit with which no inner product of updates can wrap around."""
     scale = 2.0 ** math.floor(math.log2(2**MAX_BOUND_BITS / clip_norm))
-    while shared_scale_fault(scale, clip_norm, num_coordinates, packing):
+    while check_shares_scale(scale, clip_norm, num_coordinates, packing):
         scale /= 2
     return scale
 
 
-def share_fault(session: SessionDescriptor) -> str | None:
+def check_shares_session(session: SessionDescriptor) -> str | None:
     """The first condition that a session of whole updates does not fulfil, in one sentence, or None."""
-    fault = sharing_fault(
+    fault = check_tolerances(
         session.num_sites,
         byzantine=session.byzantine,
         privacy_threshold=session.privacy_threshold,
@@ -124,7 +124,7 @@ def share_fault(session: SessionDescriptor) -> str | None:
         (d <= MAX_COORDINATES, f"the update has {d} values, expected at most {MAX_COORDINATES} to be shared"),
     )
     found = next((reason for holds, reason in conditions if not holds), None)
-    return found or shared_scale_fault(session.scale, session.clip_norm, d, session.packing)
+    return found or check_shares_scale(session.scale, session.clip_norm, d, session.packing)
 
 
 def _padded(num_words: int, packing: int) -> int:
@@ -134,7 +134,7 @@ def _padded(num_words: int, packing: int) -> int:
 
 def _wraps(bound: int, length: int) -> bool:
     try:
-        width_for(bound, length)
+        choose_width(bound, length)
     except ConfigError:
         return True
     return False

@@ -17,9 +17,9 @@ import numpy.typing as npt
 from ....errors import InvalidUpdate
 from ...secrets import Secret
 from ..crypto.keys import derive
-from ..crypto.prg import Words, fold, stream
+from ..crypto.prg import Words, apply_masks, stream
 from ..crypto.quantise import l2_norm
-from ..crypto.wide_ring import LIMB_BITS, add_limbs, fold_limbs, read_limbs, write_limbs
+from ..crypto.wide_ring import LIMB_BITS, add_limbs, apply_limb_masks, read_limbs, write_limbs
 from ..parameters.descriptor import SessionDescriptor
 from ..parameters.fixed_point import MAX_SCALE, TRAILER_BITS, FixedPoint, Limit, compute_site_range
 
@@ -105,17 +105,17 @@ def decode_vector(session: SessionDescriptor, total_W: Words) -> tuple[npt.NDArr
     return body.view(session.ring.signed) if body.ndim == 1 else read_limbs(body), trailer
 
 
-def fold_masks(
+def apply_session_masks(
     session: SessionDescriptor, words_W: Words, *, add: Sequence[Secret], subtract: Sequence[Secret]
 ) -> None:
     """Add and subtract the masks of seeds in place, in a session of any format."""
     if session.fixed_point is None:
-        fold(words_W, add=add, subtract=subtract, suite=session.suite)
+        apply_masks(words_W, add=add, subtract=subtract, suite=session.suite)
         return
     (body, trailer_TL), sid = _split(session, words_W), session.sid
-    (fold if body.ndim == 1 else fold_limbs)(body, add=add, subtract=subtract, suite=session.suite)
+    (apply_masks if body.ndim == 1 else apply_limb_masks)(body, add=add, subtract=subtract, suite=session.suite)
     plus, minus = ([derive(sid, seed, "trailer") for seed in seeds] for seeds in (add, subtract))
-    fold_limbs(trailer_TL, add=plus, subtract=minus, suite=session.suite)
+    apply_limb_masks(trailer_TL, add=plus, subtract=minus, suite=session.suite)
 
 
 def add_vector(session: SessionDescriptor, total_W: Words, words_W: Words) -> None:

@@ -11,18 +11,18 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from ....errors import SecureSumFailed
-from ..abort import AbortCode, Refusal, abort, refusal_of
+from ..abort import AbortCode, Rejection, abort, to_rejection
 from ..crypto.encoding import DIGEST_BYTES
 from ..crypto.prg import Words
 from ..crypto.roster import Roster
 from ..parameters.descriptor import Mode, SessionDescriptor
-from ..parameters.groups import fewest_groups, group_sessions
-from .state_machine import Phase, SumCollection, offered
-from .unmasking import Opening, SecureSum, add_up, open_sum
+from ..parameters.groups import derive_group_sessions, min_groups
+from .state_machine import MaskingServer, Phase, encode_offer
+from .unmasking import RecoveredMasks, UnmaskedSum, recover_masks, unmask_sum
 
 
 @dataclass(slots=True)
-class GroupCollection:
+class GroupServer:
     """One session over groups at the server, used as a ``SumCollection`` is.
 
     A group that has too few sites, or a bad dealer, is lost for this attempt; the others go on, while there are
@@ -42,17 +42,17 @@ class GroupCollection:
     descriptor: SessionDescriptor
     roster: Roster
     phase: Phase = Phase.KEYS
-    groups: tuple[SumCollection, ...] = ()
-    lost: dict[int, Refusal] = field(default_factory=dict)
+    groups: tuple[MaskingServer, ...] = ()
+    lost: dict[int, Rejection] = field(default_factory=dict)
     _places: dict[bytes, int] = field(default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
-        sessions = group_sessions(self.descriptor)
-        self.groups = tuple(SumCollection(session, self.roster) for session in sessions)
+        sessions = derive_group_sessions(self.descriptor)
+        self.groups = tuple(MaskingServer(session, self.roster) for session in sessions)
         self._places = {session.sid: place for place, session in enumerate(sessions)}
 
     @property
-    def left(self) -> Mapping[int, SumCollection]:
+    def left(self) -> Mapping[int, MaskingServer]:
         """The groups that are not lost, by their numbers."""
         return {place: group for place, group in enumerate(self.groups) if place not in self.lost}
 
@@ -73,15 +73,15 @@ class GroupCollection:
 
     def offer(self) -> bytes:
         """What every participant is sent first: the whole session. A site answers in its group's."""
-        return offered(self.descriptor, self.roster)
+        return encode_offer(self.descriptor, self.roster)
 
-    def receive(self, message: bytes, *, words_digest: bytes | None = None, num_bytes: int = 0) -> Refusal | None:
+    def receive(self, message: bytes, *, words_digest: bytes | None = None, num_bytes: int = 0) -> Rejection | None:
         """Take a message of a site, or say why it is refused; the others go on either way."""
         place = self._places.get(message[1 : 1 + DIGEST_BYTES])
         if place is None:
-            return Refusal(AbortCode.BAD_MESSAGE, "the message is of no group's session")
+            return Rejection(AbortCode.BAD_MESSAGE, "the message is of no group's session")
         if place in self.lost:
-            return Refusal(AbortCode.LATE, f"the round goes on without group {place}: {self.lost[place].reason}")
+            return Rejection(AbortCode.LATE, f"the round goes on without group {place}: {self.lost[place].reason}")
         return self.groups[place].receive(message, words_digest=words_digest, num_bytes=num_bytes)
 
     def close(self) -> Mapping[bytes, bytes]:
@@ -95,15 +95,15 @@ class GroupCollection:
             try:
                 messages |= group.close()
             except SecureSumFailed as error:
-                self.lost[place] = refusal_of(error)
+                self.lost[place] = to_rejection(error)
         require_groups(self.descriptor, self.left, self.lost)
         self.phase = next(iter(self.left.values())).phase
         return messages
 
 
-def require_groups(session: SessionDescriptor, left: Collection[int], lost: Mapping[int, Refusal]) -> None:
+def require_groups(session: SessionDescriptor, left: Collection[int], lost: Mapping[int, Rejection]) -> None:
     """Raise SecureSumFailed("too-few") for fewer than 2f + 1 groups, naming the sites to blame for those lost."""
-    needed = fewest_groups(session.byzantine)
+    needed = min_groups(session.byzantine)
     if len(left) < needed:
         place, first = next(iter(lost.items()))
         reason = f"{len(left)} of {len(left) + len(lost)} groups are left, expected at least {needed}"
@@ -111,17 +111,17 @@ def require_groups(session: SessionDescriptor, left: Collection[int], lost: Mapp
         raise abort(AbortCode.TOO_FEW, f"{reason}; group {place} was given up first: {first.reason}", blamed)
 
 
-def collection_of(descriptor: SessionDescriptor, roster: Roster) -> SumCollection | GroupCollection:
+def create_masking_server(descriptor: SessionDescriptor, roster: Roster) -> MaskingServer | GroupServer:
     """The server's half of a session, whatever its mode.
 
     Raises:
         ConfigError: a participant is not in the roster.
     """
-    return (GroupCollection if descriptor.mode is Mode.GROUPS else SumCollection)(descriptor, roster)
+    return (GroupServer if descriptor.mode is Mode.GROUPS else MaskingServer)(descriptor, roster)
 
 
 @dataclass(frozen=True, slots=True)
-class GroupOpenings:
+class GroupMasks:
     """What is known of every group once the last phase is over.
 
     Attributes:
@@ -129,37 +129,37 @@ class GroupOpenings:
         lost: why there is no sum of the other groups.
     """
 
-    opened: Mapping[int, Opening]
-    lost: Mapping[int, Refusal]
+    opened: Mapping[int, RecoveredMasks]
+    lost: Mapping[int, Rejection]
 
 
-def open_groups(collection: GroupCollection) -> GroupOpenings:
+def recover_group_masks(collection: GroupServer) -> GroupMasks:
     """Recover the secrets that are needed, group by group; a group where that fails is lost, and named.
 
     Raises:
         SecureSumFailed: "too-few" groups can be opened: fewer than 2f + 1; "bad-dealer" if so many are spoilt for good
             that no answer which is still missing would help.
     """
-    opened: dict[int, Opening] = {}
+    opened: dict[int, RecoveredMasks] = {}
     lost = dict(collection.lost)
     for place, group in collection.left.items():
         try:
-            opened[place] = open_sum(group)
+            opened[place] = recover_masks(group)
         except SecureSumFailed as error:
-            lost[place] = refusal_of(error)
+            lost[place] = to_rejection(error)
     hopeless = [place for place in collection.left if place in lost and lost[place].code is AbortCode.BAD_DEALER]
     try:
         require_groups(collection.descriptor, opened, lost)
     except SecureSumFailed as error:
-        if len(collection.left) - len(hopeless) < fewest_groups(collection.descriptor.byzantine):
+        if len(collection.left) - len(hopeless) < min_groups(collection.descriptor.byzantine):
             raise abort(AbortCode.BAD_DEALER, str(error), error.blamed) from None
         raise
-    return GroupOpenings(opened, lost)
+    return GroupMasks(opened, lost)
 
 
-def add_up_groups(
-    collection: GroupCollection, openings: GroupOpenings, words_D: Callable[[bytes], Words]
-) -> Iterator[tuple[int, SecureSum]]:
+def unmask_groups(
+    collection: GroupServer, openings: GroupMasks, words_D: Callable[[bytes], Words]
+) -> Iterator[tuple[int, UnmaskedSum]]:
     """Each group's number and its sum, one after another: the inputs of a rule are their means.
 
     Args:
@@ -172,4 +172,4 @@ def add_up_groups(
     """
     for place, opening in openings.opened.items():
         rows = ((site, words_D(site)) for site in opening.survivors)
-        yield place, add_up(collection.groups[place].descriptor, opening, rows)
+        yield place, unmask_sum(collection.groups[place].descriptor, opening, rows)

@@ -12,14 +12,14 @@ from ..crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES, Reader
 from ..crypto.signing import HEADER_BYTES, SIGNATURE_BYTES
 from ..parameters.share_thresholds import MAX_HOLDERS
 from ..protocol.messages import require_sorted
-from ..protocol.share_sizes import BOX_HEAD_BYTES
+from ..protocol.share_sizes import SHARE_HEADER_BYTES
 
 _PIECE_BYTES = 1 << 20
 _LONGEST_BODY = DIGEST_BYTES + 4 + MAX_HOLDERS * (SITE_ID_BYTES + DIGEST_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
-class BoxSeen:
+class ShareInfo:
     """How long a box is, and its SHA-256."""
 
     num_bytes: int
@@ -27,14 +27,14 @@ class BoxSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class DealSeen:
+class DealInfo:
     """What a file with a Deal message holds: the message as it was signed, and each box by its holder."""
 
     signed: bytes
-    boxes: Mapping[bytes, BoxSeen]
+    boxes: Mapping[bytes, ShareInfo]
 
 
-def read_deal(file: BinaryIO) -> DealSeen:
+def read_deal(file: BinaryIO) -> DealInfo:
     """Read a file from its beginning to its end.
 
     Raises:
@@ -50,13 +50,13 @@ def read_deal(file: BinaryIO) -> DealSeen:
         raise abort(AbortCode.BAD_MESSAGE, f"there are {count} boxes, expected one a site: at most {MAX_HOLDERS}")
     boxes = []
     for _ in range(count):
-        reader = Reader(_exactly(file, BOX_HEAD_BYTES), "a box")
+        reader = Reader(_exactly(file, SHARE_HEADER_BYTES), "a box")
         holder, num_bytes = reader.take(SITE_ID_BYTES), reader.number(4)
-        boxes.append((holder, BoxSeen(num_bytes, _sha256(file, num_bytes))))
+        boxes.append((holder, ShareInfo(num_bytes, _sha256(file, num_bytes))))
     require_sorted([holder for holder, _ in boxes], "the list of boxes")
     if file.read(1):
         raise abort(AbortCode.BAD_MESSAGE, "a deal has bytes behind its boxes")
-    return DealSeen(signed, dict(boxes))
+    return DealInfo(signed, dict(boxes))
 
 
 def _sha256(file: BinaryIO, num_bytes: int) -> bytes:

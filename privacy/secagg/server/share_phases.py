@@ -15,50 +15,50 @@ from typing import TypeAlias
 from ....errors import SecureSumFailed
 from ...secrets import Secret
 from ...sharing.field import ELEMENT_BYTES
-from ...sharing.sums import Columns, columns_of
-from ..abort import AbortCode, Refusal, abort, refusal_of
-from ..crypto.encoding import listed
+from ...sharing.sums import ColumnReader, make_column_reader
+from ..abort import AbortCode, Rejection, abort, to_rejection
+from ..crypto.encoding import encode_list
 from ..crypto.keys import derive
 from ..crypto.prg import stream
 from ..crypto.roster import Roster
-from ..crypto.signing import Kind, Signed
-from ..crypto.stream_encryption import sealed_bytes
+from ..crypto.signing import Kind, SignedMessage
+from ..crypto.stream_encryption import ciphertext_size
 from ..parameters.descriptor import Mode, SessionDescriptor
-from ..parameters.sketch import bound_of, shift_of
-from ..protocol.checks import require_enough, require_hidden, view_digest
-from ..protocol.dealing import Dealing, dealing_of
-from ..protocol.messages import frame, signed_list
-from ..protocol.selected_groups import groups_of_selected
+from ..parameters.sketch import sketch_shift, update_norm_bound
+from ..protocol.checks import require_effective_size, require_enough, view_digest
+from ..protocol.dealing import SharingScheme, build_scheme
+from ..protocol.messages import encode_signed_list, frame
+from ..protocol.selected_groups import assign_selected_groups
 from ..protocol.share_messages import (
-    Box,
-    Boxes,
     Deal,
+    EncryptedShare,
     Products,
     Selection,
-    SumAnswer,
-    SumNamed,
-    agreement_on,
-    agreement_on_proofs,
-    box_offset,
+    ShareDelivery,
+    SumDigest,
+    SumShares,
     deal_bytes,
+    detach_shares,
+    hash_deals,
+    hash_proofs,
+    hash_selection,
     max_session_message_bytes,
-    split_boxes,
-    view_of_selection,
+    share_offset,
 )
-from ..protocol.share_sizes import apart, proof_elements
-from .share_files import BoxSeen
-from .share_verification import Judged, judge
-from .state_machine import Inbox, Phase, SumCollection
+from ..protocol.share_sizes import is_out_of_band, proof_elements
+from .share_files import ShareInfo
+from .share_verification import Candidates, verify_products
+from .state_machine import MaskingServer, Phase, SessionInbox
 
 # Which of the sites judged are to be in the sum, with shares also how often. It must not depend on anything else.
-Choice: TypeAlias = Callable[[Judged], Collection[bytes] | Mapping[bytes, int]]
+SelectionRule: TypeAlias = Callable[[Candidates], Collection[bytes] | Mapping[bytes, int]]
 
 # How messages begin that are those of a secure sum.
 _OF_A_SUM = frozenset(bytes([kind]) for kind in (Kind.KEYS, Kind.SHARES, Kind.COMPLAINT, Kind.MASKED, Kind.ACK))
 
 
 @dataclass(frozen=True, slots=True)
-class BoxPlace:
+class ShareLocation:
     """Where a box lies: in whose file, from which byte on, and how long it is."""
 
     dealer: bytes
@@ -67,7 +67,7 @@ class BoxPlace:
 
 
 @dataclass(slots=True)
-class SharingCollection:
+class SharingServer:
     """One session of sketches or shares at the server; driven as a ``SumCollection`` is.
 
     Acknowledgements that come before there is a selection are refused: they would be of the survivors.
@@ -93,27 +93,27 @@ class SharingCollection:
     descriptor: SessionDescriptor
     roster: Roster
     secret: Secret
-    choose: Choice = field(repr=False)
-    masks: SumCollection = field(init=False)
-    deals: dict[bytes, Signed] = field(default_factory=dict)
+    choose: SelectionRule = field(repr=False)
+    masks: MaskingServer = field(init=False)
+    deals: dict[bytes, SignedMessage] = field(default_factory=dict)
     products: dict[bytes, Products] = field(default_factory=dict)
-    sums: dict[bytes, Columns] = field(default_factory=dict, repr=False)
+    sums: dict[bytes, ColumnReader] = field(default_factory=dict, repr=False)
     survivors: tuple[bytes, ...] = ()
     view: bytes = b""
-    judged: Judged | None = None
+    candidates: Candidates | None = None
     weights: Mapping[bytes, int] = field(default_factory=dict)
     groups: tuple[tuple[bytes, ...], ...] = ()
-    _boxes: dict[tuple[bytes, Kind], dict[bytes, Box]] = field(default_factory=dict, repr=False)
-    _inbox: Inbox = field(init=False)
+    _boxes: dict[tuple[bytes, Kind], dict[bytes, EncryptedShare]] = field(default_factory=dict, repr=False)
+    _inbox: SessionInbox = field(init=False)
     _between: Phase | None = None
     _asked: frozenset[bytes] = frozenset()
     _agreement: bytes = b""
     _challenge: bytes = b""
 
     def __post_init__(self) -> None:
-        self.masks = SumCollection(self.descriptor, self.roster)
+        self.masks = MaskingServer(self.descriptor, self.roster)
         keys = self.roster.by_id
-        self._inbox = Inbox(self.descriptor.sid, {site: keys[site] for site in self.descriptor.participants})
+        self._inbox = SessionInbox(self.descriptor.sid, {site: keys[site] for site in self.descriptor.participants})
 
     @property
     def phase(self) -> Phase:
@@ -138,7 +138,7 @@ class SharingCollection:
         return tuple(sorted(self.weights))
 
     @property
-    def came(self) -> frozenset[bytes]:
+    def contributors(self) -> frozenset[bytes]:
         """Whose updates have come: masked, or in shares."""
         if self.descriptor.mode is Mode.SHARES:
             return self._inbox.senders(Kind.DEAL)
@@ -153,22 +153,22 @@ class SharingCollection:
         """How long the file is with a holder's shares of the sums; once it is known who is selected."""
         return ELEMENT_BYTES * self.dealing.columns * len(self.groups)
 
-    def box_for(self, holder: bytes, sha256: bytes) -> BoxPlace | None:
+    def locate_share(self, holder: bytes, sha256: bytes) -> ShareLocation | None:
         """Where the box of this digest lies, if boxes travel apart and it is for a holder that has to answer for it."""
-        if not apart(self.descriptor) or self.phase is not Phase.PRODUCTS or holder not in self.waiting:
+        if not is_out_of_band(self.descriptor) or self.phase is not Phase.PRODUCTS or holder not in self.waiting:
             return None
         for dealer, deal in self.deals.items():
             digests = Deal.from_bytes(deal.body).digests
             if digests.get(holder) == sha256:
                 count, place = self.dealing.num_elements(dealer), sorted(digests).index(holder)
-                offset = box_offset(len(self.survivors), count, place)
-                return BoxPlace(dealer, offset, sealed_bytes(ELEMENT_BYTES * count))
+                offset = share_offset(len(self.survivors), count, place)
+                return ShareLocation(dealer, offset, ciphertext_size(ELEMENT_BYTES * count))
         return None
 
     @property
-    def dealing(self) -> Dealing:
+    def dealing(self) -> SharingScheme:
         """How the survivors share their sketches or updates. Raises SecureSumFailed: "too-few" survivors."""
-        return dealing_of(self.descriptor, self.survivors)
+        return build_scheme(self.descriptor, self.survivors)
 
     def offer(self) -> bytes:
         """What every participant is sent first."""
@@ -180,9 +180,9 @@ class SharingCollection:
         *,
         words_digest: bytes | None = None,
         num_bytes: int = 0,
-        boxes: Mapping[bytes, BoxSeen] | None = None,
-        sums: Columns | None = None,
-    ) -> Refusal | None:
+        boxes: Mapping[bytes, ShareInfo] | None = None,
+        sums: ColumnReader | None = None,
+    ) -> Rejection | None:
         """Take a message of a site, or say why it is refused; as ``SumCollection.receive``.
 
         Where boxes travel apart, a file has come with a Deal or a Sum message.
@@ -200,9 +200,9 @@ class SharingCollection:
             limit = max_session_message_bytes(self.descriptor)
             if len(message) > limit:
                 raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(message)} bytes, at most {limit}")
-            if apart(self.descriptor) and message[:1] == bytes([Kind.DEAL]):
-                message += listed(())
-            signed, inline = split_boxes(message)
+            if is_out_of_band(self.descriptor) and message[:1] == bytes([Kind.DEAL]):
+                message += encode_list(())
+            signed, inline = detach_shares(message)
             file = _File(words_digest, num_bytes, boxes, sums)
             own = self.phase is not self.masks.phase
             self._inbox.take(
@@ -212,14 +212,14 @@ class SharingCollection:
                 asked=self._asked,
             )
         except SecureSumFailed as error:
-            return refusal_of(error)
+            return to_rejection(error)
         return None
 
-    def _keep(self, message: Signed, boxes: tuple[Box, ...], file: _File) -> None:
+    def _keep(self, message: SignedMessage, boxes: tuple[EncryptedShare, ...], file: _File) -> None:
         sender, body = message.sender, message.body
         match message.kind:
             case Kind.DEAL:
-                seen = file.boxes if apart(self.descriptor) else _seen(boxes)
+                seen = file.boxes if is_out_of_band(self.descriptor) else _seen(boxes)
                 self._require_dealt(message, seen, self.view, self.dealing.num_elements(sender))
                 self._boxes[sender, Kind.DEAL] = {box.other: box for box in boxes}
                 self.deals[sender] = message
@@ -232,19 +232,19 @@ class SharingCollection:
             case Kind.PRODUCTS:
                 n, masking = len(self.deals), set(self.dealing.mask_dealers) & set(self.deals)
                 self.products[sender] = Products.from_bytes(body, n, len(masking), n * self.descriptor.strict)
-            case _ if apart(self.descriptor):
-                named = SumNamed.from_bytes(body)
+            case _ if is_out_of_band(self.descriptor):
+                named = SumDigest.from_bytes(body)
                 if file.sums is None or (named.sha256, self.sum_bytes) != (file.sha256, file.num_bytes):
                     raise abort(AbortCode.BAD_MESSAGE, "the shares of sums are not those that were signed", [sender])
-                self.masks.unmask[sender] = self.masks.checked(sender, named.unmask)
+                self.masks.unmask[sender] = self.masks.validate_unmask(sender, named.unmask)
                 self.sums[sender] = file.sums
             case _:
-                answer = SumAnswer.from_bytes(body, self.dealing.columns * len(self.groups))
-                self.masks.unmask[sender] = self.masks.checked(sender, answer.unmask)
-                self.sums[sender] = columns_of(answer.sum_L)
+                answer = SumShares.from_bytes(body, self.dealing.columns * len(self.groups))
+                self.masks.unmask[sender] = self.masks.validate_unmask(sender, answer.unmask)
+                self.sums[sender] = make_column_reader(answer.sum_L)
 
     def _require_dealt(
-        self, message: Signed, boxes: Mapping[bytes, BoxSeen] | None, view: bytes, num_elements: int
+        self, message: SignedMessage, boxes: Mapping[bytes, ShareInfo] | None, view: bytes, num_elements: int
     ) -> None:
         """A deal or a proof is a box for every other survivor. Where nothing is proved, there are no boxes."""
         sender, deal = message.sender, Deal.from_bytes(message.body)
@@ -252,7 +252,7 @@ class SharingCollection:
             raise abort(AbortCode.BAD_LIST, "the site has dealt in another view", [sender])
         if set(deal.digests) != (set(self.survivors) - {sender} if num_elements else set()):
             raise abort(AbortCode.BAD_LIST, "the deal is not one for every other survivor", [sender])
-        size, boxes = sealed_bytes(ELEMENT_BYTES * num_elements), boxes or {}
+        size, boxes = ciphertext_size(ELEMENT_BYTES * num_elements), boxes or {}
         if any(box.num_bytes != size for box in boxes.values()):
             raise abort(AbortCode.BAD_MESSAGE, f"the boxes do not hold {size} bytes each", [sender])
         if {holder: box.sha256 for holder, box in boxes.items()} != deal.digests:
@@ -283,14 +283,14 @@ class SharingCollection:
 
     def _settle(self) -> Mapping[bytes, bytes]:
         messages = self.masks.close()
-        dealing_of(self.descriptor, tuple(self.masks.masked))
+        build_scheme(self.descriptor, tuple(self.masks.masked))
         self.survivors, self.view = tuple(self.masks.masked), self.masks.view
         return messages
 
     def _settle_members(self) -> Mapping[bytes, bytes]:
         messages = self.masks.close()
         members = tuple(self.masks.keys)
-        dealing_of(self.descriptor, members)
+        build_scheme(self.descriptor, members)
         self.survivors = members
         self.view = view_digest(self.descriptor.sid, list(self.masks.keys.values()), (), ())
         self.masks.phase = Phase.ACKS  # nothing is masked, so that only the selection is left to be agreed on
@@ -300,16 +300,16 @@ class SharingCollection:
         self.deals = dict(sorted(self.deals.items()))
         self._require_dealers()
         session, deals = self.descriptor, list(self.deals.values())
-        self._agreement = self._challenge = agreement_on(session.sid, self.view, deals)
-        return dict.fromkeys(self.deals, frame(Kind.DEALS, session.sid, signed_list(deals)))
+        self._agreement = self._challenge = hash_deals(session.sid, self.view, deals)
+        return dict.fromkeys(self.deals, frame(Kind.DEALS, session.sid, encode_signed_list(deals)))
 
     def _list_proofs(self) -> Mapping[bytes, bytes]:
         session, proofs = self.descriptor, self._inbox.sent(Kind.AGREE)
         self.deals = {site: deal for site, deal in self.deals.items() if site in proofs}
         self._require_dealers()
         listed = list(proofs.values())
-        self._challenge = agreement_on_proofs(session.sid, self._agreement, listed)
-        return dict.fromkeys(proofs, frame(Kind.PROOFS, session.sid, signed_list(listed)))
+        self._challenge = hash_proofs(session.sid, self._agreement, listed)
+        return dict.fromkeys(proofs, frame(Kind.PROOFS, session.sid, encode_signed_list(listed)))
 
     def _require_dealers(self) -> None:
         session = self.descriptor
@@ -324,25 +324,27 @@ class SharingCollection:
         messages = {}
         for holder in agreed:
             proofs = self._boxes_for(holder, Kind.AGREE) if session.strict else ()
-            inline = () if apart(session) else self._boxes_for(holder, Kind.DEAL)
-            boxes = Boxes(tuple(agreed.values()), inline, proofs)
+            inline = () if is_out_of_band(session) else self._boxes_for(holder, Kind.DEAL)
+            boxes = ShareDelivery(tuple(agreed.values()), inline, proofs)
             messages[holder] = frame(Kind.BOXES, session.sid, boxes.to_bytes())
         return messages
 
-    def _boxes_for(self, holder: bytes, kind: Kind) -> tuple[Box, ...]:
+    def _boxes_for(self, holder: bytes, kind: Kind) -> tuple[EncryptedShare, ...]:
         return tuple(
-            Box(dealer, self._boxes[dealer, kind][holder].ciphertext) for dealer in self.deals if dealer != holder
+            EncryptedShare(dealer, self._boxes[dealer, kind][holder].ciphertext)
+            for dealer in self.deals
+            if dealer != holder
         )
 
     def _select(self) -> Mapping[bytes, bytes]:
         session = self.descriptor
-        judged = judge(
+        judged = verify_products(
             self.dealing,
             tuple(self.deals),
             self.products,
             byzantine=session.byzantine,
-            shift=None if session.mode is Mode.SHARES else shift_of(session),
-            bound=bound_of(session),
+            shift=None if session.mode is Mode.SHARES else sketch_shift(session),
+            bound=update_norm_bound(session),
             draw=stream(derive(session.sid, self.secret, "server/products")),
         )
         chosen = self.choose(judged)
@@ -350,12 +352,12 @@ class SharingCollection:
         if not set(weights) <= set(judged.sites):
             raise ValueError("a rule may only choose from the sites judged")
         selection = Selection(weights)
-        require_hidden(weights.values(), session.needed_survivors)
-        self.groups = groups_of_selected(session, selection)
-        self.judged, self.weights = judged, weights
+        require_effective_size(weights.values(), session.needed_survivors)
+        self.groups = assign_selected_groups(session, selection)
+        self.candidates, self.weights = judged, weights
         asked = sorted(self.products)
         masked = weights if session.mode is Mode.SKETCH else ()
-        self.masks.narrow(masked, view_of_selection(session.sid, self._challenge, selection), asked)
+        self.masks.narrow(masked, hash_selection(session.sid, self._challenge, selection), asked)
         return dict.fromkeys(asked, frame(Kind.SELECT, session.sid, selection.to_bytes()))
 
 
@@ -365,12 +367,12 @@ class _File:
 
     sha256: bytes | None
     num_bytes: int
-    boxes: Mapping[bytes, BoxSeen] | None
-    sums: Columns | None
+    boxes: Mapping[bytes, ShareInfo] | None
+    sums: ColumnReader | None
 
 
-def _seen(boxes: Sequence[Box]) -> dict[bytes, BoxSeen]:
-    return {box.other: BoxSeen(len(box.ciphertext), box.digest) for box in boxes}
+def _seen(boxes: Sequence[EncryptedShare]) -> dict[bytes, ShareInfo]:
+    return {box.other: ShareInfo(len(box.ciphertext), box.digest) for box in boxes}
 
 
 # After which phase comes which of those between masking and acknowledging.

@@ -10,24 +10,26 @@ from math import isqrt
 
 from ....errors import InvalidUpdate
 from ...sharing.field import Integers
-from ...sharing.sketches import PLAUSIBLE, agree
-from ...sharing.sums import summed_read
+from ...sharing.sketches import MAX_SQUARED_NORM, is_consistent
+from ...sharing.sums import decode_sums
 from ..abort import AbortCode, abort
 from ..crypto.keys import derive
 from ..crypto.prg import Words, stream
 from ..parameters.descriptor import Mode
-from ..parameters.sketch import bound_of, shift_of, sketch_of
+from ..parameters.sketch import sketch_shift, sketch_update, update_norm_bound
 from ..protocol.checks import require_enough
-from .share_phases import SharingCollection
-from .unmasking import Opening, SecureSum, add_up, open_sum
+from .share_phases import SharingServer
+from .unmasking import RecoveredMasks, UnmaskedSum, recover_masks, unmask_sum
 
 
-def open_selected(collection: SharingCollection) -> Opening:
+def recover_selected_masks(collection: SharingServer) -> RecoveredMasks:
     """The masks that are left in the sum of the selected updates; as ``open_sum``, with the same exceptions."""
-    return open_sum(collection.masks)
+    return recover_masks(collection.masks)
 
 
-def add_up_selected(collection: SharingCollection, opening: Opening, rows: Iterable[tuple[bytes, Words]]) -> SecureSum:
+def unmask_selected(
+    collection: SharingServer, opening: RecoveredMasks, rows: Iterable[tuple[bytes, Words]]
+) -> UnmaskedSum:
     """The sum of the selected updates, exactly, once it is certain that they are the ones whose sketches were judged.
 
     Args:
@@ -40,22 +42,22 @@ def add_up_selected(collection: SharingCollection, opening: Opening, rows: Itera
             masked another update than it has had judged. The round is spent; which of them it was, nobody can tell.
             As ``add_up`` besides.
     """
-    (sketched_L,), liars = _sums_of_vectors(collection, isqrt(PLAUSIBLE))
-    found = add_up(collection.descriptor, opening, rows)
+    (sketched_L,), liars = _sums_of_vectors(collection, isqrt(MAX_SQUARED_NORM))
+    found = unmask_sum(collection.descriptor, opening, rows)
     session, count = collection.descriptor, len(opening.survivors)
     words_D = found.sum_D.view(session.ring.unsigned)
-    if not agree(sketch_of(session, collection.view, words_D), sketched_L, shift_of(session), count):
+    if not is_consistent(sketch_update(session, collection.view, words_D), sketched_L, sketch_shift(session), count):
         raise _mismatch(count)
-    return SecureSum(
+    return UnmaskedSum(
         found.sum_D[: session.num_coordinates],
         found.total_weight,
         found.scale,
         found.survivors,
-        tuple(sorted({*found.liars, *liars})),
+        tuple(sorted({*found.faulty, *liars})),
     )
 
 
-def add_up_shares(collection: SharingCollection) -> tuple[SecureSum, ...]:
+def reconstruct_sums(collection: SharingServer) -> tuple[UnmaskedSum, ...]:
     """The weighted sum of the selected updates, exactly, in a session of shares: ``sum_D`` is int64.
 
     Where they are summed in groups, that of each group, in their order; else the one.
@@ -67,20 +69,20 @@ def add_up_shares(collection: SharingCollection) -> tuple[SecureSum, ...]:
         SecureSumFailed: "too-few" answers; "undecodable": too many holders lie. The round is spent.
     """
     session = collection.descriptor
-    sums_GD, liars = _sums_of_vectors(collection, bound_of(session))
+    sums_GD, liars = _sums_of_vectors(collection, update_norm_bound(session))
     return tuple(
-        SecureSum(sum_D[: session.num_coordinates], total, session.scale, group, tuple(sorted(liars)))
+        UnmaskedSum(sum_D[: session.num_coordinates], total, session.scale, group, tuple(sorted(liars)))
         for group, total, sum_D in zip(collection.groups, _weights_of_groups(collection), sums_GD, strict=True)
     )
 
 
-def _weights_of_groups(collection: SharingCollection) -> list[int]:
+def _weights_of_groups(collection: SharingServer) -> list[int]:
     return [sum(collection.weights[site] for site in group) for group in collection.groups]
 
 
-def _sums_of_vectors(collection: SharingCollection, bound: int) -> tuple[Integers, list[bytes]]:
+def _sums_of_vectors(collection: SharingServer, bound: int) -> tuple[Integers, list[bytes]]:
     """The weighted sums of what each group has shared, none longer than ``bound``; and who answered falsely."""
-    session, judged = collection.descriptor, collection.judged
+    session, judged = collection.descriptor, collection.candidates
     if judged is None:
         raise ValueError("nothing was selected yet")
     dealing = collection.dealing
@@ -88,11 +90,11 @@ def _sums_of_vectors(collection: SharingCollection, bound: int) -> tuple[Integer
     require_enough(len(holders), judged.packing.answers_needed, "sites have answered for the sum")
     count = len(collection.selected)
     try:
-        found = summed_read(
+        found = decode_sums(
             judged.packing,
             dealing.length,
             [total * bound for total in _weights_of_groups(collection)],
-            dealing.places(holders),
+            dealing.indices(holders),
             [collection.sums[holder] for holder in holders],
             stream(derive(session.sid, collection.secret, "server/sums")),
         )
@@ -101,8 +103,10 @@ def _sums_of_vectors(collection: SharingCollection, bound: int) -> tuple[Integer
             raise abort(AbortCode.UNDECODABLE, str(error)) from None
         raise _mismatch(count) from None
     if found is None:
-        raise abort(AbortCode.UNDECODABLE, f"more than {judged.packing.liars} sites have answered falsely for the sum")
-    return found.sums_GD, [dealing.members[place] for place in found.liars]
+        raise abort(
+            AbortCode.UNDECODABLE, f"more than {judged.packing.max_faulty} sites have answered falsely for the sum"
+        )
+    return found.sums_GD, [dealing.members[place] for place in found.faulty]
 
 
 def _mismatch(count: int) -> Exception:

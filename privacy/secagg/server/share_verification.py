@@ -17,20 +17,20 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import numpy.typing as npt
 
-from ...sharing.dealer_checks import Judgement, judge_degrees, judge_masks, judge_shortness
+from ...sharing.dealer_checks import DealerCheck, check_degrees, check_masks, check_norms
 from ...sharing.field import Integers, Stream
-from ...sharing.gram import assembled
+from ...sharing.gram import decode_gram
 from ...sharing.packing import Packing
-from ...sharing.selection import implausible, squared_distances
-from ...sharing.sketches import PLAUSIBLE, too_long, unit_of
+from ...sharing.selection import find_implausible, squared_distances
+from ...sharing.sketches import MAX_SQUARED_NORM, find_over_norm, squared_unit
 from ..abort import AbortCode, abort
 from ..protocol.checks import require_enough
-from ..protocol.dealing import Dealing, pairs
+from ..protocol.dealing import SharingScheme, pair_indices
 from ..protocol.share_messages import Products
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class DisputeResult:
     """Whom to leave out.
 
     Attributes:
@@ -38,21 +38,23 @@ class Outcome:
         pairs: two sites each, no site twice, of which at least one lies.
     """
 
-    liars: frozenset[bytes]
+    faulty: frozenset[bytes]
     pairs: tuple[tuple[bytes, bytes], ...]
 
     @property
-    def out(self) -> frozenset[bytes]:
+    def excluded(self) -> frozenset[bytes]:
         """All of them."""
-        return self.liars | {site for pair in self.pairs for site in pair}
+        return self.faulty | {site for pair in self.pairs for site in pair}
 
     @property
-    def num_liars(self) -> int:
+    def num_faulty(self) -> int:
         """How many of them lie at least."""
-        return len(self.liars) + len(self.pairs)
+        return len(self.faulty) + len(self.pairs)
 
 
-def settle(liars: Collection[bytes], contradictions: Collection[tuple[bytes, bytes]], most: int) -> Outcome:
+def resolve_disputes(
+    liars: Collection[bytes], contradictions: Collection[tuple[bytes, bytes]], most: int
+) -> DisputeResult:
     """Settle contradictions between two sites of which one lies.
 
     Who is contradicted by more sites than can lie, lies itself. What is left is matched: taken in order, two sites at
@@ -80,11 +82,11 @@ def settle(liars: Collection[bytes], contradictions: Collection[tuple[bytes, byt
         if not matched & set(pair):
             pairs.append(pair)
             matched |= set(pair)
-    return Outcome(frozenset(sure), tuple(pairs))
+    return DisputeResult(frozenset(sure), tuple(pairs))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Judged:
+class Candidates:
     """What a rule may choose from.
 
     Attributes:
@@ -100,13 +102,13 @@ class Judged:
     sites: tuple[bytes, ...]
     squared_PP: npt.NDArray[np.float64] = field(repr=False)
     refused: Mapping[bytes, str]
-    num_liars: int
+    num_faulty: int
     holders: tuple[bytes, ...]
     packing: Packing
 
 
-def judge(
-    dealing: Dealing,
+def verify_products(
+    dealing: SharingScheme,
     dealers: tuple[bytes, ...],
     answers: Mapping[bytes, Products],
     *,
@@ -114,7 +116,7 @@ def judge(
     shift: int | None,
     bound: int,
     draw: Stream,
-) -> Judged:
+) -> Candidates:
     """Find who lied, decode the products of the others' sketches, and take them for what they are worth.
 
     Args:
@@ -132,30 +134,32 @@ def judge(
     """
     require_enough(len(answers), dealing.packing.answers_needed, "sites have answered")
     outcome = _settled(dealing, dealers, answers)
-    kept = [dealer for dealer in dealers if dealer not in outcome.out]
-    holders = tuple(holder for holder in sorted(answers) if holder not in outcome.out)
+    kept = [dealer for dealer in dealers if dealer not in outcome.excluded]
+    holders = tuple(holder for holder in sorted(answers) if holder not in outcome.excluded)
     # Each contradiction costs two answers and one liar, each liar one and one: what is left suffices.
-    packing = replace(dealing.packing, liars=dealing.packing.liars - outcome.num_liars)
-    among = Dealing(dealers, packing, dealing.length, ())
-    answers_HA = np.stack([answers[holder].products_A for holder in holders])[:, pairs(among, kept)]
-    found = assembled(packing, len(kept), dealing.places(holders), answers_HA, draw)
+    packing = replace(dealing.packing, max_faulty=dealing.packing.max_faulty - outcome.num_faulty)
+    among = SharingScheme(dealers, packing, dealing.length, ())
+    answers_HA = np.stack([answers[holder].products_A for holder in holders])[:, pair_indices(among, kept)]
+    found = decode_gram(packing, len(kept), dealing.indices(holders), answers_HA, draw)
     if found is None:
-        raise abort(AbortCode.UNDECODABLE, f"more than {dealing.packing.liars} sites have dealt or answered falsely")
+        raise abort(
+            AbortCode.UNDECODABLE, f"more than {dealing.packing.max_faulty} sites have dealt or answered falsely"
+        )
     refused = _reasons(outcome)
-    lying = {dealing.members[place] for place in found.liars}
+    lying = {dealing.members[place] for place in found.faulty}
     refused |= dict.fromkeys(lying, "it has answered falsely about products")
-    limit, unit = (bound**2, 1.0) if shift is None else (PLAUSIBLE, unit_of(shift))
+    limit, unit = (bound**2, 1.0) if shift is None else (MAX_SQUARED_NORM, squared_unit(shift))
     for reason, found_at in _worthless(found.gram_NN, byzantine, shift, bound):
         refused |= {kept[place]: reason for place in found_at if kept[place] not in refused}
     places = [place for place, dealer in enumerate(kept) if dealer not in refused]
-    certain = refused.keys() - outcome.out
-    return Judged(
+    certain = refused.keys() - outcome.excluded
+    return Candidates(
         tuple(kept[place] for place in places),
         squared_distances(found.gram_NN[np.ix_(places, places)], limit, unit),
         {site: reason for site, reason in refused.items() if site in dealers},
-        outcome.num_liars + len(certain),
+        outcome.num_faulty + len(certain),
         tuple(holder for holder in holders if holder not in lying),
-        replace(packing, liars=packing.liars - len(lying)),
+        replace(packing, max_faulty=packing.max_faulty - len(lying)),
     )
 
 
@@ -168,41 +172,43 @@ def _worthless(
     """
     long = "its update is longer than the clip norm allows"
     if shift is None:
-        return ((long, implausible(gram_NN, bound**2, 0)),)
+        return ((long, find_implausible(gram_NN, bound**2, 0)),)
     others = max(0, len(gram_NN) - byzantine - 1)
     strange = "its products with other sketches are none that sketches have"
-    return (strange, implausible(gram_NN, PLAUSIBLE, others)), (long, too_long(gram_NN, shift, bound))
+    return (strange, find_implausible(gram_NN, MAX_SQUARED_NORM, others)), (long, find_over_norm(gram_NN, shift, bound))
 
 
-def _settled(dealing: Dealing, dealers: tuple[bytes, ...], answers: Mapping[bytes, Products]) -> Outcome:
+def _settled(dealing: SharingScheme, dealers: tuple[bytes, ...], answers: Mapping[bytes, Products]) -> DisputeResult:
     holders, packing = sorted(answers), dealing.packing
-    places = dealing.places(holders)
+    places = dealing.indices(holders)
     masking = [dealer for dealer in dealing.mask_dealers if dealer in dealers]
-    short = Judgement((), ())
+    short = DealerCheck((), ())
     if dealing.width:
-        short = judge_shortness(packing, places, np.stack([answers[holder].short_S for holder in holders]))
-    degrees = judge_degrees(packing, places, np.stack([answers[holder].degrees_N for holder in holders]))
-    masks = judge_masks(packing, places, np.stack([answers[holder].masks_Z for holder in holders]))
+        short = check_norms(packing, places, np.stack([answers[holder].short_S for holder in holders]))
+    degrees = check_degrees(packing, places, np.stack([answers[holder].degrees_N for holder in holders]))
+    masks = check_masks(packing, places, np.stack([answers[holder].masks_Z for holder in holders]))
     about_shares, about_masks = (
         {(those[dealer], dealing.members[holder]) for dealer, holder in disputes}
         for those, disputes in ((dealers, (*degrees.disputes, *short.disputes)), (masking, masks.disputes))
     )
     bad_masks = [masking[place] for place in masks.bad]
     bad = {*bad_masks, *(dealers[place] for place in (*degrees.bad, *short.bad))}
-    outcome = settle(bad, about_shares | about_masks, packing.liars)
-    if outcome.num_liars > packing.liars:
-        raise abort(AbortCode.UNDECODABLE, f"more than {packing.liars} sites have dealt or answered falsely")
+    outcome = resolve_disputes(bad, about_shares | about_masks, packing.max_faulty)
+    if outcome.num_faulty > packing.max_faulty:
+        raise abort(AbortCode.UNDECODABLE, f"more than {packing.max_faulty} sites have dealt or answered falsely")
     if bad_masks:
         raise abort(AbortCode.BAD_DEALER, "masks do not add up; the round is tried again without a site", bad_masks)
-    if any(holder not in outcome.out for _, holder in about_masks):
+    if any(holder not in outcome.excluded for _, holder in about_masks):
         # A dealer left out still has its masks in every answer; here they are wrong in answers that are left in.
         reason = "masks are not what all holders say; of the sites named, at least every other one lies"
-        raise abort(AbortCode.BAD_DEALER, f"{reason}, and the round is tried again without them", sorted(outcome.out))
+        raise abort(
+            AbortCode.BAD_DEALER, f"{reason}, and the round is tried again without them", sorted(outcome.excluded)
+        )
     return outcome
 
 
-def _reasons(outcome: Outcome) -> dict[bytes, str]:
-    reasons = dict.fromkeys(outcome.liars, "what it has dealt or answered contradicts all others")
+def _reasons(outcome: DisputeResult) -> dict[bytes, str]:
+    reasons = dict.fromkeys(outcome.faulty, "what it has dealt or answered contradicts all others")
     for one, other in outcome.pairs:
         for site, against in ((one, other), (other, one)):
             reasons[site] = f"it and site {against.hex()} contradict each other, so that one of them lies"

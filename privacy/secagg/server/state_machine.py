@@ -13,32 +13,32 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from ....errors import ConfigError, SecureSumFailed
-from ..abort import AbortCode, Refusal, abort, refusal_of
-from ..crypto.keys import agree, fresh_secret, loaded
+from ..abort import AbortCode, Rejection, abort, to_rejection
+from ..crypto.keys import agree, generate_secret, load_private_key
 from ..crypto.roster import Roster
 from ..crypto.shamir import is_share
-from ..crypto.signing import Kind, Signed
+from ..crypto.signing import Kind, SignedMessage
 from ..parameters.descriptor import SessionDescriptor
-from ..parameters.graph import Graph
+from ..parameters.graph import MaskingGraph
 from ..protocol.checks import require_distinct_keys, require_enough, require_signed, session_graph, view_digest
 from ..protocol.messages import (
     Complaint,
     Deliver,
+    EncryptedPair,
     Keys,
     Offer,
-    Sealed,
+    SecretKind,
     Shares,
     Unmask,
-    Which,
+    encode_signed_list,
     frame,
     max_message_bytes,
     require_sorted,
-    signed_list,
 )
 
 
 @dataclass(slots=True)
-class Inbox:
+class SessionInbox:
     """The accepted messages of a session.
 
     Attributes:
@@ -49,9 +49,9 @@ class Inbox:
 
     sid: bytes
     public_keys: Mapping[bytes, bytes] = field(repr=False)
-    accepted: dict[tuple[bytes, Kind], Signed] = field(default_factory=dict, repr=False)
+    accepted: dict[tuple[bytes, Kind], SignedMessage] = field(default_factory=dict, repr=False)
 
-    def sent(self, kind: Kind) -> dict[bytes, Signed]:
+    def sent(self, kind: Kind) -> dict[bytes, SignedMessage]:
         """The messages of this kind, sorted by sender."""
         return {sender: self.accepted[sender, kind] for sender in sorted(self.senders(kind))}
 
@@ -61,8 +61,8 @@ class Inbox:
 
     def take(
         self,
-        message: Signed,
-        keep: Callable[[Signed], None],
+        message: SignedMessage,
+        keep: Callable[[SignedMessage], None],
         *,
         expected: Collection[Kind],
         asked: Collection[bytes],
@@ -112,13 +112,13 @@ _NEXT = {
 }
 
 
-def offered(descriptor: SessionDescriptor, roster: Roster) -> bytes:
+def encode_offer(descriptor: SessionDescriptor, roster: Roster) -> bytes:
     """The offer of a session."""
     return frame(Kind.OFFER, descriptor.sid, Offer(descriptor.to_bytes(), roster.to_bytes()).to_bytes())
 
 
 @dataclass(slots=True)
-class SumCollection:
+class MaskingServer:
     """One session at the server.
 
     ``receive`` takes the sites' messages; ``close`` ends a phase and says what each site is sent next. The caller
@@ -132,17 +132,17 @@ class SumCollection:
     descriptor: SessionDescriptor
     roster: Roster
     phase: Phase = Phase.KEYS
-    keys: dict[bytes, Signed] = field(default_factory=dict)
+    keys: dict[bytes, SignedMessage] = field(default_factory=dict)
     shares: dict[bytes, Shares] = field(default_factory=dict)
     complaints: dict[bytes, set[bytes]] = field(default_factory=dict)
-    masked: dict[bytes, Signed] = field(default_factory=dict)
-    acks: dict[bytes, Signed] = field(default_factory=dict)
+    masked: dict[bytes, SignedMessage] = field(default_factory=dict)
+    acks: dict[bytes, SignedMessage] = field(default_factory=dict)
     unmask: dict[bytes, Unmask] = field(default_factory=dict)
-    _inbox: Inbox = field(init=False)
+    _inbox: SessionInbox = field(init=False)
     _asked: frozenset[bytes] = frozenset()
     _sid: bytes = b""
     _agreement_keys: set[bytes] = field(default_factory=set, repr=False)
-    _graph: Graph | None = None
+    _graph: MaskingGraph | None = None
     _view: bytes = b""
 
     def __post_init__(self) -> None:
@@ -151,10 +151,10 @@ class SumCollection:
         keys = self.roster.by_id
         if not set(self.descriptor.participants) <= set(keys):
             raise ConfigError("the session has participants that are not in the roster")
-        self._inbox = Inbox(self._sid, {site: keys[site] for site in self.descriptor.participants})
+        self._inbox = SessionInbox(self._sid, {site: keys[site] for site in self.descriptor.participants})
 
     @property
-    def graph(self) -> Graph:
+    def graph(self) -> MaskingGraph:
         """Who masks with whom; known once the keys are."""
         if self._graph is None:
             self._graph = session_graph(self.descriptor, list(self.keys.values()))
@@ -178,7 +178,7 @@ class SumCollection:
     @property
     def waiting(self) -> frozenset[bytes]:
         """The sites still expected in this phase; none once a dealer has spoilt the session."""
-        if self.spoilers:
+        if self.bad_dealers:
             return frozenset()
         if self.revealing:  # with sketches, what is revealed comes in another message
             return self._asked - self.unmask.keys()
@@ -186,9 +186,9 @@ class SumCollection:
 
     def offer(self) -> bytes:
         """What every participant is sent first."""
-        return offered(self.descriptor, self.roster)
+        return encode_offer(self.descriptor, self.roster)
 
-    def receive(self, message: bytes, *, words_digest: bytes | None = None, num_bytes: int = 0) -> Refusal | None:
+    def receive(self, message: bytes, *, words_digest: bytes | None = None, num_bytes: int = 0) -> Rejection | None:
         """Take a message of a site, or say why it is refused; the round goes on either way.
 
         Args:
@@ -199,7 +199,7 @@ class SumCollection:
         try:
             self._take(message, words_digest, num_bytes)
         except SecureSumFailed as error:
-            return refusal_of(error)
+            return to_rejection(error)
         return None
 
     def _take(self, data: bytes, words_digest: bytes | None, num_bytes: int) -> None:
@@ -207,13 +207,13 @@ class SumCollection:
         if len(data) > limit:
             raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(data)} bytes, at most {limit}")
         self._inbox.take(
-            Signed.from_bytes(data),
+            SignedMessage.from_bytes(data),
             lambda message: self._keep(message, words_digest, num_bytes),
             expected={Kind.MASKED, Kind.COMPLAINT} if self.phase is Phase.MASKED else {Kind(self.phase)},
             asked=self._asked,
         )
 
-    def _keep(self, message: Signed, words_digest: bytes | None, num_bytes: int) -> None:
+    def _keep(self, message: SignedMessage, words_digest: bytes | None, num_bytes: int) -> None:
         sender, body = message.sender, message.body
         match message.kind:
             case Kind.KEYS:
@@ -241,11 +241,11 @@ class SumCollection:
                     raise abort(AbortCode.BAD_LIST, "the site has acknowledged another view", [sender])
                 self.acks[sender] = message
             case _:
-                self.unmask[sender] = self.checked(sender, Unmask.from_bytes(body))
+                self.unmask[sender] = self.validate_unmask(sender, Unmask.from_bytes(body))
 
-    def _keep_keys(self, message: Signed) -> None:
+    def _keep_keys(self, message: SignedMessage) -> None:
         """Keys that would make every other site leave are refused here, so that one site cannot end a session."""
-        keys, own = Keys.from_bytes(message.body), loaded(fresh_secret())
+        keys, own = Keys.from_bytes(message.body), load_private_key(generate_secret())
         for key in (keys.seal_key, keys.mask_key):
             agree(own, key)
         require_distinct_keys([message])
@@ -254,7 +254,7 @@ class SumCollection:
         self._agreement_keys |= {keys.seal_key, keys.mask_key}
         self.keys[message.sender] = message
 
-    def checked(self, sender: bytes, unmask: Unmask) -> Unmask:
+    def validate_unmask(self, sender: bytes, unmask: Unmask) -> Unmask:
         """The shares that were asked for, or fewer; which secret each is of was never the server's to say.
 
         Raises:
@@ -264,13 +264,13 @@ class SumCollection:
         require_sorted(owners, "the shares revealed")
         held = set(self.graph.holders(sender)) & set(self.shares)
         for item in unmask.shares:
-            which = Which.SEED if item.owner in self.masked else Which.MASK_KEY
+            which = SecretKind.SEED if item.owner in self.masked else SecretKind.MASK_KEY
             if item.owner not in held or item.which is not which or not is_share(item.share):
                 raise abort(AbortCode.BAD_SHARE, "a share that was not asked for, or is none", [sender])
         return unmask
 
     @property
-    def spoilers(self) -> tuple[bytes, ...]:
+    def bad_dealers(self) -> tuple[bytes, ...]:
         """Dealers about whom more sites complain than may lie."""
         if self.phase is not Phase.MASKED:
             return ()
@@ -316,31 +316,31 @@ class SumCollection:
     def _key_list(self) -> dict[bytes, bytes]:
         require_enough(len(self.keys), self.descriptor.min_sites, "sites have sent keys")
         self.keys = dict(sorted(self.keys.items()))
-        message = frame(Kind.KEY_LIST, self._sid, signed_list(list(self.keys.values())))
+        message = frame(Kind.KEY_LIST, self._sid, encode_signed_list(list(self.keys.values())))
         return dict.fromkeys(self.keys, message)
 
     def _deliveries(self) -> dict[bytes, bytes]:
         require_enough(len(self.shares), self.descriptor.min_sites, "sites have dealt shares")
         dealers = tuple(sorted(self.shares))
-        sealed: dict[bytes, list[Sealed]] = {site: [] for site in dealers}
+        sealed: dict[bytes, list[EncryptedPair]] = {site: [] for site in dealers}
         for dealer in dealers:
             for item in self.shares[dealer].sealed:
                 if item.other in sealed:
-                    sealed[item.other].append(Sealed(dealer, item.ciphertext))
+                    sealed[item.other].append(EncryptedPair(dealer, item.ciphertext))
         sid = self._sid
         return {site: frame(Kind.DELIVER, sid, Deliver(dealers, tuple(sealed[site])).to_bytes()) for site in dealers}
 
     def _survivors(self) -> dict[bytes, bytes]:
-        if spoilers := self.spoilers:
+        if spoilers := self.bad_dealers:
             raise abort(AbortCode.BAD_DEALER, "shares do not open; the round is tried again without a site", spoilers)
         require_enough(self._fewest_good, self.threshold, "holders have good shares of a dealer")  # whoever lies
         require_enough(len(self.masked), self.descriptor.needed_survivors, "masked updates have arrived")
         self.masked = dict(sorted(self.masked.items()))
         masked = list(self.masked.values())
         self._view = view_digest(self._sid, list(self.keys.values()), sorted(self.shares), masked)
-        return dict.fromkeys(self.masked, frame(Kind.SURVIVORS, self._sid, signed_list(masked)))
+        return dict.fromkeys(self.masked, frame(Kind.SURVIVORS, self._sid, encode_signed_list(masked)))
 
     def _ack_list(self) -> dict[bytes, bytes]:
         require_enough(len(self.acks), self.descriptor.needed_acks, "sites have acknowledged the survivors")
         acks = [self.acks[site] for site in sorted(self.acks)]
-        return dict.fromkeys(sorted(self.acks), frame(Kind.ACK_LIST, self._sid, signed_list(acks)))
+        return dict.fromkeys(sorted(self.acks), frame(Kind.ACK_LIST, self._sid, encode_signed_list(acks)))

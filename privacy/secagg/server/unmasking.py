@@ -15,17 +15,17 @@ import numpy.typing as npt
 
 from ...secrets import Secret
 from ..abort import AbortCode, abort
-from ..crypto.keys import commitment, loaded, pair_mask, public_key, self_mask
+from ..crypto.keys import commit_to_seed, derive_pairwise_seed, derive_self_seed, load_private_key, public_key
 from ..crypto.prg import Words
-from ..crypto.reconstruction import recover, surely_none
+from ..crypto.reconstruction import can_blame_dealer, recover
 from ..parameters.descriptor import SessionDescriptor
 from ..protocol.messages import Keys
-from ..protocol.vectors import Trailer, add_vector, decode_vector, fold_masks
-from .state_machine import SumCollection
+from ..protocol.vectors import Trailer, add_vector, apply_session_masks, decode_vector
+from .state_machine import MaskingServer
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class RecoveredMasks:
     """The masks that are left in the sum of the masked updates.
 
     Attributes:
@@ -38,11 +38,11 @@ class Opening:
     survivors: tuple[bytes, ...]
     plus: tuple[Secret, ...]
     minus: tuple[Secret, ...]
-    liars: tuple[bytes, ...]
+    faulty: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class SecureSum:
+class UnmaskedSum:
     """What a session gives.
 
     Attributes:
@@ -58,7 +58,7 @@ class SecureSum:
     total_weight: int
     scale: float
     survivors: tuple[bytes, ...]
-    liars: tuple[bytes, ...]
+    faulty: tuple[bytes, ...]
     trailer: Trailer | None = None
 
     def mean_D(self) -> npt.NDArray[np.float32]:  # noqa: N802 (it carries its shape)
@@ -66,7 +66,7 @@ class SecureSum:
         return (self.sum_D / (self.scale * self.total_weight)).astype(np.float32)
 
 
-def open_sum(collection: SumCollection) -> Opening:
+def recover_masks(collection: MaskingServer) -> RecoveredMasks:
     """Recover the seed of every survivor and the mask key of every dealer that dropped out.
 
     Raises:
@@ -84,16 +84,16 @@ def open_sum(collection: SumCollection) -> Opening:
         partners = [site for site in collection.graph.neighbours(owner) if site in survivors]
         if owner in survivors:
             seed = _recovered(collection, owner, bodies[owner], revealed[owner], liars)
-            plus.append(self_mask(sid, seed, owner))
+            plus.append(derive_self_seed(sid, seed, owner))
         elif partners:
-            key = loaded(_recovered(collection, owner, bodies[owner], revealed[owner], liars))
+            key = load_private_key(_recovered(collection, owner, bodies[owner], revealed[owner], liars))
             for partner in partners:
-                mask = pair_mask(sid, key, bodies[partner].mask_key, owner, partner)
+                mask = derive_pairwise_seed(sid, key, bodies[partner].mask_key, owner, partner)
                 (plus if partner < owner else minus).append(mask)
-    return Opening(tuple(sorted(survivors)), tuple(plus), tuple(minus), tuple(sorted(liars)))
+    return RecoveredMasks(tuple(sorted(survivors)), tuple(plus), tuple(minus), tuple(sorted(liars)))
 
 
-def _revealed(collection: SumCollection) -> dict[bytes, dict[bytes, Secret]]:
+def _revealed(collection: MaskingServer) -> dict[bytes, dict[bytes, Secret]]:
     """The shares of each dealer, by holder."""
     found: dict[bytes, dict[bytes, Secret]] = {dealer: {} for dealer in collection.shares}
     for holder, unmask in collection.unmask.items():
@@ -103,7 +103,7 @@ def _revealed(collection: SumCollection) -> dict[bytes, dict[bytes, Secret]]:
 
 
 def _recovered(
-    collection: SumCollection, owner: bytes, keys: Keys, shares: Mapping[bytes, Secret], liars: set[bytes]
+    collection: MaskingServer, owner: bytes, keys: Keys, shares: Mapping[bytes, Secret], liars: set[bytes]
 ) -> Secret:
     sid, holders = collection.descriptor.sid, collection.graph.holders(owner)
     given = {x: shares[holder] for x, holder in enumerate(holders, 1) if holder in shares}
@@ -113,7 +113,7 @@ def _recovered(
 
     def is_right(secret: Secret) -> bool:
         if owner in collection.masked:
-            return compare_digest(commitment(sid, owner, secret), keys.commitment)
+            return compare_digest(commit_to_seed(sid, owner, secret), keys.commitment)
         return compare_digest(public_key(secret), keys.mask_key)
 
     distrusted = frozenset(x for x, holder in enumerate(holders, 1) if holder in liars)
@@ -121,7 +121,7 @@ def _recovered(
     found = recover(given, collection.threshold, is_right, colluders=colluders, distrusted=distrusted)
     if found is None:
         reason = f"the shares of site {owner.hex()} do not give the secret that it has published"
-        if surely_none(len(given), collection.threshold, colluders):
+        if can_blame_dealer(len(given), collection.threshold, colluders):
             raise abort(AbortCode.BAD_DEALER, reason, [owner])
         if awaited := collection.waiting.intersection(holders) - collection.complaints.get(owner, set()):
             raise abort(AbortCode.TOO_FEW, f"{reason}; {len(awaited)} more may be revealed")
@@ -131,7 +131,7 @@ def _recovered(
     return secret
 
 
-def add_up(session: SessionDescriptor, opening: Opening, rows: Iterable[tuple[bytes, Words]]) -> SecureSum:
+def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterable[tuple[bytes, Words]]) -> UnmaskedSum:
     """Sum the survivors' masked words and take the masks off; exactly the sum of what the sites quantised, blinds too.
 
     Args:
@@ -151,11 +151,11 @@ def add_up(session: SessionDescriptor, opening: Opening, rows: Iterable[tuple[by
         seen.append(site)
     if sorted(seen) != list(opening.survivors):
         raise abort(AbortCode.BAD_LIST, f"{len(seen)} masked rows are not those of the survivors, each once")
-    fold_masks(session, total_D, add=opening.minus, subtract=opening.plus)
+    apply_session_masks(session, total_D, add=opening.minus, subtract=opening.plus)
     if session.fixed_point is not None:
         sum_D, trailer = decode_vector(session, total_D)
         weight = trailer.total_weight if session.weighted else len(seen)
-        return SecureSum(sum_D, weight, session.scale, opening.survivors, opening.liars, trailer)
+        return UnmaskedSum(sum_D, weight, session.scale, opening.survivors, opening.faulty, trailer)
     sum_D = total_D.view(session.ring.signed)
     weight = int(sum_D[-1]) if session.weighted else len(seen)
-    return SecureSum(sum_D[: len(sum_D) - session.weighted], weight, session.scale, opening.survivors, opening.liars)
+    return UnmaskedSum(sum_D[: len(sum_D) - session.weighted], weight, session.scale, opening.survivors, opening.faulty)

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus.aggregators.gossip.mixing import mixed, mixing
-from foedus.aggregators.gossip.state import JOINING, Parcel, State
+from foedus.aggregators.gossip.mixing import create_gossip_method, mix_if_finite
+from foedus.aggregators.gossip.state import JOINING, GossipMessage, GossipState
 from foedus.plan import Gossip
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,7 +19,7 @@ BOTH_WAYS = frozenset({("a", "eve"), ("eve", "a")})
 
 
 @st.composite
-def parcels(draw: st.DrawFn) -> Parcel:
+def parcels(draw: st.DrawFn) -> GossipMessage:
     """In every form, whether or not the method has any use for it."""
     weight = draw(st.sampled_from([0.0, 1.0, 2.0**-32, 2.0**32]))
     found = {"weight": np.array([weight]), "exchanges": np.array([draw(st.integers(0, 2))])}
@@ -30,14 +30,17 @@ def parcels(draw: st.DrawFn) -> Parcel:
     if draw(st.booleans()):
         found["words"], num_values = np.full(SIZE + 1, 2**64 - 1, np.uint64), 0
     found["values"] = np.full(num_values, draw(st.sampled_from([1.0, -3.4e38, 3.4e38])), np.float32)
-    return Parcel.of(found, SIZE)
+    return GossipMessage.from_arrays(found, SIZE)
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=str)
 @given(st.lists(parcels(), min_size=1, max_size=3), st.booleans())
-def test_no_parcel_breaks_a_site(plan: dict[str, Any], sent: list[Parcel], joins: bool) -> None:
-    method, state = mixing(Gossip.model_validate(plan)), JOINING if joins else State(np.ones(SIZE, np.float32))
+def test_no_parcel_breaks_a_site(plan: dict[str, Any], sent: list[GossipMessage], joins: bool) -> None:
+    method, state = (
+        create_gossip_method(Gossip.model_validate(plan)),
+        JOINING if joins else GossipState(np.ones(SIZE, np.float32)),
+    )
     for parcel in sent:
-        state = mixed(method, state, {"eve": parcel}, BOTH_WAYS, "a")
+        state = mix_if_finite(method, state, {"eve": parcel}, BOTH_WAYS, "a")
         assert len(state.values_D) == (SIZE if state.ready else 0)
         assert np.isfinite(state.values_D).all()

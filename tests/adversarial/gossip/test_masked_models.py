@@ -9,25 +9,25 @@ from functools import cache, partial
 from types import SimpleNamespace
 
 import numpy as np
-from foedus.aggregators.gossip.mixing import mixing
-from foedus.aggregators.gossip.state import State
+from foedus.aggregators.gossip.mixing import create_gossip_method
+from foedus.aggregators.gossip.state import GossipState
 from foedus.client_sdk.gossip.arrays import read_arrays
-from foedus.client_sdk.gossip.exchange import Exchanging
-from foedus.client_sdk.gossip.model_store import States
-from foedus.client_sdk.gossip.neighbourhood import masks_of, meeting
+from foedus.client_sdk.gossip.exchange import ModelExchange
+from foedus.client_sdk.gossip.model_store import GossipStore
+from foedus.client_sdk.gossip.neighbourhood import build_neighbourhood, derive_masks
 from foedus.client_sdk.gossip.peer import Peer
 from foedus.client_sdk.task import LocalResult
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.plan import Gossip
-from foedus.privacy.peers.envelopes import Exchange
+from foedus.privacy.peers.envelopes import ExchangeId
 from foedus.protos.messages import Phase, Work
-from foedus.simulations.virtual.peer_transport import PostOffice
+from foedus.simulations.virtual.peer_transport import PeerNetwork
 from merge_ledgers import ledger_of
 from peer_orders import order_among
 
 SITES = "berlin", "cologne", "munich", "paris"
-INITIAL = Model.of(layout_of({"w": np.zeros(4, np.float32)}), {"w": np.zeros(4, np.float32)})
+INITIAL = Model.of(infer_layout({"w": np.zeros(4, np.float32)}), {"w": np.zeros(4, np.float32)})
 MASKED = Gossip(topology="full", mixing="masked")
 
 
@@ -37,28 +37,28 @@ def order(office, ready=(), attempt=1, members=SITES):
 
 def berlins(tmp_path, office, say, ready=frozenset()):
     """One site's part in an exchange, as the server tells of it."""
-    post, now = office.post("berlin"), meeting(order(office, ready), "berlin")
-    masks = masks_of(now, "berlin", SITES, post.expect(now.exchange, now.members, now.parcel_bytes), post)
-    now = replace(now, method=mixing(MASKED, masks))
-    return Exchanging("berlin", now, post, tmp_path / "sent", 4, say, ledger_of(tmp_path, "berlin"))
+    post, now = office.attach("berlin"), build_neighbourhood(order(office, ready), "berlin")
+    masks = derive_masks(now, "berlin", SITES, post.expect(now.exchange, now.members, now.max_message_bytes), post)
+    now = replace(now, method=create_gossip_method(MASKED, masks))
+    return ModelExchange("berlin", now, post, tmp_path / "sent", 4, say, ledger_of(tmp_path, "berlin"))
 
 
 async def test_a_site_masks_one_model_in_an_exchange(tmp_path):
     """Of two under the same masks one would know the difference. So it is told that the round is over, whereupon it
     forgets what it has sent, and then asked once more."""
-    office, said = PostOffice(tmp_path / "post"), asyncio.Queue()
+    office, said = PeerNetwork(tmp_path / "post"), asyncio.Queue()
     exchanging = berlins(tmp_path, office, said.put_nowait)
 
     def exchange(value):
-        return asyncio.create_task(exchanging.run(State(np.full(4, value, np.float32))))
+        return asyncio.create_task(exchanging.run(GossipState(np.full(4, value, np.float32))))
 
     first = exchange(1.0)
-    neighbour = await anext(office.post("munich").arrivals(exchanging.meeting.exchange))
+    neighbour = await anext(office.attach("munich").arrivals(exchanging.neighbourhood.exchange))
     words = neighbour.path.read_bytes()
     first.cancel()
     shutil.rmtree(exchanging.folder)
     second = exchange(2.0)
-    refused = [await said.get() for _ in exchanging.meeting.receivers]
+    refused = [await said.get() for _ in exchanging.neighbourhood.receivers]
     second.cancel()
     assert {one.sha256 for one in refused} == {""}
     assert neighbour.path.read_bytes() == words
@@ -66,10 +66,10 @@ async def test_a_site_masks_one_model_in_an_exchange(tmp_path):
 
 async def test_no_model_leaves_without_a_mask(tmp_path):
     """The server says that this site has none to give, after it has trained: then it is in no sum."""
-    office, said = PostOffice(tmp_path / "post"), asyncio.Queue()
+    office, said = PeerNetwork(tmp_path / "post"), asyncio.Queue()
     exchanging = berlins(tmp_path, office, said.put_nowait, frozenset(SITES) - {"berlin"})
-    running = asyncio.create_task(exchanging.run(State(np.ones(4, np.float32))))
-    refused = [await said.get() for _ in exchanging.meeting.receivers]
+    running = asyncio.create_task(exchanging.run(GossipState(np.ones(4, np.float32))))
+    refused = [await said.get() for _ in exchanging.neighbourhood.receivers]
     running.cancel()
     assert {one.sha256 for one in refused} == {""}
     assert not list(office.folder.rglob("*"))
@@ -84,15 +84,17 @@ async def test_a_model_is_in_no_two_sums(tmp_path):
     async def release(_sha256):
         """No ledger keeps anything back."""
 
-    office = PostOffice(tmp_path / "post")
-    states = States(tmp_path / "gossip")
-    states.begin("run", INITIAL)
-    peer = Peer("berlin", office.post("berlin"), states, lambda _: None, cache(partial(ledger_of, tmp_path, "berlin")))
+    office = PeerNetwork(tmp_path / "post")
+    states = GossipStore(tmp_path / "gossip")
+    states.save_initial("run", INITIAL)
+    peer = Peer(
+        "berlin", office.attach("berlin"), states, lambda _: None, cache(partial(ledger_of, tmp_path, "berlin"))
+    )
     sent = []
     for attempt, members in ((1, SITES), (2, SITES[:3])):
         now = order(office, attempt=attempt, members=members)
         await peer.train(now, SimpleNamespace(train=train, release=release))
-        arrival = await anext(office.post("munich").arrivals(Exchange("run", 1, attempt)))
+        arrival = await anext(office.attach("munich").arrivals(ExchangeId("run", 1, attempt)))
         sent.append(read_arrays(arrival.path)[0])
     peer.interrupt()
     assert ["words" in arrays for arrays in sent] == [True, False]

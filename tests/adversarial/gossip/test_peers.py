@@ -22,8 +22,8 @@ from foedus.errors import (
     SiteVeto,
     StaleRound,
 )
-from foedus.privacy.peers.envelopes import Exchange, sealed, signed_label
-from foedus.privacy.peers.records import signed_card
+from foedus.privacy.peers.envelopes import ExchangeId, encrypt_file, sign_header
+from foedus.privacy.peers.records import sign_peer_record
 from foedus.privacy.pki import certificates as c
 from foedus.privacy.pki.anonymous import anonymous_certificate
 from foedus.privacy.pki.identity import Identity
@@ -57,10 +57,15 @@ def parcel(exchange, sender, receiver, /, content=CONTENT, key=None, **changes):
     """Label and chunk of a parcel that a site has sealed and signed, but for the changes; ``key`` signs instead."""
     body = io.BytesIO()
     source = io.BytesIO(content)
-    label = sealed(
-        source, len(content), body.write, exchange=exchange, sender=sender.post.card, receiver=receiver.post.card
+    label = encrypt_file(
+        source,
+        len(content),
+        body.write,
+        exchange=exchange,
+        sender=sender.peer_transport.record,
+        receiver=receiver.peer_transport.record,
     )
-    label = signed_label(key or sender.home.signer(), replace(label, **changes))
+    label = sign_header(key or sender.home.signer(), replace(label, **changes))
     return [
         peers_pb2.ParcelMessage(label=label.to_bytes()),
         peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=body.getvalue())),
@@ -70,7 +75,7 @@ def parcel(exchange, sender, receiver, /, content=CONTENT, key=None, **changes):
 async def test_strangers_are_not_let_in(tmp_path):
     """Nobody is, who has no certificate of the federation as a site: not an operator, not the server itself."""
     async with peer_trial(tmp_path, listening=("berlin",)) as trial, connected(trial.homes["berlin"]) as berlin:
-        address, local = berlin.post.card.address, trial.local
+        address, local = berlin.peer_transport.record.address, trial.local
         key, certificate = anonymous_certificate(time.time())
         anonymous = SiteCredentials(local.authority, certificate, key)
         other_key, other = c.new_authority("hearts", time.time(), 1000)
@@ -91,29 +96,35 @@ async def test_the_policy_is_asked_before_anything_is_read(tmp_path):
         home.policy.write_text(home.policy.read_text().replace('"*" = "any"', 'munich = "any"'))
         async with connected(home) as berlin, connected(trial.homes["anna"]) as anna:
             with pytest.raises(SiteVeto, match=r'"anna" = "any" under \[peers\]'):
-                await bring(berlin.post.card.address, trial.homes["anna"].credentials(), [])
+                await bring(berlin.peer_transport.record.address, trial.homes["anna"].credentials(), [])
             exchange = await trial.exchange(anna, berlin)
             (tmp_path / "state").write_bytes(CONTENT)
             with pytest.raises(SiteVeto):
-                await anna.post.send(exchange, "berlin", tmp_path / "state")
+                await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
             with pytest.raises(AccessDenied, match="does not exchange models with this site"):
-                await berlin.post.send(exchange, "anna", tmp_path / "state")
+                await berlin.peer_transport.send(exchange, "anna", tmp_path / "state")
 
 
 async def test_a_policy_may_name_the_key_with_which_a_site_signs(tmp_path):
     async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial:
         home, policies = trial.homes["berlin"], {}
         async with connected(home) as berlin, connected(trial.homes["anna"]) as anna:
-            for key in (anna.post.card.id.hex(), "ab" * 16):
+            for key in (anna.peer_transport.record.id.hex(), "ab" * 16):
                 policies[key] = home.policy.read_text().replace('"*" = "any"', f'anna = "{key}"')
             exchange = await trial.exchange(anna, berlin)
             for (key, policy), refusal in zip(policies.items(), (None, SiteVeto), strict=True):
                 home.policy.write_text(policy)
                 if refusal is None:
-                    await bring(berlin.post.card.address, anna.home.credentials(), parcel(exchange, anna, berlin))
+                    await bring(
+                        berlin.peer_transport.record.address, anna.home.credentials(), parcel(exchange, anna, berlin)
+                    )
                 else:
                     with pytest.raises(refusal, match=f"expects {key}"):
-                        await bring(berlin.post.card.address, anna.home.credentials(), parcel(exchange, anna, berlin))
+                        await bring(
+                            berlin.peer_transport.record.address,
+                            anna.home.credentials(),
+                            parcel(exchange, anna, berlin),
+                        )
 
 
 async def test_no_site_can_pose_as_the_server_nor_as_another(tmp_path):
@@ -123,9 +134,9 @@ async def test_no_site_can_pose_as_the_server_nor_as_another(tmp_path):
             credentials = trial.homes["anna"].credentials()
             for name in (SERVER_NAME, "berlin.site.foedus", "127.0.0.1"):
                 with pytest.raises(UNREACHABLE):
-                    await bring(impostor.post.card.address, credentials, [], name)
+                    await bring(impostor.peer_transport.record.address, credentials, [], name)
             with pytest.raises(ProtocolError, match="begins with its label"):
-                await bring(impostor.post.card.address, credentials, [], "foedus.server.site.foedus")
+                await bring(impostor.peer_transport.record.address, credentials, [], "foedus.server.site.foedus")
 
 
 async def test_a_server_that_changes_a_card_is_found_out(tmp_path):
@@ -133,22 +144,26 @@ async def test_a_server_that_changes_a_card_is_found_out(tmp_path):
     async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial:
         async with connected(trial.homes["anna"]) as anna, connected(trial.homes["berlin"]) as berlin:
             exchange = await trial.exchange(anna, berlin)
-            card, servers = berlin.post.card, Ed25519PrivateKey.generate()
+            card, servers = berlin.peer_transport.record, Ed25519PrivateKey.generate()
             public = servers.public_key().public_bytes_raw()
             (tmp_path / "state").write_bytes(CONTENT)
             for forged in (
                 replace(card, exchange_key=bytes(31) + b"\x09"),
                 replace(card, address="127.0.0.1:1"),
                 replace(card, incarnation=card.incarnation + 1),
-                signed_card(servers, "hearts", replace(card, signing_key=public, exchange_key=bytes(31) + b"\x09")),
+                sign_peer_record(
+                    servers, "hearts", replace(card, signing_key=public, exchange_key=bytes(31) + b"\x09")
+                ),
             ):
                 other = replace(exchange, attempt=exchange.attempt + 1)
-                anna.post.expect(other, {"berlin": forged}, MAX_BYTES)
+                anna.peer_transport.expect(other, {"berlin": forged}, MAX_BYTES)
                 with pytest.raises(AccessDenied, match="does not exchange models with this site"):
-                    await anna.post.send(other, "berlin", tmp_path / "state")
-            anna.post.expect(replace(exchange, attempt=3), {"munich": card}, MAX_BYTES)  # another site under its name
+                    await anna.peer_transport.send(other, "berlin", tmp_path / "state")
+            anna.peer_transport.expect(
+                replace(exchange, attempt=3), {"munich": card}, MAX_BYTES
+            )  # another site under its name
             with pytest.raises(AccessDenied):
-                await anna.post.send(replace(exchange, attempt=3), "munich", tmp_path / "state")
+                await anna.peer_transport.send(replace(exchange, attempt=3), "munich", tmp_path / "state")
 
 
 async def test_what_is_no_honest_parcel_is_refused(tmp_path):
@@ -164,8 +179,8 @@ async def test_what_is_no_honest_parcel_is_refused(tmp_path):
             flipped = bytes([honest[1].chunk.data[0] ^ 1]) + honest[1].chunk.data[1:]
             wrong = peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=flipped))
             long = peers_pb2.ParcelMessage(chunk=common_pb2.Chunk(offset=0, data=honest[1].chunk.data + b"!"))
-            before = replace(anna.post.card, incarnation=anna.post.card.incarnation - 1)
-            before = signed_card(anna.home.signer(), "hearts", before)
+            before = replace(anna.peer_transport.record, incarnation=anna.peer_transport.record.incarnation - 1)
+            before = sign_peer_record(anna.home.signer(), "hearts", before)
             cases = [
                 (anna, [honest[0], short], CorruptTransfer, "ended after 100 of"),
                 (anna, [honest[0], wrong], (CorruptTransfer, ProtocolError), "digest announced|starts at byte"),
@@ -181,20 +196,22 @@ async def test_what_is_no_honest_parcel_is_refused(tmp_path):
             ]
             for site, messages, refusal, told in cases:
                 with pytest.raises(refusal, match=told):
-                    await bring(berlin.post.card.address, site.home.credentials(), messages)
-                assert berlin.post.arrived(exchange) == ()
-            replies = await bring(berlin.post.card.address, anna.home.credentials(), parcel(exchange, anna, berlin))
+                    await bring(berlin.peer_transport.record.address, site.home.credentials(), messages)
+                assert berlin.peer_transport.arrived(exchange) == ()
+            replies = await bring(
+                berlin.peer_transport.record.address, anna.home.credentials(), parcel(exchange, anna, berlin)
+            )
             assert [reply.WhichOneof("body") for reply in replies] == ["resume_offset", "receipt"]
             # A second one changes nothing, and of a round that is over there is none.
             other = parcel(exchange, anna, berlin, b"something else")
-            (reply,) = await bring(berlin.post.card.address, anna.home.credentials(), other)
+            (reply,) = await bring(berlin.peer_transport.record.address, anna.home.credentials(), other)
             assert reply.receipt.accepted
-            (arrival,) = berlin.post.arrived(exchange)
+            (arrival,) = berlin.peer_transport.arrived(exchange)
             assert arrival.path.read_bytes() == CONTENT
-            berlin.post.forget(exchange.run, exchange.round)
+            berlin.peer_transport.forget(exchange.run, exchange.round)
             assert not arrival.path.exists()
             with pytest.raises(StaleRound, match="is over"):
-                await bring(berlin.post.card.address, anna.home.credentials(), honest)
+                await bring(berlin.peer_transport.record.address, anna.home.credentials(), honest)
 
 
 @pytest.mark.parametrize("relayed", [False, True])
@@ -202,7 +219,7 @@ async def test_parcels_that_never_end_do_not_fill_the_disk(tmp_path, relayed):
     async with peer_trial(tmp_path, listening=("berlin",), dialling=("eve",)) as trial:
         async with connected(trial.homes["berlin"]) as berlin, connected(trial.homes["eve"]) as eve:
             exchange = await trial.exchange(eve, berlin)
-            folder, address, name = berlin.home.peers, berlin.post.card.address, "berlin.site.foedus"
+            folder, address, name = berlin.home.peers, berlin.peer_transport.record.address, "berlin.site.foedus"
             if relayed:
                 folder, address, name = trial.local.fed.inbox.folder, trial.local.address, SERVER_NAME
             for _ in range(3):  # each is sealed with a key of its own, and so another file
@@ -215,7 +232,7 @@ async def test_parcels_that_never_end_do_not_fill_the_disk(tmp_path, relayed):
                 chunk=common_pb2.Chunk(offset=begun.stat().st_size, data=chunk.chunk.data[-1:])
             )
             await bring(address, eve.home.credentials(), [label, rest], name)
-            arrival = await anext(berlin.post.arrivals(exchange))
+            arrival = await anext(berlin.peer_transport.arrivals(exchange))
             assert arrival.path.read_bytes() == CONTENT
 
 
@@ -223,7 +240,7 @@ async def test_the_relay_takes_from_members_and_gives_to_the_receiver_alone(tmp_
     async with peer_trial(tmp_path, dialling=("anna", "berlin", "eve")) as trial:
         async with connected(trial.homes["anna"]) as anna, connected(trial.homes["berlin"]) as berlin:
             exchange = await trial.exchange(anna, berlin)
-            outside = Exchange("elsewhere", 1)
+            outside = ExchangeId("elsewhere", 1)
             async with connected(trial.homes["eve"]) as eve:
                 address, name = trial.local.address, SERVER_NAME
                 for site, messages, refusal, told in (

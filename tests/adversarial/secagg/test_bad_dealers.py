@@ -70,7 +70,7 @@ async def test_after_a_dealer_is_named_at_the_opening_the_next_round_is_summed_w
     values = {home.path.name: value for home, value in zip(trial.homes, (*HONEST, 7.0), strict=True)}
     expected = np.float32(np.mean([values[site] for site in asked]))
     np.testing.assert_array_equal(trial.local.model(shown.last_sha256).trainable_D, np.full(3, expected))
-    rates = {site: trial.local.fed.registry.standing(site).rejection_rate for site in values}
+    rates = {site: trial.local.fed.registry.get_reputation(site).rejection_rate for site in values}
     assert [site for site, rate in rates.items() if rate] == ["eve"]
     parts = trial.local.fed.participations.in_phase(run, 1, Phase.TRAIN)
     assert all(part.summed for part in parts)

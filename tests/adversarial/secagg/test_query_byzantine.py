@@ -12,7 +12,7 @@ from foedus.core.configuration import validate_json
 from foedus.errors import AccessDenied, ProtocolError, StaleRound
 from foedus.privacy.analytics.answer import Answers
 from foedus.privacy.analytics.query import Query
-from foedus.privacy.analytics.sessions import local
+from foedus.privacy.analytics.sessions import describe_local_query
 from foedus.privacy.secagg.client.member import Member
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.signing import Kind
@@ -53,7 +53,7 @@ class Eve:
 
     def answer(self, body: bytes) -> bytes | None:
         if unframe(body)[0] is Kind.OFFER:
-            return self.site.join(body, local(self.query))
+            return self.site.join(body, describe_local_query(self.query))
         return self.site.receive(body)
 
     def masked(self, *counters: int) -> tuple[bytes, bytes]:
@@ -121,7 +121,7 @@ async def test_words_beside_another_message_are_not_kept(trial):
     id = await trial.submit(COUNT)
     eve.say(eve.answer(await eve.hear(Kind.OFFER)), b"x" * (1 << 20))
     eve.answer(await eve.hear(Kind.DELIVER))
-    rows = trial.local.fed.sums.records.words(eve.work, 1)
+    rows = trial.local.fed.secagg.records.list_masked_vectors(eve.work, 1)
     assert not any(words.startswith(b"x") for _, words in rows)
     eve.raw.say(site_message_to_pb(Refusal(eve.work, "SiteVeto", "changed its mind")))
     assert honest(await trial.ended(id)) == ("refused", "SiteVeto")
@@ -171,7 +171,7 @@ async def test_a_site_cannot_speak_for_another(trial):
         eve.raw, Site(Member(trial.homes[0].signer(), "hearts", trial.homes[0].pinned_roster_key(), SumPolicy()))
     )
     other.work, other.query = eve.work, eve.query
-    session = trial.local.fed.sums.current(eve.work)
+    session = trial.local.fed.secagg.current(eve.work)
     eve.say(other.answer(session.state.offer()))
     with pytest.raises(AccessDenied, match="expected its own"):
         await eve.raw.hear("release")

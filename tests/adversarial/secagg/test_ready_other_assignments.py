@@ -18,13 +18,13 @@ PLAN = {"coordinator": "asynchronous", "buffer": {"size": 5}, "cohort": {"deadli
 
 async def test_sites_that_were_to_learn_next_to_nothing_are_in_no_sum_with_others(tmp_path, monkeypatch):
     """Else the sum would be the update of the one site that has learnt something."""
-    honest = asynchronous.assignment
+    honest = asynchronous.build_assignment
 
     def lied(fed, run, round, phase):
         order = honest(fed, run, round, phase)
         return dataclasses.replace(order, training=order.training.model_copy(update={"learning_rate": 1e-9}))
 
-    monkeypatch.setattr(asynchronous, "assignment", lied)
+    monkeypatch.setattr(asynchronous, "build_assignment", lied)
     async with secure_trial(tmp_path) as trial:
         await trial.enrol(*VALUES, policy="[secure]\nmixed_models = true\n")
         trial.sign()
@@ -41,13 +41,13 @@ async def test_an_update_that_was_prepared_since_is_not_masked_in_the_place_of_t
     tmp_path, monkeypatch
 ):
     """It would be remembered as an update of the other's model, and could be summed once more."""
-    honest = delivery.update_for
+    honest = delivery.find_update
 
     def newer(outbox, order):
         parcel = honest(outbox, order)
         return dataclasses.replace(parcel, header=dataclasses.replace(parcel.header, model_sha256="ab" * 32))
 
-    monkeypatch.setattr(delivery, "update_for", newer)
+    monkeypatch.setattr(delivery, "find_update", newer)
     async with secure_trial(tmp_path) as trial:
         await trial.enrol(*VALUES, policy="[secure]\nmixed_models = true\n")
         trial.sign()

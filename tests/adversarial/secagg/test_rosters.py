@@ -11,7 +11,7 @@ from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.core.clock import SystemClock
 from foedus.errors import EnrolmentError, ProtocolError, RunStateError, SecureSumFailed
-from foedus.privacy.secagg.crypto.roster import Roster, signed_roster
+from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.v1 import operations_pb2
 from foedus.server.commands.roster_signing import draft, publish
@@ -111,7 +111,7 @@ async def test_a_roster_that_the_server_signs_is_published_and_believed_by_no_si
     """The server cannot know the operator's key, and need not: each site does."""
     async with loopback(tmp_path) as local:
         a = await enrolled(local, "a")
-        forged = signed_roster(SERVER, "hearts", 1, (own_key(a),)).to_bytes()
+        forged = create_roster(SERVER, "hearts", 1, (own_key(a),)).to_bytes()
         await local.operator().PublishRoster(operations_pb2.Roster(signed=forged))
         with pytest.raises(SecureSumFailed) as caught:
             Roster.from_bytes(forged).verify(a.pinned_roster_key(), federation="hearts", at_least=1)
@@ -129,7 +129,7 @@ async def test_a_roster_with_a_revoked_sites_key_is_refused(tmp_path):
             await enrolled(local, name)
         drawn = await drafted(local)
         local.fed.registry.change("site", "b", "revoke")
-        stale = signed_roster(OPERATOR, "hearts", 1, drawn.public_keys)
+        stale = create_roster(OPERATOR, "hearts", 1, drawn.public_keys)
         with pytest.raises(RunStateError, match="no active site"):
             await typed(local.operator().PublishRoster(operations_pb2.Roster(signed=stale.to_bytes())))
         assert local.fed.rosters.latest() is None
@@ -139,7 +139,7 @@ async def test_a_roster_with_a_revoked_sites_key_is_refused(tmp_path):
 
 async def test_the_signed_version_counts_and_not_the_one_beside_it(tmp_path):
     async with loopback(tmp_path) as local:
-        roster = signed_roster(OPERATOR, "hearts", 1, ())
+        roster = create_roster(OPERATOR, "hearts", 1, ())
         reply = await local.operator().PublishRoster(operations_pb2.Roster(version=99, signed=roster.to_bytes()))
         assert reply.version == 1
         with pytest.raises(ProtocolError, match="this is no roster"):

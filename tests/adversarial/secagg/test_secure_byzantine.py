@@ -28,13 +28,13 @@ class Trial:
 
     @property
     def sid(self):
-        return self.local.fed.sums.current(self.work).descriptor.sid
+        return self.local.fed.secagg.current(self.work).descriptor.sid
 
     async def is_the_mean_of(self, *values):
         await self.trial.is_the_mean_of(self.run, *values)
 
     def recorded(self):
-        return len(self.local.fed.sums.records.newest(self.work).messages)
+        return len(self.local.fed.secagg.records.newest(self.work).messages)
 
 
 @pytest.fixture

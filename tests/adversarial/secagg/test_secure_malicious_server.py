@@ -6,15 +6,15 @@ import asyncio
 import dataclasses
 
 import pytest
-from foedus.client_sdk.secagg.client import Sums, local_of
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.client import SecAggClient, build_local_context
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
-from foedus.privacy.secagg.server.state_machine import offered
+from foedus.privacy.secagg.server.state_machine import encode_offer
 from foedus.protos.config_digest import config_sha256
 from foedus.protos.messages import Phase, Refusal, SecureMessage, Work
 from foedus.server.coordinators import secure
-from foedus.server.rounds.assignments import assignment
+from foedus.server.rounds.assignments import build_assignment
 from real_sites import serving
 from secure_trial import VALUES, kept, secure_trial
 
@@ -46,8 +46,8 @@ async def trial(tmp_path):
     ],
 )
 async def test_a_descriptor_that_lies_is_refused_by_every_site(trial, monkeypatch, lie, told):
-    honest = secure.describe
-    monkeypatch.setattr(secure, "describe", lambda *args: dataclasses.replace(honest(*args), **lie))
+    honest = secure.build_descriptor
+    monkeypatch.setattr(secure, "build_descriptor", lambda *args: dataclasses.replace(honest(*args), **lie))
     async with serving(trial.local, *trial.homes):
         run = await trial.submit()
         shown = await trial.local.ended(run)
@@ -67,19 +67,19 @@ async def unfetched(sha256, num_bytes):
 
 async def heard(home, order, *messages):
     """What a site says to messages of the server about an assignment."""
-    said, spoken, store = [], asyncio.Event(), SumStore.open(home.sums)
+    said, spoken, store = [], asyncio.Event(), SecAggStore.open(home.sums)
 
     def say(message):
         said.append(message)
         spoken.set()
 
-    sums = Sums(home, store, say, lambda work: None, unread, unfetched, unfetched)
+    sums = SecAggClient(home, store, say, lambda work: None, unread, unfetched, unfetched)
     running = asyncio.create_task(sums.run())
     try:
         sums.announce(order)
-        await sums.expect(order, local_of(order, 3))
+        await sums.expect(order, build_local_context(order, 3))
         for message in messages:
-            await sums.hear(SecureMessage(order.work, message))
+            await sums.receive(SecureMessage(order.work, message))
         async with asyncio.timeout(30):
             await spoken.wait()
     finally:
@@ -93,11 +93,11 @@ async def offer_again(trial, run, **changes):
     """An assignment like that of a run's first round, and the offer of a second attempt at it."""
     fed = trial.local.fed
     work = changes.pop("work", Work(run, 1, Phase.TRAIN))
-    order = assignment(fed, fed.runs.find(run), fed.rounds.find(run, 1), Phase.TRAIN)
+    order = build_assignment(fed, fed.runs.find(run), fed.rounds.find(run, 1), Phase.TRAIN)
     order = dataclasses.replace(order, work=work)
     before = kept(trial.homes[0], run).descriptor
     session = dataclasses.replace(before, attempt=2, config_digest=config_sha256(order), **changes)
-    return order, offered(session, fed.rosters.latest())
+    return order, encode_offer(session, fed.rosters.latest())
 
 
 @pytest.mark.parametrize("disguised", [False, True])
@@ -120,7 +120,7 @@ async def test_a_round_before_the_last_is_never_joined_again(trial):
         run = await trial.submit()
         await trial.is_the_mean_of(run, *VALUES)
     order, offer = await offer_again(trial, run)
-    store = SumStore.open(trial.homes[0].sums)
+    store = SecAggStore.open(trial.homes[0].sums)
     store.forget(run, 2)
     assert store.find(run, 1) is None
     (training,) = store.trainings(order.model_sha256, Work("another", 1, Phase.TRAIN))
@@ -148,7 +148,7 @@ async def test_the_newest_roster_seen_is_remembered_though_its_offer_was_refused
         session = dataclasses.replace(
             before, run=name, config_digest=config_sha256(order), roster_digest=roster.digest, **changes
         )
-        (said,) = await heard(trial.homes[0], order, offered(session, roster))
+        (said,) = await heard(trial.homes[0], order, encode_offer(session, roster))
         return said.reason
 
     assert "policy: min_sites" in await said_to("one", second, min_sites=2, min_survivors=2)
@@ -177,14 +177,14 @@ async def test_offers_that_were_never_announced_make_room_for_later_ones(trial):
         await trial.is_the_mean_of(run, *VALUES)
     order, offer = await offer_again(trial, run)
     first, last = (dataclasses.replace(order, work=Work("flood", number, Phase.TRAIN)) for number in (1, 1000))
-    said, spoken, store = [], asyncio.Event(), SumStore.open(trial.homes[0].sums)
-    sums = Sums(trial.homes[0], store, said.append, lambda work: spoken.set(), unread, unfetched, unfetched)
+    said, spoken, store = [], asyncio.Event(), SecAggStore.open(trial.homes[0].sums)
+    sums = SecAggClient(trial.homes[0], store, said.append, lambda work: spoken.set(), unread, unfetched, unfetched)
     running = asyncio.create_task(sums.run())
     for number in range(1, 1001):
-        await sums.hear(SecureMessage(Work("flood", number, Phase.TRAIN), offer))
+        await sums.receive(SecureMessage(Work("flood", number, Phase.TRAIN), offer))
     for announced in (first, last):
         sums.announce(announced)
-        await sums.expect(announced, local_of(announced, 3))
+        await sums.expect(announced, build_local_context(announced, 3))
     async with asyncio.timeout(30):
         await spoken.wait()
     assert [message.work for message in said] == [last.work]

@@ -9,8 +9,8 @@ from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.protos.messages import Phase, Receipt
 from foedus.server.coordinators import secure
 from foedus.server.rounds import uploads as intake
-from foedus.server.rounds.assignments import assignment
-from foedus.server.rounds.uploads import Intake
+from foedus.server.rounds.assignments import build_assignment
+from foedus.server.rounds.uploads import UploadReceiver
 from real_sites import serving
 from secure_trial import VALUES, kept, secure_plan, secure_trial
 
@@ -40,16 +40,16 @@ async def test_what_was_trained_for_masks_does_not_leave_without(tmp_path, monke
             await eve.hear(Kind.DELIVER)
             await trial.until(lambda: list(trial.verdicts(run).values()).count("accepted") == 5, "masked updates")
             fed = trial.local.fed
-            order = assignment(fed, fed.runs.find(run), fed.rounds.find(run, 1), Phase.TRAIN)
-            monkeypatch.setattr(intake, "decided", lambda part, header: None)
-            monkeypatch.setattr(Intake, "_decide", taken)
+            order = build_assignment(fed, fed.runs.find(run), fed.rounds.find(run, 1), Phase.TRAIN)
+            monkeypatch.setattr(intake, "find_receipt", lambda part, header: None)
+            monkeypatch.setattr(UploadReceiver, "_decide", taken)
             fed.sessions.send("site-0", dataclasses.replace(order, protection="none"))
             await trial.until(lambda: refused() or plain, "the site's answer")
     assert plain == []
 
 
 async def test_an_update_enters_no_sum_about_another_model(tmp_path, monkeypatch):
-    honest, other = secure.describe, "ab" * 32
+    honest, other = secure.build_descriptor, "ab" * 32
 
     def lied(order):
         return dataclasses.replace(order, model_sha256=other)
@@ -58,12 +58,12 @@ async def test_an_update_enters_no_sum_about_another_model(tmp_path, monkeypatch
         return dataclasses.replace(honest(plan, round, lied(order), *rest), model_digest=bytes.fromhex(other))
 
     def ask(fed, run, round):
-        order = assignment(fed, run, round, Phase.TRAIN)
+        order = build_assignment(fed, run, round, Phase.TRAIN)
         for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN):
             fed.sessions.send(part.site, order)  # what is trained
             fed.sessions.send(part.site, lied(order))  # what the sum is about
 
-    monkeypatch.setattr(secure, "describe", describe)
+    monkeypatch.setattr(secure, "build_descriptor", describe)
     monkeypatch.setattr(secure, "_ask", ask)
     async with secure_trial(tmp_path) as trial:
         await trial.enrol(*VALUES)
@@ -78,18 +78,20 @@ async def test_an_update_enters_no_sum_about_another_model(tmp_path, monkeypatch
 
 async def test_an_update_enters_no_sum_about_another_training(tmp_path, monkeypatch):
     """The same model with other numbers: every site trains again, as it was told last."""
-    honest = secure.describe
+    honest = secure.build_descriptor
 
     def lied(order):
         return dataclasses.replace(order, training=order.training.model_copy(update={"learning_rate": 0.123}))
 
     def ask(fed, run, round):
-        order = assignment(fed, run, round, Phase.TRAIN)
+        order = build_assignment(fed, run, round, Phase.TRAIN)
         for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN):
             fed.sessions.send(part.site, order)
             fed.sessions.send(part.site, lied(order))
 
-    monkeypatch.setattr(secure, "describe", lambda plan, round, order, *rest: honest(plan, round, lied(order), *rest))
+    monkeypatch.setattr(
+        secure, "build_descriptor", lambda plan, round, order, *rest: honest(plan, round, lied(order), *rest)
+    )
     monkeypatch.setattr(secure, "_ask", ask)
     async with secure_trial(tmp_path) as trial:
         await trial.enrol(*VALUES)

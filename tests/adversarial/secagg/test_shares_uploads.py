@@ -8,7 +8,7 @@ import hashlib
 import numpy as np
 import pytest
 from foedus.privacy.secagg.client.share_update import share_update
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from real_sites import serving
 from secure_trial import VALUES, secure_plan, secure_trial
 from shared_sums import POLICY
@@ -51,7 +51,10 @@ async def test_what_is_no_deal_of_its_site_is_refused(tmp_path, change, code, re
             step = share_update(eve.site.state, np.full(3, 7.0, np.float32), eve.site.member)
             data = change(step.words.tobytes())
             signed = sign(
-                eve.site.member.key, Kind.MASKED, Signed.from_bytes(step.reply).sid, hashlib.sha256(data).digest()
+                eve.site.member.key,
+                Kind.MASKED,
+                SignedMessage.from_bytes(step.reply).sid,
+                hashlib.sha256(data).digest(),
             )
             receipt = await eve.upload(data, signed.to_bytes())
             assert (receipt.accepted, receipt.code) == (False, code)

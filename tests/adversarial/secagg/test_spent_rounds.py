@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.protos.messages import Phase, Work
 from loopback import plan
 from real_sites import serving
@@ -78,10 +78,10 @@ async def test_after_a_sum_that_was_not_judged_the_model_stands_and_the_next_rou
     asked = set(trial.verdicts(run, 2))
     assert (len(asked), len(first - asked)) == (6, 4)
     assert set(trial.verdicts(run, 3)) == set(trial.verdicts(run, 1))
-    standings = {home.path.name: trial.local.fed.registry.standing(home.path.name) for home in trial.homes}
+    standings = {home.path.name: trial.local.fed.registry.get_reputation(home.path.name) for home in trial.homes}
     assert {site for site, standing in standings.items() if standing.rejection_rate > 0} >= first
     for home in trial.homes:
-        store = SumStore.open(home.sums)
+        store = SecAggStore.open(home.sums)
         (training,) = store.trainings(records[0].base_sha256, Work(run, 2, Phase.TRAIN))
         assert (training.round, len(training.summed)) == (1, 9)
         store.close()
@@ -96,7 +96,7 @@ async def test_who_spoils_every_sum_of_sketches_costs_every_other_round_and_is_m
     assert [round.state for round in shown.rounds] == ["spent", "evaluated"] * 2
     assert "eve" in summed_in(trial, shown.id, 1) & summed_in(trial, shown.id, 3)
     # Honest sites of the same sums are marked with her, and one that a rule left out between them more than she is.
-    assert trial.local.fed.registry.standing("eve").rejection_rate > 0
+    assert trial.local.fed.registry.get_reputation("eve").rejection_rate > 0
     assert 2 * min(HONEST) <= trial.local.model(shown.last_sha256).trainable_D[0] <= 2 * max(HONEST)
 
 

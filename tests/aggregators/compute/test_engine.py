@@ -12,8 +12,8 @@ from foedus.aggregators.compute.engine import (
     block_columns,
     combine,
     combine_then,
-    rows_not_finite,
-    sampled_columns,
+    find_non_finite_rows,
+    gather_columns,
     squared_distances,
     squared_norms,
 )
@@ -210,16 +210,14 @@ def test_a_row_that_is_not_finite_or_too_far_leaves_the_other_pairs_alone() -> N
     kept = np.ix_([0, 3, 4, 5], [0, 3, 4, 5])
     np.testing.assert_array_equal(squared_PP[kept], alone_PP[kept])
     assert np.isinf(squared_PP[2, [0, 3, 4, 5]]).all()
-    assert rows_not_finite(ArrayRows(updates_ND)) == (1,)
+    assert find_non_finite_rows(ArrayRows(updates_ND)) == (1,)
 
 
 def test_columns_can_be_sampled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "BLOCK_BYTES", 1)
     updates_ND = np.random.default_rng(7).standard_normal((3, 5000), dtype=np.float32)
     columns_S = np.array([0, 1, 1023, 1024, 3000, 4999])
-    np.testing.assert_array_equal(
-        sampled_columns(ArrayRows(updates_ND), columns_S).updates_ND, updates_ND[:, columns_S]
-    )
+    np.testing.assert_array_equal(gather_columns(ArrayRows(updates_ND), columns_S).updates_ND, updates_ND[:, columns_S])
 
 
 @pytest.mark.parametrize("kind", [FileRows, MappedRows])

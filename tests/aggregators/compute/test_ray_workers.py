@@ -8,7 +8,7 @@ import sys
 
 import numpy as np
 import pytest
-from foedus.aggregators.compute.engine import combine, combine_then, rows_not_finite, squared_distances
+from foedus.aggregators.compute.engine import combine, combine_then, find_non_finite_rows, squared_distances
 from foedus.aggregators.compute.ray_workers import RayWorkers
 from foedus.aggregators.compute.rows import ArrayRows, MappedRows, Window
 from foedus.aggregators.compute.workers import Threads, Workers
@@ -58,7 +58,7 @@ def test_a_cluster_gives_the_same_bits(workers: RayWorkers, tmp_path) -> None:
             far = [row_C.tobytes() for _, row_C in combine(rows, combination, block=40_000, workers=workers)]
             assert far == near
     updates_ND[3, 200_000] = np.nan
-    assert rows_not_finite(ArrayRows(updates_ND), workers=workers) == (3,)
+    assert find_non_finite_rows(ArrayRows(updates_ND), workers=workers) == (3,)
 
 
 def test_blocks_are_computed_elsewhere_and_come_back_in_order(workers: RayWorkers) -> None:

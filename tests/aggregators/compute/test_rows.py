@@ -4,7 +4,16 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from foedus.aggregators.compute.rows import ArrayRows, FileRows, MappedRows, Rows, ScaledRows, Window, chosen, stacked
+from foedus.aggregators.compute.rows import (
+    ArrayRows,
+    FileRows,
+    MappedRows,
+    Rows,
+    ScaledRows,
+    Window,
+    select_rows,
+    stack_rows,
+)
 from foedus.errors import Corrupt, InvalidUpdate, StoreError
 
 STORES = [FileRows, MappedRows]
@@ -89,23 +98,23 @@ def test_what_is_no_real_number_is_refused(dtype: type) -> None:
 
 def test_stores_can_be_stacked_chosen_from_and_scaled(tmp_path: Path) -> None:
     updates_ND = np.random.default_rng(1).standard_normal((4, 30), dtype=np.float32)
-    both = stacked(FileRows(_files(tmp_path, updates_ND[:2]), 30), ArrayRows(updates_ND[2:].astype(np.float64)))
+    both = stack_rows(FileRows(_files(tmp_path, updates_ND[:2]), 30), ArrayRows(updates_ND[2:].astype(np.float64)))
     room_NC = np.empty((4, 30), np.float32)
     np.testing.assert_array_equal(both.read(3, 20, room_NC), updates_ND[:, 3:20])
-    some = chosen(both, [3, 0])
+    some = select_rows(both, [3, 0])
     assert (some.num_rows, some.num_columns) == (2, 30)
     np.testing.assert_array_equal(some.read(3, 20, np.empty((2, 30), np.float32)), updates_ND[[3, 0], 3:20])
     scaled = ScaledRows(both, np.array([1, 0.5, 2, 0.1]))
     expected = updates_ND * np.array([1, 0.5, 2, 0.1])[:, None]
     np.testing.assert_array_equal(scaled.read(0, 30), expected.astype(np.float32))
     with pytest.raises(InvalidUpdate, match="rows of 3 values cannot join rows of 30"):
-        stacked(both, ArrayRows(np.ones((1, 3))))
+        stack_rows(both, ArrayRows(np.ones((1, 3))))
 
 
 def test_choosing_files_reads_no_other(tmp_path: Path) -> None:
     windows = _files(tmp_path, np.ones((3, 5), np.float32))
     windows[1].path.unlink()
-    assert len(chosen(MappedRows(windows, 5), [0, 2]).read(0, 5)) == 2
+    assert len(select_rows(MappedRows(windows, 5), [0, 2]).read(0, 5)) == 2
 
 
 def test_an_array_of_one_dimension_is_refused() -> None:

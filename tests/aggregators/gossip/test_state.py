@@ -5,15 +5,15 @@ from typing import Any
 import numpy as np
 import pytest
 from foedus.aggregators.gossip.choco import Choco
-from foedus.aggregators.gossip.state import JOINING, Link, Parcel, State
+from foedus.aggregators.gossip.state import JOINING, GossipMessage, GossipState, Link
 from foedus.errors import InvalidUpdate
 
 
 def test_parcels_travel_as_arrays() -> None:
     values_D = np.arange(11, dtype=np.float32)
-    state = State(values_D, links={"b": Link(np.zeros(11, np.float32), values_D, 7)})
+    state = GossipState(values_D, links={"b": Link(np.zeros(11, np.float32), values_D, 7)})
     for parcel in (state.whole, Choco(0.3, 0.3).outgoing(state, "b"), JOINING.whole):
-        again = Parcel.of(parcel.arrays(), 11)
+        again = GossipMessage.from_arrays(parcel.arrays(), 11)
         np.testing.assert_array_equal(again.values_K, parcel.values_K)
         assert (again.weight, again.exchanges, again.ready) == (parcel.weight, parcel.exchanges, parcel.ready)
         assert (again.chosen_D is None) == (parcel.chosen_D is None)
@@ -42,6 +42,6 @@ def test_parcels_travel_as_arrays() -> None:
     ],
 )
 def test_parcels_of_any_other_form_are_refused(wrong: dict[str, Any]) -> None:
-    arrays = Parcel(np.zeros(3, np.float32)).arrays() | wrong
+    arrays = GossipMessage(np.zeros(3, np.float32)).arrays() | wrong
     with pytest.raises(InvalidUpdate, match="parcel"):
-        Parcel.of({key: value for key, value in arrays.items() if value is not None}, 3)
+        GossipMessage.from_arrays({key: value for key, value in arrays.items() if value is not None}, 3)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from foedus.client_sdk.analytics.records import read_records
-from foedus.client_sdk.config import RecordsEntry, SiteConfig, records_toml, site_toml
+from foedus.client_sdk.config import RecordsEntry, SiteConfig, format_records_toml, format_site_toml
 from foedus.core.configuration import load
 from foedus.errors import ConfigError, TaskFailed
 from foedus.privacy.analytics.query import Query
@@ -50,14 +50,14 @@ def test_columns_are_what_the_function_returns(read):
     found = read("columns", parameters={"ages": [1.0, 2.0, 3.0]})
     assert found.columns == {"age": [1.0, 2.0, 3.0], "patient": ["a", "a"]}
     assert found.people_R is None
-    assert read("columns").counted(COUNT).tolist() == [2]
+    assert read("columns").compute_counters(COUNT).tolist() == [2]
     frame = read("frame").columns
     assert frame["age"].tolist() == [1.0, 2.0]
     assert frame["3"] == ["a", "b"]
 
 
 def test_records_of_one_person_are_counted_as_one(read):
-    assert read("columns", person="patient").counted(COUNT).tolist() == [1]
+    assert read("columns", person="patient").compute_counters(COUNT).tolist() == [1]
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_records_do_not_print(read):
 def test_what_is_written_is_read_again(tmp_path):
     entry = RecordsEntry(entry='a "b".py:records', parameters={"rows": [1, 2], "name": "ä"}, person="patient")
     path = tmp_path / "site.toml"
-    path.write_text(site_toml("berlin", "hearts", "h:1", {}) + records_toml(entry))
+    path.write_text(format_site_toml("berlin", "hearts", "h:1", {}) + format_records_toml(entry))
     assert load(SiteConfig, path).records == entry
-    path.write_text(site_toml("berlin", "hearts", "h:1", {}) + records_toml(RecordsEntry(entry="a:b")))
+    path.write_text(format_site_toml("berlin", "hearts", "h:1", {}) + format_records_toml(RecordsEntry(entry="a:b")))
     assert load(SiteConfig, path).records == RecordsEntry(entry="a:b")

@@ -7,16 +7,16 @@ from dataclasses import dataclass, replace
 import pytest
 from foedus.client_sdk.cluster.planner.estimate import Candidate, Estimate, estimate
 from foedus.client_sdk.cluster.planner.explain import (
-    accumulated,
-    guide,
+    accumulation_steps,
+    compare_with_chosen,
+    explain_choice,
     plan_data,
     plan_table,
     precision_advice,
-    verdict,
 )
 from foedus.client_sdk.cluster.planner.hardware import Hardware, Link, fit_link, usable_bytes
-from foedus.client_sdk.cluster.planner.model import MIXED_ADAM, Block, MeasuredModel, Numbers, numbers
-from foedus.client_sdk.cluster.planner.search import Limits, search
+from foedus.client_sdk.cluster.planner.model import MIXED_ADAM, Block, MeasuredModel, ParameterBytes, parameter_bytes
+from foedus.client_sdk.cluster.planner.search import SearchLimits, search
 from foedus.client_sdk.cluster.planner.transformer import Transformer, training_days
 from foedus.errors import ConfigError
 
@@ -117,7 +117,7 @@ def test_a_small_model_is_replicated() -> None:
     plan = search(gpt(12, 768, 12, 1024), a100s(8), 64, MIXED_ADAM)
     chosen = plan.chosen.candidate
     assert (chosen.dp, chosen.tp, chosen.pp, chosen.shard, chosen.recompute) == (8, 1, 1, False, False)
-    assert "it fits; 8 replicas share a step." in guide(plan, a100s(8))
+    assert "it fits; 8 replicas share a step." in explain_choice(plan, a100s(8))
 
 
 def test_a_model_that_does_not_fit_is_sharded() -> None:
@@ -125,7 +125,7 @@ def test_a_model_that_does_not_fit_is_sharded() -> None:
     plan = search(gpt(16, 2048, 24), hardware, 64, MIXED_ADAM)
     chosen = plan.chosen.candidate
     assert (chosen.dp, chosen.tp, chosen.pp, chosen.shard) == (4, 1, 1, True)
-    assert "does not fit; 4 replicas share a step, and its weights." in guide(plan, hardware)
+    assert "does not fit; 4 replicas share a step, and its weights." in explain_choice(plan, hardware)
 
 
 def test_a_slow_network_moves_the_traffic_inside_machines() -> None:
@@ -153,7 +153,7 @@ def test_heads_that_do_not_divide_are_refused_with_a_reason() -> None:
 def test_the_table_says_why_each_candidate_was_not_chosen() -> None:
     hardware = a100s(8)
     plan = search(gpt(32, 4096, 32), hardware, 64, MIXED_ADAM)
-    judged = {verdict(found, plan, hardware) for found in plan.considered}
+    judged = {compare_with_chosen(found, plan, hardware) for found in plan.considered}
     assert any(text.endswith("slower") for text in judged)
     assert "does not fit 72.1 GB: weights and optimizer" in judged
     lines = plan_table(plan, hardware).splitlines()
@@ -162,8 +162,8 @@ def test_the_table_says_why_each_candidate_was_not_chosen() -> None:
 
 
 def test_a_replica_accumulates_what_is_left_of_a_batch() -> None:
-    assert accumulated(Candidate(dp=2, tp=1, pp=1, micro=4), 32) == 4
-    assert accumulated(Candidate(dp=3, tp=2, pp=1, micro=2), 9) == 2
+    assert accumulation_steps(Candidate(dp=2, tp=1, pp=1, micro=4), 32) == 4
+    assert accumulation_steps(Candidate(dp=3, tp=2, pp=1, micro=2), 9) == 2
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,9 @@ def step(blocks: list[Block], batch: int, hardware: Hardware | None = None, **ax
     slow = hardware or Hardware(
         num_devices=64, per_machine=64, memory_bytes=1e18, inside=FREE, between=FREE, overlap=0.0
     )
-    return estimate(Blocks(tuple(blocks)), slow, batch, Numbers(trained=16, frozen=4, gathered=4, exchanged=4), layout)
+    return estimate(
+        Blocks(tuple(blocks)), slow, batch, ParameterBytes(trained=16, frozen=4, gathered=4, exchanged=4), layout
+    )
 
 
 def test_equal_stages_have_the_published_bubble() -> None:
@@ -277,15 +279,17 @@ def test_tensor_parallelism_divides_what_can_be_divided() -> None:
 
 
 def test_bytes_of_a_parameter() -> None:
-    assert numbers(4, "adam").trained == 16
-    assert numbers(4, "sgd").trained == 8
-    assert numbers(4, "momentum", half=True) == Numbers(trained=14, frozen=6, gathered=2, exchanged=4)
-    assert numbers(2, "adam", half=True) == Numbers(trained=8, frozen=2, gathered=2, exchanged=2)
-    assert numbers(4, "adam", half_exchange=True).exchanged == 2
+    assert parameter_bytes(4, "adam").trained == 16
+    assert parameter_bytes(4, "sgd").trained == 8
+    assert parameter_bytes(4, "momentum", half=True) == ParameterBytes(trained=14, frozen=6, gathered=2, exchanged=4)
+    assert parameter_bytes(2, "adam", half=True) == ParameterBytes(trained=8, frozen=2, gathered=2, exchanged=2)
+    assert parameter_bytes(4, "adam", half_exchange=True).exchanged == 2
 
 
 def test_what_is_settled_stays() -> None:
-    plan = search(gpt(12, 768, 12), a100s(8), 64, MIXED_ADAM, Limits(micro=2, shard=False, recompute=True, max_pp=1))
+    plan = search(
+        gpt(12, 768, 12), a100s(8), 64, MIXED_ADAM, SearchLimits(micro=2, shard=False, recompute=True, max_pp=1)
+    )
     assert {(e.candidate.micro, e.candidate.shard, e.candidate.recompute, e.candidate.pp) for e in plan.considered} == {
         (2, False, True, 1)
     }

@@ -16,7 +16,7 @@ from cluster_private_cases import CLIP_NORM, MUCH, Case, Clipping, Found, found,
 from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.loading import load_tasks
-from foedus.client_sdk.task import PrivateTask, Task, TrainingJob, trained
+from foedus.client_sdk.task import PrivateTask, Task, TrainingJob, train_model
 from foedus.core.configuration import load
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
@@ -159,7 +159,7 @@ def test_a_site_goes_on_by_dp_sgd_after_a_rank_was_killed_and_tells_no_loss(tmp_
     site = Round(tmp_path, {"dp": 2}, faults=((1, 1, "step", 30),))
     task = site_task(site)
     received = task.initial(1)
-    result = trained(task, received, private_job(checkpoints=tmp_path / "checkpoints"))
+    result = train_model(task, received, private_job(checkpoints=tmp_path / "checkpoints"))
     assert site.generations() == 2
     assert (result.num_steps, result.num_examples, result.metrics) == (12, 24, {})
     assert np.all(result.model.trainable_D != received.trainable_D)

@@ -11,7 +11,7 @@ from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import SiteConfig, TaskEntry
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.rounds.job import Interrupted
-from foedus.client_sdk.task import evaluated
+from foedus.client_sdk.task import evaluate_model
 from foedus.client_sdk.task_source import require_code
 from foedus.core.configuration import load
 from foedus.errors import ConfigError
@@ -96,7 +96,7 @@ def test_an_evaluation_that_is_called_off_leaves_no_rank_behind(tmp_path: Path) 
             raise Interrupted
 
     with pytest.raises(Interrupted):
-        evaluated(task, task.initial(3), check)
+        evaluate_model(task, task.initial(3), check)
     assert not site.alive()
 
 

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
-from foedus.client_sdk.storage.hash_chain import FIRST, chained
+from foedus.client_sdk.storage.hash_chain import GENESIS_HASH, hash_line
 from foedus.errors import ConfigError
-from foedus.privacy.merges.entries import Input, canonical, read_entry
+from foedus.privacy.merges.entries import MergeInput, read_entry, to_canonical_json
 from foedus.privacy.secagg.crypto.signing import site_id
 from merge_ledgers import SITES, digest, federation, gossip, key_of, ledger_of, through_leader
 
@@ -31,10 +31,10 @@ def faults(folder, *options, sites=SITES):
 
 def chained_anew(path, lines):
     """Whoever forges a ledger makes its hashes right."""
-    last, written = FIRST, b""
+    last, written = GENESIS_HASH, b""
     for line in lines:
         text = line.partition(b" ")[2]
-        last = chained(last, text)
+        last = hash_line(last, text)
         written += b"%s %s\n" % (last.hex().encode(), text)
     path.write_bytes(written)
 
@@ -91,7 +91,7 @@ def test_a_site_that_cuts_off_its_end_or_writes_another_is_found_by_what_others_
     assert faults(tmp_path, sites=["berlin"]) == []  # alone it is believed
     anew = ledger_of(tmp_path, "berlin")
     for round in (5, 6):
-        anew.handed(round, {"munich": digest("never sent")})
+        anew.record_sent(round, {"munich": digest("never sent")})
     assert ("rewritten", "berlin") in faults(tmp_path)
 
 
@@ -100,15 +100,15 @@ def test_nobody_is_accused_with_a_seal_that_is_invented_or_of_another_run(tmp_pa
     federation(tmp_path)
     other = ledger_of(tmp_path, "berlin", run="other", key=Ed25519PrivateKey.generate() if invented else None)
     for round in range(1, 9):
-        other.handed(round, {"munich": digest(round)})
-    with other.file.held():
+        other.record_sent(round, {"munich": digest(round)})
+    with other.file.lock():
         seal = other.file.entries[-1].seal
     if invented:
         seal = replace(seal, run="run", key=key_of("berlin").public_key().public_bytes_raw().hex())
     path = tmp_path / "munich" / "run"
     lines = path.read_bytes().splitlines()
     last = read_entry(lines[-1].partition(b" ")[2])
-    chained_anew(path, [*lines[:-1], b"- " + canonical(replace(last, heads=(seal,)))])
+    chained_anew(path, [*lines[:-1], b"- " + to_canonical_json(replace(last, heads=(seal,)))])
     assert faults(tmp_path) == [("forged", "munich")]
 
 
@@ -116,8 +116,8 @@ def test_two_stories_for_two_neighbours_are_found_without_the_ledger_itself(tmp_
     sites = {site: ledger_of(tmp_path, site) for site in ("cologne", "munich")}
     for place, (site, ledger) in enumerate(sites.items()):
         liar = ledger_of(tmp_path / str(place), "berlin")
-        liar.handed(1, {site: digest(site)})
-        ledger.merged(1, "gossip", "average", [], digest("b", site), {"berlin": liar.head()})
+        liar.record_sent(1, {site: digest(site)})
+        ledger.record_merge(1, "gossip", "average", [], digest("b", site), {"berlin": liar.head()})
     assert faults(tmp_path, sites=sites) == [("two-histories", "berlin")]
     files = [str(tmp_path / place / "berlin" / "run") for place in "01"]
     said = CliRunner().invoke(root, ["audit", "verify", *files])
@@ -127,9 +127,9 @@ def test_two_stories_for_two_neighbours_are_found_without_the_ledger_itself(tmp_
 def test_a_model_that_was_swapped_on_the_way_into_a_merge_is_found(tmp_path):
     ledgers = {site: ledger_of(tmp_path, site) for site in SITES}
     gossip(ledgers, 1)
-    ledgers["berlin"].handed(2, {"munich": digest("mine")})
-    inputs = [Input(site=site, sha256=digest("swapped"), weight=0.5) for site in ("berlin", "cologne")]
-    ledgers["munich"].merged(2, "gossip", "average", inputs, digest("m"), {})
+    ledgers["berlin"].record_sent(2, {"munich": digest("mine")})
+    inputs = [MergeInput(site=site, sha256=digest("swapped"), weight=0.5) for site in ("berlin", "cologne")]
+    ledgers["munich"].record_merge(2, "gossip", "average", inputs, digest("m"), {})
     texts = [found["text"] for found in verified(tmp_path)["findings"]]
     assert texts == [
         "in round 2 munich merged another model of berlin than it handed over",
@@ -174,7 +174,7 @@ def test_keys_are_held_against_the_roster_and_each_other(tmp_path):
     assert faults(tmp_path, *written(ids)) == []
     assert faults(tmp_path, *written(ids | {"munich": ids["berlin"]})) == [("wrong-key", "munich")]
     shutil.rmtree(tmp_path / "berlin")  # somebody else writes one in its name
-    ledger_of(tmp_path, "berlin", key=Ed25519PrivateKey.generate()).handed(1, {"munich": digest("b")})
+    ledger_of(tmp_path, "berlin", key=Ed25519PrivateKey.generate()).record_sent(1, {"munich": digest("b")})
     assert ("wrong-key", "berlin") in faults(tmp_path)
     roster.write_text("[]")
     with pytest.raises(ConfigError, match="is no roster"):

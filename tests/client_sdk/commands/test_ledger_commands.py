@@ -14,7 +14,7 @@ from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.core.clock import ManualClock
 from foedus.errors import Corrupt
 from foedus.privacy.accounting.accountant import epsilon
-from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, repeated
+from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, self_compose
 
 ROUND = DiscreteGaussianSum(l2_sensitivity=1.0, site_variance=25.0, num_sites=1, num_coordinates=1)
 POLICY = """
@@ -53,10 +53,10 @@ def test_what_was_spent_and_how_long_the_rest_lasts(home):
     ledger.release("hearts", "run", 1, "ab")
     old, patients = said(home, "show", "--json")
     assert (old["dataset"], old["price"]["epsilon"], old["rounds_left"]) == ("old", None, None)
-    assert patients["price"]["epsilon"] == epsilon([repeated(ROUND, 2)], 1e-5)
+    assert patients["price"]["epsilon"] == epsilon([self_compose(ROUND, 2)], 1e-5)
     assert (patients["num_charges"], patients["num_not_counted"]) == (3, 1)
     left = patients["rounds_left"]
-    assert epsilon([repeated(ROUND, 2 + left)], 1e-5) <= 8 < epsilon([repeated(ROUND, 3 + left)], 1e-5)
+    assert epsilon([self_compose(ROUND, 2 + left)], 1e-5) <= 8 < epsilon([self_compose(ROUND, 3 + left)], 1e-5)
     first, _, guarantee, second, _ = said(home, "show").splitlines()
     assert first.startswith("old: training records: not protected")
     assert guarantee.startswith("patients: training records: not protected")  # exact metrics, and the split is unknown

@@ -12,12 +12,12 @@ from foedus.privacy.secagg.crypto.signing import site_id
 DAY = 86_400.0
 TASK = """
 import numpy as np
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 
 class Heart:
     name = "heart"
     examples = [1, 2, 3]
-    def layout(self): return layout_of({"w": np.zeros((4, 5), np.float32)})
+    def layout(self): return infer_layout({"w": np.zeros((4, 5), np.float32)})
     def initial(self, seed): ...
     def train(self, received, job): ...
     def evaluate(self, model): ...
@@ -62,7 +62,7 @@ async def test_a_well_site_has_nothing_to_mend(federation, home):
         await enrolled(fed, home, address)
         findings = await examine(home, SystemClock())
     assert bad(findings) == set(), findings
-    assert all(not finding.mend for finding in findings)
+    assert all(not finding.hint for finding in findings)
     named = by_name(findings)
     assert set(named) == {
         "configuration", "task heart", "policy", "ledger", "kernel", "disk", "key", "certificate", "secure sums",
@@ -83,7 +83,7 @@ async def test_a_home_without_certificate(home):
     home.config.write_text('name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n')
     findings = await examine(home, SystemClock())
     assert bad(findings) == {"tasks", "policy", "certificate"}
-    assert all(finding.mend for finding in findings if finding.name in ("tasks", "certificate"))
+    assert all(finding.hint for finding in findings if finding.name in ("tasks", "certificate"))
 
 
 async def test_everything_wrong_at_once_is_all_reported(federation, home):
@@ -97,8 +97,8 @@ async def test_everything_wrong_at_once_is_all_reported(federation, home):
     home.config.write_text("\n".join([text[-1], *text[:-1]]))
     findings = await examine(home, SystemClock())
     assert bad(findings) == {"task heart", "policy", "disk", "key", "network", "server"}
-    assert all(finding.mend for finding in findings if not finding.ok and finding.name != "task heart")
-    assert by_name(findings)["key"].mend == f"chmod 600 {home.key}"
+    assert all(finding.hint for finding in findings if not finding.ok and finding.name != "task heart")
+    assert by_name(findings)["key"].hint == f"chmod 600 {home.key}"
 
 
 async def test_a_server_that_drains_and_a_server_that_is_not_ours(federation, home):
@@ -111,7 +111,7 @@ async def test_a_server_that_drains_and_a_server_that_is_not_ours(federation, ho
     async with other.running() as address:
         finding, _ = await doctor.check_server(address, home.credentials(), SystemClock())
         assert not finding.ok
-        assert "same federation" in finding.mend
+        assert "same federation" in finding.hint
 
 
 async def test_a_name_that_does_not_resolve():
@@ -140,9 +140,9 @@ def test_the_policy_must_allow_the_code_there_is():
     assert doctor.check_policy(policy("any"), codes).ok
     changed = doctor.check_policy(policy("cd" * 32), codes)
     assert not changed.ok
-    assert "ab" * 32 in changed.mend
+    assert "ab" * 32 in changed.hint
     denied = doctor.check_policy(Policy(), codes)
-    assert "[tasks.heart]" in denied.mend
+    assert "[tasks.heart]" in denied.hint
     assert not doctor.check_policy(policy("any"), {}).ok
 
 
@@ -154,7 +154,7 @@ def test_a_key_is_its_owners_alone(tmp_path, mode, ok):
     key.touch()
     key.chmod(mode)
     finding = doctor.check_key(key)
-    assert (finding.ok, bool(finding.mend)) == (ok, not ok)
+    assert (finding.ok, bool(finding.hint)) == (ok, not ok)
     assert not doctor.check_key(tmp_path / "none.pem").ok
 
 
@@ -163,7 +163,7 @@ async def test_secure_sums(federation, home):
 
     def check(*, required=False):
         finding = doctor.check_signing(home, required=required)
-        assert finding.ok != bool(finding.mend)
+        assert finding.ok != bool(finding.hint)
         return finding
 
     fed = federation()
@@ -182,7 +182,7 @@ async def test_secure_sums(federation, home):
     assert (pinned.ok, pinned.detail) == (True, f"this site signs as {id}, rosters are signed by {'00' * 32}")
     home.signing_key.chmod(0o640)
     readable = check()
-    assert (readable.ok, readable.mend) == (False, f"chmod 600 {home.signing_key}")
+    assert (readable.ok, readable.hint) == (False, f"chmod 600 {home.signing_key}")
     home.signing_key.write_bytes(b"nonsense")
     assert not check().ok
     home.signing_key.unlink()
@@ -246,15 +246,15 @@ def test_a_clock_that_is_behind_the_certificate(federation):
     ],
 )
 def test_a_clock_is_compared_with_the_servers(asked, answered, ok, detail):
-    skew = doctor.measured_skew("1000.000", asked, answered)
+    skew = doctor.estimate_skew("1000.000", asked, answered)
     finding = doctor.check_clock(b"never read", answered, skew)
-    assert (finding.ok, bool(finding.mend)) == (ok, not ok)
+    assert (finding.ok, bool(finding.hint)) == (ok, not ok)
     assert detail in finding.detail
 
 
 @pytest.mark.parametrize("told", [None, "", "noon", "nan", "inf", b"\xff"])
 def test_a_server_that_does_not_tell_the_time(told):
-    assert doctor.measured_skew(told, 1.0, 2.0) is None
+    assert doctor.estimate_skew(told, 1.0, 2.0) is None
 
 
 async def test_behind_a_proxy_only_grpc_dials(federation, home, monkeypatch):

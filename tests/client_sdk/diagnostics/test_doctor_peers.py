@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from foedus.client_sdk.config import PeerPlace
+from foedus.client_sdk.config import PeerSettings
 from foedus.client_sdk.diagnostics.doctor import examine
 from foedus.client_sdk.diagnostics.doctor_peers import check_listener, check_peers
 from foedus.client_sdk.policy import Policy
@@ -22,13 +22,16 @@ async def test_who_can_be_dialled_is_seen_by_dialling(tmp_path):
         homes = trial.homes
         async with connected(homes["berlin"]) as berlin, connected(homes["munich"]) as munich:
             async with connected(homes["anna"]) as anna:
-                place = PeerPlace(listen=anna.post.card.address)
+                place = PeerSettings(listen=anna.peer_transport.record.address)
                 running = await check_listener(place, homes["anna"].credentials())
-                assert (running.ok, running.detail) == (True, f"this site answers at {anna.post.card.address}")
-                elsewhere = PeerPlace(listen=place.listen, address=berlin.post.card.address)
+                assert (running.ok, running.detail) == (
+                    True,
+                    f"this site answers at {anna.peer_transport.record.address}",
+                )
+                elsewhere = PeerSettings(listen=place.listen, address=berlin.peer_transport.record.address)
                 other = await check_listener(elsewhere, homes["anna"].credentials())
                 assert not other.ok
-                assert "not forwarded" in other.mend
+                assert "not forwarded" in other.hint
                 await trial.exchange(anna, berlin, munich)
             munich.home.policy.write_text(munich.home.policy.read_text().replace(EVERYBODY, ""))
             found = await findings_of(homes["anna"])
@@ -57,4 +60,4 @@ def test_a_policy_that_keeps_a_site_out_of_gossip_is_said(policy, told):
     finding = check_peers(Policy.model_validate(policy))
     assert not finding.ok
     assert told in finding.detail
-    assert finding.mend
+    assert finding.hint

@@ -8,9 +8,9 @@ from foedus import __version__
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.task_source import code_sha256
 from foedus.errors import ConfigError, InvalidUpdate, PolicyRefused
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model, write_model
-from foedus.privacy.secagg.crypto.signing import Signed
+from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.protos.messages import (
     Delivery,
     Evaluation,
@@ -56,7 +56,7 @@ def home(tmp_path):
 def test_every_field_that_leaves_is_shown(home, tmp_path):
     arrays = {"w": np.full(4, 2, np.float32)}
     path = tmp_path / "model.safetensors"
-    model = write_model(path, Model.of(layout_of(arrays), arrays))
+    model = write_model(path, Model.of(infer_layout(arrays), arrays))
     shown = preview(home, "toy", tmp_path / "out", model=path, plan=None)
     data = (tmp_path / "out" / "update.bin").read_bytes()
     assert data == np.ones(4, "<f4").tobytes()
@@ -100,7 +100,7 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
 
 def test_without_a_model_the_initial_one_is_named_and_not_left_behind(home, tmp_path):
     arrays = {"w": np.zeros(4, np.float32)}
-    expected = write_model(tmp_path / "initial", Model.of(layout_of(arrays), arrays)).digest()
+    expected = write_model(tmp_path / "initial", Model.of(infer_layout(arrays), arrays)).digest()
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=None)
     assert shown["upload"]["model_sha256"] == expected
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"update.bin", "update.json"}
@@ -137,7 +137,7 @@ def test_under_masks_what_is_shown_is_a_real_sum(home, tmp_path):
     assert (upload["num_examples"], upload["num_steps"], upload["metrics"]) == (0, 0, {})
     assert upload["allows_repeats"]
     assert len(words) == upload["num_bytes"] == 8 * 4 + 64  # the trailer with the weight is masked as well
-    signed = Signed.from_bytes(bytes.fromhex(upload["masked"]))
+    signed = SignedMessage.from_bytes(bytes.fromhex(upload["masked"]))
     assert signed.body == hashlib.sha256(words).digest()
     again = preview(home, "toy", tmp_path / "out", model=None, plan=plan)
     assert again["upload"]["sha256"] != upload["sha256"]

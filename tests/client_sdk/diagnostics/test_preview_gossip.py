@@ -10,7 +10,7 @@ from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.gossip.arrays import read_arrays
 from foedus.client_sdk.home import SiteHome
 from foedus.errors import ConfigError, PolicyRefused
-from foedus.privacy.peers.records import PeerCard
+from foedus.privacy.peers.records import PeerRecord
 from foedus.privacy.pki.signing_keys import new_signing_key_pem
 from foedus.protos.messages import Delivery, Evaluation, ParcelTaken, Phase, Work
 from foedus.protos.wire import site_message_from_pb, site_message_to_pb
@@ -58,7 +58,7 @@ def test_a_neighbour_sees_the_model_and_the_server_none(home):
     assert seen["holds"].startswith("this site's model as it has trained it: each neighbour sees it")
     label, data = seen["peers"]["label"], (home.path / "out" / "parcel.safetensors").read_bytes()
     assert (label["num_bytes"], label["sha256"]) == (len(data), hashlib.sha256(data).hexdigest())
-    card = PeerCard.from_bytes(bytes.fromhex(seen["hello"]["peer_card"]))
+    card = PeerRecord.from_bytes(bytes.fromhex(seen["hello"]["peer_card"]))
     card.require_signed("hearts")
     assert (card.site, card.address) == ("berlin", "127.0.0.1:8445")
 

@@ -11,11 +11,11 @@ from foedus.client_sdk.diagnostics.preview import preview
 from foedus.errors import ConfigError, PolicyRefused
 from foedus.privacy.secagg.client import masking
 from foedus.privacy.secagg.client import share_update as sharing_updates
-from foedus.privacy.secagg.crypto.padding import NUM_BLINDS
-from foedus.privacy.secagg.crypto.signing import Kind, Signed
+from foedus.privacy.secagg.crypto.padding import PADDING_VALUES
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.protocol import share_sizes as share_terms
 from foedus.privacy.secagg.protocol.messages import Shares
-from foedus.privacy.secagg.protocol.share_messages import split_boxes
+from foedus.privacy.secagg.protocol.share_messages import detach_shares
 
 TASK = """
 import numpy as np
@@ -95,11 +95,11 @@ def previewed(home, wanted):
         (NOISY, SUM, 9),
         (IN_GROUPS, SUM, 2 * 9 + 16),
         (IN_GROUPS | {"secure": 'colluders = 2\nnoise = "discrete-gaussian"\nnoise_multiplier = 1.0'}, SUM, 9),
-        (SKETCHED, ["keys", "shares", "masked", "deal", "agree", *PRODUCTS], 9 + NUM_BLINDS),
+        (SKETCHED, ["keys", "shares", "masked", "deal", "agree", *PRODUCTS], 9 + PADDING_VALUES),
         (
             SKETCHED | {"secure": "strict = true"},
             ["keys", "shares", "masked", "deal", "agree", "confirm", *PRODUCTS],
-            9 + NUM_BLINDS,
+            9 + PADDING_VALUES,
         ),
         (SHARED, ["keys", "masked", "agree", "confirm", *PRODUCTS], None),
     ],
@@ -108,7 +108,7 @@ def test_all_that_this_site_says_is_shown_as_it_would_be_sent(home, wanted, mess
     shown, words = previewed(home, wanted)
     assert [said["message"] for said in shown["secure"]] == messages
     sent = {said["message"]: bytes.fromhex(said["hex"]) for said in shown["secure"]}
-    signed = {name: split_boxes(data)[0] for name, data in sent.items()}
+    signed = {name: detach_shares(data)[0] for name, data in sent.items()}
     assert {name: message.kind.label for name, message in signed.items()} == {name: name for name in messages}
     assert len({message.sender for message in signed.values()}) == 1
     assert len({message.sid for message in signed.values()}) == 1
@@ -131,7 +131,7 @@ def test_an_asynchronous_plan_is_shown_by_one_of_its_sums(home):
     shown, _ = previewed(home, wanted)
     assert [said["message"] for said in shown["secure"]] == SUM
     assert set(shown["ready"]) == {"work", "model_sha256"}
-    assert len(Shares.from_bytes(Signed.from_bytes(bytes.fromhex(shown["secure"][1]["hex"])).body).sealed) == 5
+    assert len(Shares.from_bytes(SignedMessage.from_bytes(bytes.fromhex(shown["secure"][1]["hex"])).body).sealed) == 5
 
 
 @pytest.mark.parametrize("wanted", [MASKED, NOISY, IN_GROUPS, SKETCHED])
@@ -139,11 +139,11 @@ def test_under_the_masks_is_this_update(home, wanted, monkeypatch):
     _, words = previewed(home, wanted)
     _, again = previewed(home, wanted)
     assert words != again
-    monkeypatch.setattr(masking, "fold_masks", lambda *_, **__: None)  # no mask is put on
+    monkeypatch.setattr(masking, "apply_session_masks", lambda *_, **__: None)  # no mask is put on
     _, bare = previewed(home, wanted | {"secure": f"{wanted['secure']}\nscale = 1024"})
     words_D = np.frombuffer(bare, "<i8" if wanted is MASKED else "<i4")
     if wanted is SKETCHED:
-        words_D = words_D[:-NUM_BLINDS]
+        words_D = words_D[:-PADDING_VALUES]
     if wanted is NOISY:  # of deviation 10 * 1024 / 2
         assert 0 < np.abs(words_D - 1024).max() < 8 * 5120
     elif wanted is MASKED:
@@ -157,22 +157,22 @@ def test_in_the_shares_is_this_update(home, monkeypatch):
 
     def noted(session, update_D, seed):
         shared.append(update_D.tolist())
-        return masking.plain_words(session, update_D, seed)
+        return masking.encode_input(session, update_D, seed)
 
-    monkeypatch.setattr(sharing_updates, "plain_words", noted)
+    monkeypatch.setattr(sharing_updates, "encode_input", noted)
     previewed(home, SHARED)
     assert shared == [[1.0] * 9] + [[0.0] * 9] * 9
 
 
 def test_of_groups_this_sites_own_is_played_through(home):
     shown, _ = previewed(home, IN_GROUPS)
-    dealt = Shares.from_bytes(split_boxes(bytes.fromhex(shown["secure"][1]["hex"]))[0].body)
+    dealt = Shares.from_bytes(detach_shares(bytes.fromhex(shown["secure"][1]["hex"]))[0].body)
     assert len(dealt.sealed) == 4
 
 
 def test_an_update_in_shares_has_a_box_for_every_other_site(home):
     shown, words = previewed(home, SHARED)
-    deal, boxes = split_boxes(words)
+    deal, boxes = detach_shares(words)
     assert (deal.kind, len(boxes)) == (Kind.DEAL, 9)
     assert shown["holds"] == "this site's update, in shares sealed for each other site; the server cannot read them"
 
@@ -260,7 +260,7 @@ def test_what_travels_apart_is_played_through_as_well(home, monkeypatch):
     monkeypatch.setattr(share_terms, "MESSAGE_BYTES", 0)
     before = sorted(home.iterdir())
     shown, words = previewed(home, SHARED)
-    deal, boxes = split_boxes(words)
+    deal, boxes = detach_shares(words)
     assert (deal.kind, len(boxes)) == (Kind.DEAL, 9)
     assert sorted(home.iterdir()) == before  # nothing is left of what the other sites dealt
     names = [message["message"] for message in in_messages["secure"]]

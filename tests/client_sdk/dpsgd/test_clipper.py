@@ -10,9 +10,9 @@ import private_models as models
 import pytest
 import torch
 from foedus.client_sdk.dpsgd import clipping
-from foedus.client_sdk.dpsgd.clipper import Clipper, OnePass, trainable
-from foedus.client_sdk.dpsgd.clipping import Bound, Clipped
-from foedus.client_sdk.dpsgd.hooks import captured
+from foedus.client_sdk.dpsgd.clipper import Clipper, GhostClipper, trainable_parameters
+from foedus.client_sdk.dpsgd.clipping import ClipBound, ClippedSums
+from foedus.client_sdk.dpsgd.hooks import capture_gradients
 from foedus.client_sdk.dpsgd.opacus_clippers import Ghost
 from foedus.errors import ConfigError
 from private_models import IDS, IMAGES, built, error, one_at_a_time, summed_loss
@@ -30,8 +30,8 @@ MODELS = [
 ]
 
 
-def clipped(model: nn.Module, inputs: Tensor, labels: Tensor, clip: float) -> Clipped:
-    return OnePass(model)(lambda: summed_loss(model, inputs, labels), len(inputs), Bound(clip))
+def clipped(model: nn.Module, inputs: Tensor, labels: Tensor, clip: float) -> ClippedSums:
+    return GhostClipper(model)(lambda: summed_loss(model, inputs, labels), len(inputs), ClipBound(clip))
 
 
 @pytest.mark.parametrize(("build", "shape"), MODELS)
@@ -60,7 +60,7 @@ def test_each_tensor_has_an_equal_part_of_the_bound(build: Callable[[], nn.Modul
         alone.append(one_at_a_time(model, inputs, labels, clip / math.sqrt(len(names)))[0])
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name in names)
-    got = OnePass(model)(lambda: summed_loss(model, inputs, labels), len(inputs), Bound(clip, per_layer=True))
+    got = GhostClipper(model)(lambda: summed_loss(model, inputs, labels), len(inputs), ClipBound(clip, per_layer=True))
     assert error(got.sums, {name: value for sums in alone for name, value in sums.items()}) <= 1e-5
 
 
@@ -84,7 +84,7 @@ def test_one_bound_holds_over_all_tensors() -> None:
     model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
     for parameter in model.parameters():
         nn.init.ones_(parameter)
-    got = OnePass(model)(lambda: 5 * model(torch.ones(1, 1)).sum(), 1, Bound(0.1))
+    got = GhostClipper(model)(lambda: 5 * model(torch.ones(1, 1)).sum(), 1, ClipBound(0.1))
     assert float(got.norms_B) == pytest.approx(5 * math.sqrt(2))
     for value in got.sums.values():
         assert float(value) == pytest.approx(0.1 / math.sqrt(2))
@@ -93,8 +93,10 @@ def test_one_bound_holds_over_all_tensors() -> None:
 def test_norms_are_totalled_before_factors_are_made() -> None:
     model, inputs, labels = built(models.convolutions, IMAGES)
     alone = clipped(model, inputs, labels, 1e-3)
-    gradients = captured(model, lambda: summed_loss(model, inputs, labels), len(inputs))
-    twice = clipping.clipped(trainable(model), gradients, len(inputs), Bound(1e-3), lambda squared_B: 4 * squared_B)
+    gradients = capture_gradients(model, lambda: summed_loss(model, inputs, labels), len(inputs))
+    twice = clipping.clip_and_sum(
+        trainable_parameters(model), gradients, len(inputs), ClipBound(1e-3), lambda squared_B: 4 * squared_B
+    )
     for name, value in alone.sums.items():
         torch.testing.assert_close(twice.sums[name], value / 2)
 
@@ -102,7 +104,7 @@ def test_norms_are_totalled_before_factors_are_made() -> None:
 def test_half_precision_is_normed_and_summed_in_single() -> None:
     torch.manual_seed(1)
     layer, inputs = nn.Linear(300, 1, bias=False).half(), torch.full((4, 300), 200.0).half()  # 300 * 200² > 65504
-    got = OnePass(layer)(lambda: layer(inputs).float().sum(), 4, Bound(1.0))
+    got = GhostClipper(layer)(lambda: layer(inputs).float().sum(), 4, ClipBound(1.0))
     torch.testing.assert_close(got.norms_B, torch.full((4,), 200 * math.sqrt(300)))
     torch.testing.assert_close(got.sums["weight"], torch.full((1, 300), 4 / math.sqrt(300)))
 
@@ -140,14 +142,14 @@ def test_what_cannot_be_clipped_is_refused_by_name(
 def test_a_weight_used_past_its_layer_is_refused() -> None:
     table, ids = nn.Embedding(11, 8), torch.randint(0, 11, IDS)
     with pytest.raises(ConfigError, match="outside its layer"):
-        OnePass(table)(lambda: functional.linear(table(ids), table.weight).sum(), 6, Bound(1.0))
+        GhostClipper(table)(lambda: functional.linear(table(ids), table.weight).sum(), 6, ClipBound(1.0))
 
 
 def test_rows_that_are_no_examples_are_refused() -> None:
     places, head = nn.Embedding(5, 8), nn.Linear(8, 11)
     model = nn.ModuleList([places, head])
     with pytest.raises(ConfigError, match="sees 5 rows for 6 examples"):
-        OnePass(model)(lambda: head(places(torch.arange(5)) + torch.ones(6, 5, 8)).sum(), 6, Bound(1.0))
+        GhostClipper(model)(lambda: head(places(torch.arange(5)) + torch.ones(6, 5, 8)).sum(), 6, ClipBound(1.0))
 
 
 def test_an_output_changed_in_place_keeps_its_own_gradient() -> None:
@@ -166,10 +168,10 @@ def test_an_input_changed_in_place_is_refused() -> None:
         return outputs.sum()
 
     with pytest.raises(ConfigError, match="in place"):
-        OnePass(layer)(run, 4, Bound(1.0))
+        GhostClipper(layer)(run, 4, ClipBound(1.0))
 
 
-@pytest.mark.parametrize("clipper", [OnePass, Ghost])
+@pytest.mark.parametrize("clipper", [GhostClipper, Ghost])
 def test_gradients_that_nearly_cancel_stay_within_the_bound(clipper: Callable[[nn.Module], Clipper]) -> None:
     """A server may choose a model in which they do: the norm of their sum is then lost in rounding."""
 
@@ -194,5 +196,5 @@ def test_gradients_that_nearly_cancel_stay_within_the_bound(clipper: Callable[[n
 
     clip = clipper(model)
     for _ in range(5):
-        got = clip(partial(losses, torch.randn(1, 2, 4)), 1, Bound(1.0))
+        got = clip(partial(losses, torch.randn(1, 2, 4)), 1, ClipBound(1.0))
         assert sum(value.double().square().sum() for value in got.sums.values()) <= 1.001

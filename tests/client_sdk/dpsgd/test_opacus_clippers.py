@@ -7,10 +7,10 @@ from collections.abc import Callable
 import private_models as models
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.clipper import OnePass
-from foedus.client_sdk.dpsgd.clipping import Bound
-from foedus.client_sdk.dpsgd.opacus_clippers import PerExample
-from foedus.client_sdk.dpsgd.validation import clipper_for
+from foedus.client_sdk.dpsgd.clipper import GhostClipper
+from foedus.client_sdk.dpsgd.clipping import ClipBound
+from foedus.client_sdk.dpsgd.opacus_clippers import OpacusClipper
+from foedus.client_sdk.dpsgd.validation import build_clipper
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy
 from opacus.layers import DPLSTM
@@ -79,17 +79,17 @@ def test_sums_and_norms_are_those_of_single_examples(
     _, norms = one_at_a_time(model, inputs, labels, 1.0)
     clip = float(norms.median())
     expected, _ = one_at_a_time(model, inputs, labels, clip)
-    sums = clipper_for(model, privacy(clipper))
+    sums = build_clipper(model, privacy(clipper))
     for _ in range(2):  # nothing is left over from the step before
-        got = sums(each(model, inputs, labels), len(inputs), Bound(clip))
+        got = sums(each(model, inputs, labels), len(inputs), ClipBound(clip))
         assert error(got.sums, expected) <= 1e-5
         torch.testing.assert_close(got.norms_B, norms, rtol=1e-5, atol=0)
         assert all(p.grad is None for p in model.parameters())
 
 
 def test_auto_is_the_clipper_that_has_rules() -> None:
-    assert isinstance(clipper_for(models.Attention(), privacy("auto")), OnePass)
-    assert isinstance(clipper_for(models.Scaled(), privacy("auto")), PerExample)
+    assert isinstance(build_clipper(models.Attention(), privacy("auto")), GhostClipper)
+    assert isinstance(build_clipper(models.Scaled(), privacy("auto")), OpacusClipper)
 
 
 @pytest.mark.parametrize("mode", ["hooks", "functorch", "ghost"])
@@ -97,7 +97,7 @@ def test_an_example_that_is_not_finite_counts_as_zero(mode: str) -> None:
     model, inputs, labels = built(models.convolutions, IMAGES)
     inputs[2] = torch.inf
     expected, _ = one_at_a_time(model, inputs, labels, 0.5)
-    got = clipper_for(model, privacy(mode))(each(model, inputs, labels), len(inputs), Bound(0.5))
+    got = build_clipper(model, privacy(mode))(each(model, inputs, labels), len(inputs), ClipBound(0.5))
     assert error(got.sums, expected) <= 1e-5
 
 
@@ -114,9 +114,9 @@ def test_an_example_that_is_not_finite_counts_as_zero(mode: str) -> None:
 def test_what_would_be_wrong_is_refused_by_name(clipper: str, build: Callable[[], nn.Module], word: str) -> None:
     model, (ids, labels) = build(), models.data(IDS)
     with pytest.raises(ConfigError, match=word):
-        clipper_for(model, privacy(clipper))(each(model, ids, labels), len(ids), Bound(1.0))
+        build_clipper(model, privacy(clipper))(each(model, ids, labels), len(ids), ClipBound(1.0))
 
 
 def test_the_mend_for_recurrent_layers_is_one() -> None:
     fixed = ModuleValidator.fix(nn.Sequential(nn.Embedding(11, 8), nn.LSTM(8, 8)))
-    assert isinstance(clipper_for(fixed, privacy("auto")), PerExample)
+    assert isinstance(build_clipper(fixed, privacy("auto")), OpacusClipper)

@@ -4,8 +4,8 @@ from contextlib import suppress
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.clipper import OnePass, SingleExample
-from foedus.client_sdk.dpsgd.clipping import Bound
+from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.clipping import ClipBound
 from torch import backends, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -55,7 +55,7 @@ def settings(request):
         backend.fp32_precision = "none"
 
 
-@pytest.mark.parametrize("clipper", [OnePass, SingleExample])
+@pytest.mark.parametrize("clipper", [GhostClipper, SingleExampleClipper])
 @pytest.mark.parametrize("autocast", [False, True])
 def test_cancelling_gradients_stay_within_the_bound(settings, clipper, autocast):
     signs = (-1.0) ** torch.arange(16)
@@ -65,6 +65,6 @@ def test_cancelling_gradients_stay_within_the_bound(settings, clipper, autocast)
         (nn.Linear(8, 8, bias=False), values[:, None].expand(1, 16, 8), 1000 * signs[:, None]),
     ):
         with Tf32(), torch.autocast("cpu", enabled=autocast):
-            found = clipper(layer)(lambda: (layer(inputs) * weights).sum(), 1, Bound(1.0))  # noqa: B023
+            found = clipper(layer)(lambda: (layer(inputs) * weights).sum(), 1, ClipBound(1.0))  # noqa: B023
         assert 0.01 < found.sums["weight"].double().norm() <= 1 + 1e-5
     assert read_settings() == settings

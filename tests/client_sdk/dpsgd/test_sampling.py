@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from foedus.client_sdk.dpsgd.sampling import PoissonSampler, virtual_batches
+from foedus.client_sdk.dpsgd.sampling import PoissonSampler, split_batch
 from foedus.errors import ConfigError
 
 N, Q, STEPS = 500, 0.1, 4000
@@ -30,7 +30,7 @@ def test_a_draw_may_be_empty_and_the_divisor_stays_public() -> None:
     sampler = PoissonSampler(1, 1e-9)
     assert len(sampler.draw()) == 0
     assert sampler.expected == 1e-9
-    assert virtual_batches(sampler.draw(), 4) == []
+    assert split_batch(sampler.draw(), 4) == []
 
 
 def test_every_example_is_drawn_at_probability_one() -> None:
@@ -38,7 +38,7 @@ def test_every_example_is_drawn_at_probability_one() -> None:
 
 
 def test_virtual_batches_part_one_step() -> None:
-    parts = virtual_batches(np.arange(7), 3)
+    parts = split_batch(np.arange(7), 3)
     assert [part.tolist() for part in parts] == [[0, 1, 2], [3, 4, 5], [6]]
 
 
@@ -52,4 +52,4 @@ def test_no_examples_and_no_room_are_refused() -> None:
     with pytest.raises(ConfigError, match="0 examples"):
         PoissonSampler(0, 0.5)
     with pytest.raises(ConfigError, match="physical batch of 0"):
-        virtual_batches(np.arange(3), 0)
+        split_batch(np.arange(3), 0)

@@ -11,7 +11,7 @@ import torch
 from foedus.client_sdk.dpsgd.sampling import PoissonSampler
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.losses import RegressionLoss
-from foedus.client_sdk.task import TrainingJob, trained
+from foedus.client_sdk.task import TrainingJob, train_model
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
@@ -49,7 +49,7 @@ def job(privacy: dict | None = None, training: LocalTraining | None = None, **ch
 
 def moved(work: TorchTask, order: TrainingJob) -> np.ndarray:
     received = work.initial(1)
-    return trained(work, received, order).model.trainable_D - received.trainable_D
+    return train_model(work, received, order).model.trainable_D - received.trainable_D
 
 
 def clipped_by_hand(work: TorchTask, clip_norm: float) -> np.ndarray:
@@ -152,7 +152,7 @@ def test_sampling_is_the_plan_s_and_nothing_guesses_it() -> None:
 
 def test_no_loss_is_told() -> None:
     received = task().initial(1)
-    result = trained(task(), received, job())
+    result = train_model(task(), received, job())
     assert result.metrics == {}
     assert result.num_examples == NUM
 

@@ -8,20 +8,20 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.aggregators.gossip.state import State
-from foedus.aggregators.gossip.topology import leader
+from foedus.aggregators.gossip.state import GossipState
+from foedus.aggregators.gossip.topology import elect_leader
 from foedus.client_sdk.gossip.arrays import read_arrays, write_arrays
-from foedus.client_sdk.gossip.global_merge import Merging
-from foedus.client_sdk.gossip.merge_ledger import merge_ledger
-from foedus.client_sdk.gossip.merge_rules import ExactMean, Whole
+from foedus.client_sdk.gossip.global_merge import GlobalMerge
+from foedus.client_sdk.gossip.merge_ledger import open_merge_ledger
+from foedus.client_sdk.gossip.merge_rules import ExactMean, FullModel
 from foedus.core.clock import ManualClock
 from foedus.errors import ProtocolError, StaleRound
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.privacy.merges.audit import audit
-from foedus.privacy.merges.entries import Merged
+from foedus.privacy.merges.entries import MergeAction
 from foedus.privacy.merges.ledger import Ledger
-from foedus.privacy.peers.envelopes import Exchange
-from foedus.simulations.virtual.peer_transport import FEDERATION, PostOffice
+from foedus.privacy.peers.envelopes import ExchangeId
+from foedus.simulations.virtual.peer_transport import FEDERATION, PeerNetwork
 from merge_ledgers import digest
 
 LAYOUT = Layout((TensorSpec("w", (3,), "float32", Role.TRAINABLE),))
@@ -30,34 +30,34 @@ SEED = 3
 
 
 def named(whole):
-    return digest(whole.parcel.values_K.tolist(), whole.counters_C.tolist())
+    return digest(whole.payload.values_K.tolist(), whole.counters_C.tolist())
 
 
 def own(site):
-    return Whole(State(np.full(3, 10 ** SITES.index(site), np.float32)).whole, np.empty(0, np.int64))
+    return FullModel(GossipState(np.full(3, 10 ** SITES.index(site), np.float32)).whole, np.empty(0, np.int64))
 
 
 class Sites:
     """Sites of one process, whose clocks stand still, so that nothing they do can hang on who was earlier."""
 
     def __init__(self, folder, carry=None):
-        self.folder, self.office = folder, PostOffice(folder / "post", **({"carry": carry} if carry else {}))
+        self.folder, self.office = folder, PeerNetwork(folder / "post", **({"carry": carry} if carry else {}))
 
     def ledger(self, site):
-        key = self.office.post(site).signer
-        return merge_ledger(self.folder / site / "merges", FEDERATION, "run", site, key, ManualClock())
+        key = self.office.attach(site).signer
+        return open_merge_ledger(self.folder / site / "merges", FEDERATION, "run", site, key, ManualClock())
 
     def merging(self, site, members, round=1, attempt=1, post=None, came=lambda *_: None):
-        cards = {member: self.office.post(member).card for member in members}
-        return Merging(
+        cards = {member: self.office.attach(member).record for member in members}
+        return GlobalMerge(
             site=site,
-            leader=leader(members, SEED, round, attempt),
-            exchange=Exchange("run", round, attempt),
+            leader=elect_leader(members, SEED, round, attempt),
+            exchange=ExchangeId("run", round, attempt),
             members=cards,
             layout=LAYOUT,
             combining=ExactMean(),
             named=named,
-            post=post or self.office.post(site),
+            post=post or self.office.attach(site),
             ledger=self.ledger(site),
             folder=self.folder / site / "files",
             came=came,
@@ -72,13 +72,13 @@ class Sites:
         shown = []
         for site in members:
             file = self.ledger(site).file
-            with file.held():
+            with file.lock():
                 shown.append(Ledger(tuple(file.entries), tuple(digest.hex() for digest in file.hashes)))
         return audit(shown)[1]
 
 
 def values(merged):
-    return {site: whole.parcel.values_K.tolist() for site, whole in merged.items()}
+    return {site: whole.payload.values_K.tolist() for site, whole in merged.items()}
 
 
 def test_all_end_with_the_same_model_and_another_leads_each_round(tmp_path):
@@ -92,7 +92,7 @@ def test_all_end_with_the_same_model_and_another_leads_each_round(tmp_path):
 
     asyncio.run(scenario())
     assert sites.findings() == ()
-    assert len({leader(SITES, SEED, round) for round in (1, 2, 3)}) > 1
+    assert len({elect_leader(SITES, SEED, round) for round in (1, 2, 3)}) > 1
 
 
 def test_a_lone_site_leads_itself(tmp_path):
@@ -103,7 +103,7 @@ def test_a_lone_site_leads_itself(tmp_path):
 @pytest.mark.parametrize("num_told", [0, 2])
 def test_a_leader_that_dies_while_merging_is_replaced_and_refused_afterwards(tmp_path, num_told):
     """It may have told some of its result already: they give their own model once more, and take another result."""
-    first = leader(SITES, SEED, 1)
+    first = elect_leader(SITES, SEED, 1)
     rest = [site for site in SITES if site != first]
     told, dead = [], asyncio.Event()
 
@@ -123,9 +123,9 @@ def test_a_leader_that_dies_while_merging_is_replaced_and_refused_afterwards(tmp
             task.cancel()
         await asyncio.gather(*before, return_exceptions=True)
         merged = await sites.all(rest, attempt=2)
-        mean = sum(own(site).parcel.values_K[0] for site in rest) / 4
+        mean = sum(own(site).payload.values_K[0] for site in rest) / 4
         assert values(merged) == dict.fromkeys(rest, [pytest.approx(mean)] * 3)
-        sites.office.carry = PostOffice(tmp_path).carry
+        sites.office.carry = PeerNetwork(tmp_path).carry
         late = asyncio.create_task(sites.merging(first, SITES).run(own(first)))  # it is back, and knows nothing
         for site in rest:
             with pytest.raises(StaleRound, match="has gone on to attempt 2 at round 1"):
@@ -137,7 +137,7 @@ def test_a_leader_that_dies_while_merging_is_replaced_and_refused_afterwards(tmp
 
 
 def test_a_leader_that_is_started_again_gives_the_same_result(tmp_path):
-    first = leader(SITES, SEED, 1)
+    first = elect_leader(SITES, SEED, 1)
     rest = [site for site in SITES if site != first]
     begun = asyncio.Event()
 
@@ -164,15 +164,15 @@ def test_a_leader_that_is_started_again_gives_the_same_result(tmp_path):
 
 
 def test_nobody_takes_anything_from_another_who_would_lead(tmp_path):
-    sites, first = Sites(tmp_path), leader(SITES, SEED, 1)
+    sites, first = Sites(tmp_path), elect_leader(SITES, SEED, 1)
     other, *rest = (site for site in SITES if site != first)
 
     async def scenario():
         usurping = replace(sites.merging(other, SITES), leader=other)
-        usurping.post.expect(usurping.exchange, usurping.members, 1000)
-        write_arrays(tmp_path / "result", own(other).arrays())
+        usurping.transport.expect(usurping.exchange, usurping.members, 1000)
+        write_arrays(tmp_path / "result", own(other).to_arrays())
         for site in rest:
-            await usurping.post.send(usurping.exchange, site, tmp_path / "result")
+            await usurping.transport.send(usurping.exchange, site, tmp_path / "result")
         merged = await sites.all(SITES)
         assert values(merged) == dict.fromkeys(SITES, [pytest.approx(11111 / 5)] * 3)
 
@@ -196,10 +196,10 @@ class Forging:
 
 
 def test_nobody_adopts_what_the_leader_has_not_signed(tmp_path):
-    sites, first = Sites(tmp_path), leader(SITES, SEED, 1)
+    sites, first = Sites(tmp_path), elect_leader(SITES, SEED, 1)
 
     async def scenario():
-        forging = Forging(sites.office.post(first))
+        forging = Forging(sites.office.attach(first))
         merges = [sites.merging(site, SITES, post=forging if site == first else None) for site in SITES]
         made = await asyncio.gather(*(one.run(own(one.site)) for one in merges), return_exceptions=True)
         refused = [error for error in made if isinstance(error, ProtocolError)]
@@ -211,21 +211,21 @@ def test_nobody_adopts_what_the_leader_has_not_signed(tmp_path):
 
 
 def test_a_site_that_sends_rubbish_weighs_nothing_and_keeps_nobody_from_merging(tmp_path):
-    sites, first = Sites(tmp_path), leader(SITES, SEED, 1)
+    sites, first = Sites(tmp_path), elect_leader(SITES, SEED, 1)
     liar, *honest = (site for site in SITES if site != first)
     came = []
 
     async def scenario():
-        rubbish = Whole(State(np.full(3, np.nan, np.float32)).whole, np.empty(0, np.int64))
+        rubbish = FullModel(GossipState(np.full(3, np.nan, np.float32)).whole, np.empty(0, np.int64))
         merges = {site: sites.merging(site, SITES, came=lambda *what: came.append(what)) for site in SITES}
         given = {site: rubbish if site == liar else own(site) for site in SITES}
         made = await asyncio.gather(*(merges[site].run(given[site]) for site in SITES))
-        mean = sum(own(site).parcel.values_K[0] for site in (first, *honest)) / 4
+        mean = sum(own(site).payload.values_K[0] for site in (first, *honest)) / 4
         assert values(dict(zip(SITES, made, strict=True))) == dict.fromkeys(SITES, [pytest.approx(mean)] * 3)
 
     asyncio.run(scenario())
     assert sorted(site for site, _ in came) == sorted({liar, *honest})
     file = sites.ledger(first).file
-    with file.held():
-        (merged,) = (entry for entry in file.entries if isinstance(entry.deed, Merged))
+    with file.lock():
+        (merged,) = (entry for entry in file.entries if isinstance(entry.deed, MergeAction))
     assert {one.site for one in merged.inputs if not one.weight} == {liar}

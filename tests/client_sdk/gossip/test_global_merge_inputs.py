@@ -6,21 +6,21 @@ import asyncio
 
 import numpy as np
 import pytest
-from foedus.aggregators.gossip.state import State
-from foedus.aggregators.gossip.topology import leader
-from foedus.client_sdk.gossip.merge_ledger import merge_ledger
-from foedus.client_sdk.gossip.model_store import States
-from foedus.client_sdk.gossip.peer import UNMEASURED, Peer
+from foedus.aggregators.gossip.state import GossipState
+from foedus.aggregators.gossip.topology import elect_leader
+from foedus.client_sdk.gossip.merge_ledger import open_merge_ledger
+from foedus.client_sdk.gossip.model_store import GossipStore
+from foedus.client_sdk.gossip.peer import NOT_EVALUATED, Peer
 from foedus.core.clock import ManualClock
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.plan import Gossip
 from foedus.protos.messages import Evaluation, Phase, Work
-from foedus.simulations.virtual.peer_transport import FEDERATION, PostOffice
+from foedus.simulations.virtual.peer_transport import FEDERATION, PeerNetwork
 from peer_orders import order_among
 
 ARRAYS = {"w": np.zeros(2, np.float32)}
-INITIAL = Model.of(layout_of(ARRAYS), ARRAYS)
+INITIAL = Model.of(infer_layout(ARRAYS), ARRAYS)
 SITES = ("a", "b", "c")
 
 
@@ -34,47 +34,47 @@ def peers(folder, office, said):
     for place, site in enumerate(SITES):
 
         def ledger(run, site=site):
-            return merge_ledger(
-                folder / site / "merges", FEDERATION, run, site, office.post(site).signer, ManualClock()
+            return open_merge_ledger(
+                folder / site / "merges", FEDERATION, run, site, office.attach(site).signer, ManualClock()
             )
 
-        states = States(folder / site)
-        states.begin("run", INITIAL)
+        states = GossipStore(folder / site)
+        states.save_initial("run", INITIAL)
         for round, value, kept in ((1, place, "shared"), (2, 100 + place, None)):
-            state = State(np.full(2, value, np.float32))
-            states.keep(Work("run", round, Phase.MIX), INITIAL, state, INITIAL.counters_C, UNMEASURED, round)
+            state = GossipState(np.full(2, value, np.float32))
+            states.save(Work("run", round, Phase.MIX), INITIAL, state, INITIAL.counters_C, NOT_EVALUATED, round)
             if kept:
-                states.set_aside("run", kept)
-        made[site] = Peer(site, office.post(site), states, said.append, ledger)
+                states.snapshot("run", kept)
+        made[site] = Peer(site, office.attach(site), states, said.append, ledger)
     return made
 
 
 @pytest.mark.parametrize(("mixing", "mean"), [("average", 101.0), ("masked", 1.0)])
 def test_where_sites_hide_their_models_a_leader_is_given_means_alone(tmp_path, mixing, mean):
-    office, said = PostOffice(tmp_path / "post"), []
+    office, said = PeerNetwork(tmp_path / "post"), []
     made = peers(tmp_path, office, said)
     gossip = Gossip(topology="full", mixing=mixing)
 
     async def scenario():
         for attempt in (2, 3):  # the second is given the same, though all have taken over what the first had made
-            await asyncio.gather(*(peer.unite(order(office, gossip, attempt), None) for peer in made.values()))
+            await asyncio.gather(*(peer.merge(order(office, gossip, attempt), None) for peer in made.values()))
 
     asyncio.run(scenario())
-    assert {tuple(peer.states.model("run").trainable_D.tolist()) for peer in made.values()} == {(mean, mean)}
+    assert {tuple(peer.store.load_model("run").trainable_D.tolist()) for peer in made.values()} == {(mean, mean)}
     results = [(one.attempt, one.model_sha256) for one in said if isinstance(one, Evaluation)]
     assert [attempt for attempt, _ in sorted(results)] == [2] * 3 + [3] * 3
     assert len({sha256 for _, sha256 in results}) == 1
 
 
 def test_a_server_that_asks_again_hears_again_whose_models_the_leader_has(tmp_path):
-    office, said = PostOffice(tmp_path / "post"), []
+    office, said = PeerNetwork(tmp_path / "post"), []
     made, asked = peers(tmp_path, office, said), order(office, Gossip(topology="full"), 2)
-    lead = leader(SITES, 0, 2, 2)
+    lead = elect_leader(SITES, 0, 2, 2)
 
     async def scenario():
-        await asyncio.gather(*(peer.unite(asked, None) for peer in made.values()))
+        await asyncio.gather(*(peer.merge(asked, None) for peer in made.values()))
 
     asyncio.run(scenario())
     said.clear()
-    made[lead].tell_again(asked)
+    made[lead].report_arrivals(asked)
     assert {(one.sender, one.receiver) for one in said} == {(site, lead) for site in SITES if site != lead}

@@ -7,23 +7,23 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from foedus.aggregators.gossip.state import State
+from foedus.aggregators.gossip.state import GossipState
 from foedus.client_sdk.gossip.arrays import read_arrays
-from foedus.client_sdk.gossip.merge_ledger import merge_ledger
-from foedus.client_sdk.gossip.model_store import States
-from foedus.client_sdk.gossip.peer import UNMEASURED, Peer
+from foedus.client_sdk.gossip.merge_ledger import open_merge_ledger
+from foedus.client_sdk.gossip.model_store import GossipStore
+from foedus.client_sdk.gossip.peer import NOT_EVALUATED, Peer
 from foedus.core.clock import ManualClock
 from foedus.errors import SiteVeto
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.plan import Gossip
-from foedus.privacy.peers.envelopes import Exchange
+from foedus.privacy.peers.envelopes import ExchangeId
 from foedus.protos.messages import Outcome, Phase, Release, Work
-from foedus.simulations.virtual.peer_transport import FEDERATION, PostOffice, SimulatedPost
+from foedus.simulations.virtual.peer_transport import FEDERATION, PeerNetwork, SimulatedPeerTransport
 from peer_orders import order_among
 
 ARRAYS = {"w": np.zeros(2, np.float32)}
-INITIAL = Model.of(layout_of(ARRAYS), ARRAYS)
+INITIAL = Model.of(infer_layout(ARRAYS), ARRAYS)
 TRAIN, MIX = Work("run", 2, Phase.TRAIN), Work("run", 2, Phase.MIX)
 
 
@@ -33,23 +33,23 @@ def order(office, ready="ab", work=TRAIN):
 
 @pytest.fixture
 def office(tmp_path):
-    return PostOffice(tmp_path / "post")
+    return PeerNetwork(tmp_path / "post")
 
 
 @pytest.fixture
 def peer(tmp_path, office):
     """Site "a" after a round, with a model of weight 0.5."""
-    states = States(tmp_path / "gossip")
-    states.begin("run", INITIAL)
-    state = State(np.full(2, 7, np.float32), weight=0.5)
-    states.keep(Work("run", 1, Phase.MIX), INITIAL, state, INITIAL.counters_C, UNMEASURED, 1)
-    post, said = office.post("a"), []
+    states = GossipStore(tmp_path / "gossip")
+    states.save_initial("run", INITIAL)
+    state = GossipState(np.full(2, 7, np.float32), weight=0.5)
+    states.save(Work("run", 1, Phase.MIX), INITIAL, state, INITIAL.counters_C, NOT_EVALUATED, 1)
+    post, said = office.attach("a"), []
     return Peer(
         "a",
         post,
         states,
         said.append,
-        lambda run: merge_ledger(tmp_path / "merges", FEDERATION, run, "a", post.signer, ManualClock()),
+        lambda run: open_merge_ledger(tmp_path / "merges", FEDERATION, run, "a", post.signer, ManualClock()),
     )
 
 
@@ -64,9 +64,9 @@ async def forbid():
 async def test_a_neighbour_gets_all_without_training(peer, office):
     await peer.leave()  # no run has called it yet
     await peer.train(order(office), SimpleNamespace(permit=allow))
-    exchange = Exchange("run", 2)
-    office.post("b").expect(exchange, {}, 0)
-    arrays, _ = read_arrays((await anext(office.post("b").arrivals(exchange))).path)
+    exchange = ExchangeId("run", 2)
+    office.attach("b").expect(exchange, {}, 0)
+    arrays, _ = read_arrays((await anext(office.attach("b").arrivals(exchange))).path)
     assert (arrays["values"].tolist(), arrays["weight"].tolist()) == ([7.0, 7.0], [0.5])
     leaving = asyncio.create_task(peer.leave())
     await asyncio.sleep(0)
@@ -93,13 +93,13 @@ async def test_what_was_handed_on_before_is_not_handed_on_again(peer, office):
 
 async def test_the_post_is_told_whom_to_expect_in_the_event_loop(peer, office, monkeypatch):
     """It wakes whoever waits for a parcel there, which no other thread may do."""
-    expect, loops = SimulatedPost.expect, []
+    expect, loops = SimulatedPeerTransport.expect, []
 
     def noted(*told):
         loops.append(asyncio.get_running_loop())
         return expect(*told)
 
-    monkeypatch.setattr(SimulatedPost, "expect", noted)
+    monkeypatch.setattr(SimulatedPeerTransport, "expect", noted)
     await peer.mix(order(office, work=MIX), SimpleNamespace())
     assert loops == [asyncio.get_running_loop()]
 

@@ -6,7 +6,15 @@ from dataclasses import replace
 
 import pytest
 from foedus.errors import ProtocolError, StaleRound
-from foedus.privacy.merges.entries import Adopted, Handed, Input, Merged, canonical, read_entry, read_receipt
+from foedus.privacy.merges.entries import (
+    AdoptAction,
+    MergeAction,
+    MergeInput,
+    SendAction,
+    read_entry,
+    read_receipt,
+    to_canonical_json,
+)
 from merge_ledgers import SITES, digest, gossip, key_of, ledger_of, through_leader
 
 MUNICH = key_of("munich").public_key().public_bytes_raw()
@@ -18,7 +26,7 @@ def ledgers(tmp_path):
 
 
 def entries(ledger):
-    with ledger.file.held():
+    with ledger.file.lock():
         return tuple(ledger.file.entries)
 
 
@@ -26,13 +34,13 @@ def test_entries_and_receipts_read_back_as_they_were_written(ledgers):
     gossip(ledgers, 1)
     merge = through_leader(ledgers, "munich", 2)
     kinds = [type(entry.deed) for entry in entries(ledgers["berlin"])]
-    assert kinds == [Handed, Merged, Handed, Adopted]
+    assert kinds == [SendAction, MergeAction, SendAction, AdoptAction]
     for entry in (*entries(ledgers["berlin"]), merge):
-        assert read_entry(canonical(entry)) == entry
+        assert read_entry(to_canonical_json(entry)) == entry
     receipt = merge.receipt("cologne")
-    assert read_receipt(canonical(receipt)) == receipt
+    assert read_receipt(to_canonical_json(receipt)) == receipt
     assert receipt.genuine
-    assert digest("berlin", 2) not in canonical(receipt).decode()  # it tells nothing of the others' models
+    assert digest("berlin", 2) not in to_canonical_json(receipt).decode()  # it tells nothing of the others' models
 
 
 def test_what_is_said_again_after_a_crash_is_entered_once(ledgers, tmp_path):
@@ -43,7 +51,7 @@ def test_what_is_said_again_after_a_crash_is_entered_once(ledgers, tmp_path):
     with path.open("ab") as file:
         file.write(path.read_bytes()[:100])  # killed in writing
     assert len(entries(ledgers["berlin"])) == 4
-    ledgers["berlin"].handed(3, {"cologne": digest("new")})
+    ledgers["berlin"].record_sent(3, {"cologne": digest("new")})
     assert len(entries(ledger_of(tmp_path, "berlin"))) == 5
 
 
@@ -64,8 +72,8 @@ def test_nothing_is_adopted_in_which_the_own_model_is_not(ledgers):
         with pytest.raises(ProtocolError, match="is not signed by its leader"):
             berlin.adopt(receipt, leader, key, output)
     # The leader may merge, and sign, another model in this site's name; but not have it adopted.
-    inputs = [Input(site=site, sha256=digest("foreign"), weight=1.0) for site in SITES]
-    swapped = ledgers["munich"].merged(1, "leader", "mean", inputs, output, {})
+    inputs = [MergeInput(site=site, sha256=digest("foreign"), weight=1.0) for site in SITES]
+    swapped = ledgers["munich"].record_merge(1, "leader", "mean", inputs, output, {})
     with pytest.raises(ProtocolError, match="does not hold this site's model"):
         berlin.adopt(swapped.receipt("berlin"), "munich", MUNICH, output)
     berlin.adopt(receipt, "munich", MUNICH, output)
@@ -78,11 +86,11 @@ def test_a_leader_that_was_replaced_is_refused(ledgers):
     with pytest.raises(StaleRound, match=r"attempt 1 at round 1 .* gone on to attempt 2 at round 1"):
         ledgers["berlin"].adopt(late.receipt("berlin"), "munich", MUNICH, late.deed.output)
     with pytest.raises(StaleRound):
-        ledgers["berlin"].handed(1, {"munich": digest("new")})
+        ledgers["berlin"].record_sent(1, {"munich": digest("new")})
 
 
 def test_what_is_no_seal_of_the_sender_is_not_kept(ledgers):
     gossip(ledgers, 1)
     heads = {"cologne": ledgers["cologne"].head(), "munich": ledgers["cologne"].head(), "trier": b"x" * 9999}
-    entry = ledgers["berlin"].merged(2, "gossip", "average", [], digest("b"), heads)
+    entry = ledgers["berlin"].record_merge(2, "gossip", "average", [], digest("b"), heads)
     assert [head.site for head in entry.heads] == ["cologne"]

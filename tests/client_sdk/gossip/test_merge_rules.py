@@ -5,15 +5,15 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from foedus.aggregators import rule
-from foedus.aggregators.gossip.state import JOINING, State
-from foedus.client_sdk.gossip.merge_rules import ByRule, ExactMean, Whole
+from foedus.aggregators.gossip.state import JOINING, GossipState
+from foedus.client_sdk.gossip.merge_rules import AggregatorMerge, ExactMean, FullModel
 from foedus.client_sdk.task import LocalResult
 from foedus.errors import InvalidUpdate, TooFewUpdates
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.modelfile import Model
 from foedus.plan import FedAvg
-from foedus.server.optimizers import optimizer_for
-from foedus.simulations.inprocess.step import Rounds
+from foedus.server.optimizers import build_optimizer
+from foedus.simulations.inprocess.step import ModelUpdater
 
 LAYOUT = Layout(
     (
@@ -31,7 +31,7 @@ def model(chance, batches):
 
 def whole(one, num_examples=0, weight=1.0):
     values_V = np.concatenate([one.trainable_D, one.buffers_B])
-    return Whole(State(values_V, weight).whole, one.counters_C, num_examples)
+    return FullModel(GossipState(values_V, weight).whole, one.counters_C, num_examples)
 
 
 @pytest.mark.parametrize(
@@ -47,34 +47,36 @@ def test_a_leader_makes_the_model_that_a_server_would(name, parameters):
         site: LocalResult(model=one, num_examples=num_examples, num_steps=1)
         for site, (one, num_examples) in sites.items()
     }
-    expected = Rounds(aggregator, optimizer_for(FedAvg())).step(base, results).model
+    expected = ModelUpdater(aggregator, build_optimizer(FedAvg())).step(base, results).model
     wholes = {site: whole(*given) for site, given in sites.items()}
-    made = ByRule(aggregator, whole(base), 12)(wholes | {"new": Whole(JOINING.whole, np.zeros(1, np.int64))}, seed=0)
+    made = AggregatorMerge(aggregator, whole(base), 12)(
+        wholes | {"new": FullModel(JOINING.whole, np.zeros(1, np.int64))}, seed=0
+    )
     values_V = np.concatenate([expected.trainable_D, expected.buffers_B])
-    np.testing.assert_allclose(made.whole.parcel.values_K, values_V, rtol=1e-6, atol=1e-6)
-    assert made.whole.counters_C == expected.counters_C
+    np.testing.assert_allclose(made.model.payload.values_K, values_V, rtol=1e-6, atol=1e-6)
+    assert made.model.counters_C == expected.counters_C
     assert sum(made.weights.values()) == pytest.approx(1)
     assert made.weights["new"] == 0
 
 
 def test_the_end_of_a_gossip_run_is_the_mean_of_all_weighed_as_push_sum_has_left_them():
     wholes = {
-        site: Whole(State(np.full(2, value, np.float32), weight).whole, np.array([value]))
+        site: FullModel(GossipState(np.full(2, value, np.float32), weight).whole, np.array([value]))
         for site, value, weight in (("a", 1, 0.5), ("b", 2, 1.5), ("c", 7, 1.0))
     }
-    wholes["new"] = Whole(JOINING.whole, np.zeros(1, np.int64))
+    wholes["new"] = FullModel(JOINING.whole, np.zeros(1, np.int64))
     made = ExactMean()(wholes, seed=0)
-    assert made.whole.parcel.values_K.tolist() == [3.5, 3.5]
-    assert made.whole.counters_C.tolist() == [7]
+    assert made.model.payload.values_K.tolist() == [3.5, 3.5]
+    assert made.model.counters_C.tolist() == [7]
     assert made.weights == {"a": 1 / 6, "b": 1 / 2, "c": 1 / 3, "new": 0}
     with pytest.raises(TooFewUpdates, match="no site has a model"):
         ExactMean()({"new": wholes["new"]}, seed=0)
 
 
 def test_a_model_reads_back_and_what_is_none_is_refused():
-    arrays = Whole(State(np.ones(3, np.float32)).whole, np.array([4]), 9).arrays()
-    read = Whole.of(arrays, 3, 1)
-    assert (read.parcel.values_K.tolist(), read.counters_C.tolist(), read.num_examples) == ([1, 1, 1], [4], 9)
+    arrays = FullModel(GossipState(np.ones(3, np.float32)).whole, np.array([4]), 9).to_arrays()
+    read = FullModel.from_arrays(arrays, 3, 1)
+    assert (read.payload.values_K.tolist(), read.counters_C.tolist(), read.num_examples) == ([1, 1, 1], [4], 9)
     for wrong in ({"counters": np.ones(2, np.int64)}, {"examples": np.array([-1])}, {"chosen": np.packbits([1, 1, 1])}):
         with pytest.raises(InvalidUpdate):
-            Whole.of(arrays | wrong, 3, 1)
+            FullModel.from_arrays(arrays | wrong, 3, 1)

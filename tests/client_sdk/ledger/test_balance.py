@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 
-from foedus.client_sdk.ledger.balance import afforded
+from foedus.client_sdk.ledger.balance import require_budget
 from foedus.client_sdk.ledger.entries import Charge, Use
 from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.privacy.events import Gaussian, SkellamSum
@@ -24,7 +24,7 @@ def spent_after_each(events):
     entries = []
     for round, event in enumerate(events):
         use = Use(dataset="d", purpose="training", federation="f", run="r", round=round, events=(event,))
-        price = afforded(entries, use, FREE)
+        price = require_budget(entries, use, FREE)
         entries.append(
             Charge(use=use, delta=1e-5, epsilon=price.epsilon, accountant="rdp", software="", unix_seconds=0.0)
         )

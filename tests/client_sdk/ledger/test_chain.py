@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 from foedus.client_sdk.ledger.chain import Chain
-from foedus.client_sdk.ledger.entries import Charge, Released, Use, entry, line
+from foedus.client_sdk.ledger.entries import Charge, Released, Use, format_entry, parse_entry
 from foedus.errors import Corrupt
 from foedus.privacy.events import (
     DiscreteGaussianSum,
@@ -62,8 +62,8 @@ def read(chain):
 
 @pytest.mark.parametrize("one", ENTRIES)
 def test_an_entry_reads_back_as_it_was_written(one):
-    assert entry(line(one)) == one
-    assert "\n" not in line(one)
+    assert parse_entry(format_entry(one)) == one
+    assert "\n" not in format_entry(one)
 
 
 def test_what_was_appended_is_there_for_everybody(written):

@@ -6,7 +6,7 @@ import pytest
 from dp_accounting import get_epsilon_gaussian
 from foedus.client_sdk.ledger.balance import compute_guarantee
 from foedus.client_sdk.ledger.chain import Chain
-from foedus.client_sdk.ledger.entries import Use, entry, line
+from foedus.client_sdk.ledger.entries import Use, format_entry, parse_entry
 from foedus.client_sdk.ledger.ledger import Ledger
 from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.core.clock import ManualClock
@@ -58,4 +58,4 @@ def test_an_entry_without_a_split_keeps_its_bytes():
         '{"code_sha256":"","dataset":"d","events":[],"federation":"f","purpose":"training","round":1,"run":"r",'
         '"session":""}}'
     )
-    assert line(entry(stored)) == stored
+    assert format_entry(parse_entry(stored)) == stored

@@ -15,20 +15,20 @@ async def test_a_file_arrives_as_it_was_sent(tmp_path, listening):
     (tmp_path / "state").write_bytes(content)
     async with peer_trial(tmp_path, listening=listening, dialling=("anna", *({"berlin"} - {*listening}))) as trial:
         async with connected(trial.homes["anna"]) as anna, connected(trial.homes["berlin"]) as berlin:
-            assert bool(berlin.post.card.address) == bool(listening)
+            assert bool(berlin.peer_transport.record.address) == bool(listening)
             exchange = await trial.exchange(anna, berlin)
-            await anna.post.send(exchange, "berlin", tmp_path / "state")
-            async for arrival in berlin.post.arrivals(exchange):
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
+            async for arrival in berlin.peer_transport.arrivals(exchange):
                 assert (arrival.sender, arrival.path.read_bytes()) == ("anna", content)
                 break
             # Said again, as after a reconnection, it does not leave again.
-            left = anna.desk.progress
+            left = anna.worker.progress
             assert left > len(content)
-            await anna.post.send(exchange, "berlin", tmp_path / "state")
-            assert anna.desk.progress - left < 1000
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
+            assert anna.worker.progress - left < 1000
             (tmp_path / "other").write_bytes(b"something else")
-            await anna.post.send(exchange, "berlin", tmp_path / "other")
-            assert [arrival.path.read_bytes() for arrival in berlin.post.arrived(exchange)] == [content]
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "other")
+            assert [arrival.path.read_bytes() for arrival in berlin.peer_transport.arrived(exchange)] == [content]
 
 
 @pytest.mark.parametrize("listening", [("berlin",), ()], ids=["straight", "through the relay"])
@@ -38,16 +38,18 @@ async def test_what_the_receiver_has_lost_is_sent_again_if_the_server_says_so(tm
         async with connected(trial.homes["anna"]) as anna:
             async with connected(trial.homes["berlin"]) as berlin:
                 exchange = await trial.exchange(anna, berlin)
-                await anna.post.send_again(exchange, "berlin", tmp_path / "state")  # it has yet to be sent at all
-                await anna.post.send(exchange, "berlin", tmp_path / "state")
-                async for _ in berlin.post.arrivals(exchange):
+                await anna.peer_transport.send_again(
+                    exchange, "berlin", tmp_path / "state"
+                )  # it has yet to be sent at all
+                await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
+                async for _ in berlin.peer_transport.arrivals(exchange):
                     break
             shutil.rmtree(trial.homes["berlin"].peers / "in")
             async with connected(trial.homes["berlin"]) as berlin:
                 for line in (anna, berlin):
                     trial.expect(exchange, line, (anna, berlin))
-                assert not berlin.post.arrived(exchange)
-                await anna.post.send_again(exchange, "berlin", tmp_path / "state")
-                async for arrival in berlin.post.arrivals(exchange):
+                assert not berlin.peer_transport.arrived(exchange)
+                await anna.peer_transport.send_again(exchange, "berlin", tmp_path / "state")
+                async for arrival in berlin.peer_transport.arrivals(exchange):
                     assert arrival.path.read_bytes() == b"a model"
                     break

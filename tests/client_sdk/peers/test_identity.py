@@ -6,7 +6,7 @@ import time
 
 import pytest
 from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.peers.identity import KEPT_SECONDS, KEY_SECONDS, OwnCard
+from foedus.client_sdk.peers.identity import KEY_RETENTION_SECONDS, KEY_SECONDS, PeerIdentity
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError, NotFound
 from foedus.privacy.pki import certificates as c
@@ -29,7 +29,7 @@ def test_every_start_is_a_later_incarnation_with_the_same_key_even_if_the_clock_
     clock, cards = ManualClock(), []
     for seconds in (1_700_000_000.0, 1_700_000_000.0, 1_600_000_000.0):
         clock.seconds = seconds
-        own = OwnCard(home, clock, "10.0.0.1:8445")
+        own = PeerIdentity(home, clock, "10.0.0.1:8445")
         assert own.current() is own.current()
         cards.append(own.current())
     first, second, third = cards
@@ -42,7 +42,7 @@ def test_every_start_is_a_later_incarnation_with_the_same_key_even_if_the_clock_
 
 def test_a_key_is_on_the_card_for_a_week_and_kept_for_another(home):
     clock = ManualClock()
-    own = OwnCard(home, clock)
+    own = PeerIdentity(home, clock)
     before = own.current()
     clock.advance(KEY_SECONDS - 1)
     assert own.current() is before
@@ -51,16 +51,16 @@ def test_a_key_is_on_the_card_for_a_week_and_kept_for_another(home):
     assert after.exchange_key != before.exchange_key
     assert after.incarnation > before.incarnation
     for card in (before, after):
-        assert public_key(own.private(card.exchange_key)) == card.exchange_key
-    clock.advance(KEPT_SECONDS - KEY_SECONDS)
+        assert public_key(own.private_key(card.exchange_key)) == card.exchange_key
+    clock.advance(KEY_RETENTION_SECONDS - KEY_SECONDS)
     own.current()
     with pytest.raises(NotFound, match="does not have any more"):
-        own.private(before.exchange_key)
-    assert own.private(after.exchange_key)
+        own.private_key(before.exchange_key)
+    assert own.private_key(after.exchange_key)
     assert {path.stat().st_mode & 0o777 for path in (home.peers / "keys").iterdir()} == {0o600}
 
 
 def test_without_a_signing_key_there_is_no_card(home):
     home.signing_key.unlink()
     with pytest.raises(ConfigError, match="has no signing key"):
-        OwnCard(home, ManualClock()).current()
+        PeerIdentity(home, ManualClock()).current()

@@ -7,7 +7,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from foedus.client_sdk.peers.listener import CALLS_OF_A_SITE, Door
+from foedus.client_sdk.peers.listener import MAX_CALLS_PER_SITE, PeerService
 from foedus.privacy.pki import certificates as c
 from foedus.privacy.pki.identity import Identity
 
@@ -46,11 +46,11 @@ async def test_no_site_keeps_the_others_out():
     async def bring(site):
         return [reply async for reply in door.deliver(None, site)]
 
-    door = Door(SimpleNamespace(take=take), "hearts")
+    door = PeerService(SimpleNamespace(take=take), "hearts")
     eve, anna = Caller(authority, "eve"), Caller(authority, "anna")
     async with asyncio.TaskGroup() as group:
-        calls = [group.create_task(bring(eve)) for _ in range(CALLS_OF_A_SITE)]
-        while len(arrived) < CALLS_OF_A_SITE:
+        calls = [group.create_task(bring(eve)) for _ in range(MAX_CALLS_PER_SITE)]
+        while len(arrived) < MAX_CALLS_PER_SITE:
             await asyncio.sleep(0)
         with pytest.raises(Aborted, match="'eve' brings 4 parcels already"):
             await bring(eve)
@@ -58,5 +58,5 @@ async def test_no_site_keeps_the_others_out():
         while "anna" not in arrived:
             await asyncio.sleep(0)
         over.set()
-    assert [call.result() for call in calls] == [["receipt"]] * (CALLS_OF_A_SITE + 1)
+    assert [call.result() for call in calls] == [["receipt"]] * (MAX_CALLS_PER_SITE + 1)
     assert await bring(eve) == ["receipt"]

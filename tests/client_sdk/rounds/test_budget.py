@@ -5,10 +5,10 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from foedus.client_sdk.config import LedgerPlace
+from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.loading import InstalledTask
-from foedus.client_sdk.rounds.budget import Accounts, ledger_of
+from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.task import TrainingJob
 from foedus.errors import BudgetExhausted, SiteVeto
 from foedus.plan import ExamplePrivacy, LocalTraining
@@ -29,8 +29,8 @@ BUDGET = 'tasks.heart.code_sha256 = "any"\ndatasets.heart.max_epsilon = 1.0\n'
 def accounts(folder, policy, federation="hearts"):
     folder.mkdir(exist_ok=True)
     (folder / "policy.toml").write_text(policy)
-    place = LedgerPlace(folder="../shared", counter="../counter")
-    return Accounts(SiteHome(folder), federation, ledger_of(SiteHome(folder), place))
+    place = LedgerSettings(folder="../shared", counter="../counter")
+    return PrivacyBudgets(SiteHome(folder), federation, open_ledger(SiteHome(folder), place))
 
 
 def job(privacy=None, round=1):
@@ -49,21 +49,21 @@ def job(privacy=None, round=1):
     ],
 )
 def test_what_an_order_does_to_the_data(tmp_path, privacy, protection, events):
-    use = accounts(tmp_path / "a", "").ask(TASK, job(privacy), Phase.TRAIN, protection)
+    use = accounts(tmp_path / "a", "").plan_use(TASK, job(privacy), Phase.TRAIN, protection)
     assert (use.events, use.dataset, use.code_sha256) == (events, "heart", "ab" * 32)
 
 
 def test_where_there_is_a_budget_the_policy_itself_must_demand_noise_of_secure_sums(tmp_path):
     with pytest.raises(BudgetExhausted, match=r"the policy secure\.min_noise_multiplier"):
-        accounts(tmp_path / "a", BUDGET).ask(TASK, job(), Phase.TRAIN, "masks")
+        accounts(tmp_path / "a", BUDGET).plan_use(TASK, job(), Phase.TRAIN, "masks")
     demanding = accounts(tmp_path / "a", BUDGET + "secure.min_noise_multiplier = 1.0\n")
-    assert demanding.ask(TASK, job(), Phase.TRAIN, "masks").events == ()
-    assert accounts(tmp_path / "a", BUDGET).ask(TASK, job(PRIVATE), Phase.TRAIN, "masks").events == (ROUND,)
+    assert demanding.plan_use(TASK, job(), Phase.TRAIN, "masks").events == ()
+    assert accounts(tmp_path / "a", BUDGET).plan_use(TASK, job(PRIVATE), Phase.TRAIN, "masks").events == (ROUND,)
 
 
 def test_what_was_done_for_one_federation_counts_for_another(tmp_path):
     homes = [accounts(tmp_path / name, BUDGET, federation=name) for name in ("hearts", "lungs")]
-    first, second = (one.ask(TASK, job(PRIVATE), Phase.TRAIN, "none") for one in homes)
+    first, second = (one.plan_use(TASK, job(PRIVATE), Phase.TRAIN, "none") for one in homes)
     homes[0].charge(first)
     with pytest.raises(BudgetExhausted, match=r"spent 0\.79 of 1\.00, round costs 0\.36"):
         homes[1].charge(second)
@@ -80,6 +80,6 @@ def test_examples_that_are_gone_when_training_begins_make_it_dearer(tmp_path):
         name="heart", private_terms=lambda job: SimpleNamespace(events=(next(events),)), train_privately=lambda *_: None
     )
     site, task = accounts(tmp_path / "a", ""), InstalledTask(shrinking, "ab" * 32)
-    site.charge_training(site.ask(task, job(PRIVATE), Phase.TRAIN, "none"), task, job(PRIVATE), "none")
+    site.charge_training(site.plan_use(task, job(PRIVATE), Phase.TRAIN, "none"), task, job(PRIVATE), "none")
     (entry,) = site.ledger.chain.entries()
     assert entry.use.events == (frequent,)

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from foedus.client_sdk.rounds import download as fetching
 from foedus.client_sdk.rounds.job import Job
-from foedus.client_sdk.storage.local_buffers import keep_local_buffers
-from foedus.client_sdk.task import TrainingJob, trained
+from foedus.client_sdk.storage.local_buffers import save_local_buffers
+from foedus.client_sdk.task import TrainingJob, train_model
 from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.errors import ConfigError, ProtocolError
-from foedus.layout import Role, layout_of
+from foedus.layout import Role, infer_layout
 from foedus.modelfile import Model, write_model
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.protos import wire
@@ -75,11 +75,11 @@ def test_an_update_without_noise_answers_no_order_with_it():
 async def test_buffers_that_a_round_without_noise_left_here_enter_no_other(tmp_path, monkeypatch, privacy, mean):
     """Where DP-SGD is out of time before its first step, they would leave as they are."""
     arrays = {"w": np.zeros(1, np.float32), "mean": np.zeros(1, np.float32)}
-    layout = layout_of(arrays, {"mean": Role.BUFFER})
+    layout = infer_layout(arrays, {"mean": Role.BUFFER})
     model = Model.of(layout, arrays)
     sent = write_model(tmp_path / "model", model)
     kept = replace(model, buffers_B=np.array([5.0], np.float32))
-    keep_local_buffers(kept, tmp_path, Work("a" * 12, 1, Phase.TRAIN))
+    save_local_buffers(kept, tmp_path, Work("a" * 12, 1, Phase.TRAIN))
 
     async def download(*_):
         return sent.path
@@ -103,5 +103,5 @@ def test_a_task_that_does_not_know_how_never_begins():
     )
     job = TrainingJob(run="r", round=1, site="a", training=LocalTraining(steps=1), privacy=PRIVACY, seed=0)
     with pytest.raises(ConfigError, match="'toy' cannot train by DP-SGD"):
-        trained(task, task.initial(0), job)
+        train_model(task, task.initial(0), job)
     assert not started

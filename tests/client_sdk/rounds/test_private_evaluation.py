@@ -12,7 +12,7 @@ from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.task import no_check
 from foedus.client_sdk.tasks.sklearn_task import sklearn_task
 from foedus.plan import Evaluation
-from foedus.simulations.virtual.fleet import AT_ONCE
+from foedus.simulations.virtual.fleet import INSTANT_FLEET
 from sklearn.linear_model import SGDClassifier, SGDRegressor
 from torch.utils.data import Subset
 
@@ -75,7 +75,7 @@ def test_sklearn_rows_are_evaluated_separately():
     assert list(task.evaluate_examples(task.initial(0))) == [{"loss": 9}, {}, {"loss": 4}]
 
 
-@pytest.mark.parametrize(("protection", "fleet"), [("none", None), ("masks", None), ("none", AT_ONCE)])
+@pytest.mark.parametrize(("protection", "fleet"), [("none", None), ("masks", None), ("none", INSTANT_FLEET)])
 def test_simulated_metrics_are_clipped_and_noisy(protection, fleet):
     privacy = {"bounds": {"value": [0, 0.6]}, "target_epsilon": 8}
     evaluation = {"metric": "value", "protection": protection, "privacy": privacy}

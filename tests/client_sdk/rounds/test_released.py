@@ -5,18 +5,18 @@ from __future__ import annotations
 import logging
 
 import pytest
-from foedus.client_sdk.config import LedgerPlace
-from foedus.client_sdk.gossip.model_store import States
+from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.gossip.model_store import GossipStore
 from foedus.client_sdk.gossip.peer import Peer
 from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.rounds.budget import Accounts, ledger_of
-from foedus.client_sdk.secagg.client import Sums
-from foedus.client_sdk.secagg.store import SumStore
-from foedus.client_sdk.storage.outbox import Outbox, Trained
-from foedus.client_sdk.worker import Desk
+from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.secagg.client import SecAggClient
+from foedus.client_sdk.secagg.store import SecAggStore
+from foedus.client_sdk.storage.outbox import Outbox, UpdateMetadata
+from foedus.client_sdk.worker import SiteWorker
 from foedus.core.clock import ManualClock
 from foedus.protos.messages import Outcome, Phase, Receipt, Release, Work
-from foedus.simulations.virtual.peer_transport import PostOffice
+from foedus.simulations.virtual.peer_transport import PeerNetwork
 
 MODEL = "a" * 64
 
@@ -31,31 +31,33 @@ def box(tmp_path):
 @pytest.fixture
 def desk(tmp_path, box):
     home = SiteHome(tmp_path)
-    store = SumStore.open(home.sums)
+    store = SecAggStore.open(home.sums)
 
     async def unfetched(sha256, num_bytes):
         raise AssertionError("nothing is too long for a session")
 
-    sums = Sums(home, store, lambda message: None, lambda work: None, lambda session: None, unfetched, unfetched)
-    post = PostOffice(tmp_path / "post").post("a")
-    yield Desk(
+    sums = SecAggClient(
+        home, store, lambda message: None, lambda work: None, lambda session: None, unfetched, unfetched
+    )
+    post = PeerNetwork(tmp_path / "post").attach("a")
+    yield SiteWorker(
         "a",
         home,
         {},
         box,
         sums,
-        Accounts(home, "f", ledger_of(home, LedgerPlace())),
+        PrivacyBudgets(home, "f", open_ledger(home, LedgerSettings())),
         lambda: None,
         lambda message: None,
-        Peer("a", post, States(home.gossip), lambda message: None, lambda run: None),
+        Peer("a", post, GossipStore(home.gossip), lambda message: None, lambda run: None),
     )
     store.close()
 
 
 def delivered(box, round):
     box.begin("run", round, MODEL, 7)
-    box.put("run", round, MODEL, [b"an update"], Trained(layout_sha256="b" * 64, num_examples=1, num_steps=1))
-    return box.delivered("run", round, MODEL, Receipt(True)).path
+    box.put("run", round, MODEL, [b"an update"], UpdateMetadata(layout_sha256="b" * 64, num_examples=1, num_steps=1))
+    return box.record_receipt("run", round, MODEL, Receipt(True)).path
 
 
 def release(desk, round, outcome, reason="", phase=Phase.TRAIN):

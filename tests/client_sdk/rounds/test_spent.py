@@ -7,7 +7,7 @@ import logging
 import pytest
 from foedus.client_sdk.rounds.budget import log_spent
 from foedus.privacy.accounting.renyi import epsilon
-from foedus.privacy.secagg.client.dp_events import release
+from foedus.privacy.secagg.client.dp_events import make_site_event
 from foedus.privacy.secagg.parameters.descriptor import Noise
 from secure_sums import federation, server, session
 
@@ -28,13 +28,13 @@ def masked(**changes):
 def test_a_masked_update_with_noise_is_told_and_what_is_remembered_of_it_is_not(caplog):
     caplog.set_level(logging.INFO, "foedus.client_sdk.rounds.budget")
     before, state = masked(noise=Noise.SKELLAM, noise_multiplier=0.5)
-    for silent in (None, before, state.remembered()):
+    for silent in (None, before, state.to_tombstone()):
         log_spent(silent)
     assert caplog.records == []
     log_spent(state)
     (record,) = caplog.records
     assert record.getMessage() == "privacy_spent"
-    cost = epsilon([release(state.descriptor)], 1e-6)
+    cost = epsilon([make_site_event(state.descriptor)], 1e-6)
     fields = {
         "run": state.descriptor.run,
         "round": state.descriptor.round,

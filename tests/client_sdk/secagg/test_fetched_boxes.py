@@ -12,14 +12,14 @@ import numpy.typing as npt
 import pytest
 from apart_sums import apart_server, files_of, short_messages
 from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.secagg.client import Sums
-from foedus.client_sdk.secagg.files import SumFiles
-from foedus.client_sdk.secagg.steps import SumSteps
-from foedus.client_sdk.secagg.store import SumStore
-from foedus.client_sdk.transport.payload import Parcel
-from foedus.privacy.secagg.client.share_files import OWN, boxes_wanted
+from foedus.client_sdk.secagg.client import SecAggClient
+from foedus.client_sdk.secagg.files import SecAggFiles
+from foedus.client_sdk.secagg.steps import SecAggSteps
+from foedus.client_sdk.secagg.store import SecAggStore
+from foedus.client_sdk.transport.payload import UploadPayload
+from foedus.privacy.secagg.client.share_files import OWN, list_expected_shares
 from foedus.privacy.secagg.client.state import SiteState, Stage, Step
-from foedus.privacy.secagg.crypto.signing import Signed
+from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
 from foedus.protos.messages import Phase, Question, SecureMessage, SiteMessage, Work
@@ -33,7 +33,7 @@ def kept(_session: SessionDescriptor) -> npt.NDArray[np.float32]:
     raise AssertionError("nothing is shared anew")
 
 
-async def unsent(_parcel: Parcel) -> None:
+async def unsent(_parcel: UploadPayload) -> None:
     raise AssertionError("nothing is uploaded yet")
 
 
@@ -48,8 +48,8 @@ def confirmed(monkeypatch: pytest.MonkeyPatch):
 async def test_the_boxes_agreed_on_are_fetched_and_answered_for(tmp_path, monkeypatch):
     run, site, message = confirmed(monkeypatch)
     home, asked, said, answered = SiteHome(tmp_path), [], [], asyncio.Event()
-    store = SumStore.open(home.sums)
-    store.keep(site.state, None)
+    store = SecAggStore.open(home.sums)
+    store.save(site.state, None)
 
     def say(message: SiteMessage) -> None:
         said.append(message)
@@ -60,23 +60,25 @@ async def test_the_boxes_agreed_on_are_fetched_and_answered_for(tmp_path, monkey
         run.fetch(site)
         (folder / sha256).write_bytes(files_of(site).held[run.described.sid, sha256])
 
-    sums = Sums(home, store, say, lambda _: None, kept, fetch, unsent)
-    monkeypatch.setattr("foedus.client_sdk.secagg.steps.SumSteps.member", lambda steps: member(site, steps))
-    (SumFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(files_of(site).held[run.described.sid, OWN])
+    sums = SecAggClient(home, store, say, lambda _: None, kept, fetch, unsent)
+    monkeypatch.setattr("foedus.client_sdk.secagg.steps.SecAggSteps.member", lambda steps: member(site, steps))
+    (SecAggFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(
+        files_of(site).held[run.described.sid, OWN]
+    )
     running = asyncio.create_task(sums.run())
     work = Work(run.described.run, run.described.round, Phase.TRAIN)
     foreign = message[:1] + bytes(32) + message[33:]
-    await sums.hear(SecureMessage(Work("another", 3, Phase.TRAIN), message))
-    await sums.hear(SecureMessage(work, foreign))
-    await sums.hear(SecureMessage(work, message))
+    await sums.receive(SecureMessage(Work("another", 3, Phase.TRAIN), message))
+    await sums.receive(SecureMessage(work, foreign))
+    await sums.receive(SecureMessage(work, message))
     async with asyncio.timeout(30):
         await answered.wait()
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     store.close()
-    assert asked == [(sha256.hex(), size) for sha256, size in boxes_wanted(site.state).values()]
+    assert asked == [(sha256.hex(), size) for sha256, size in list_expected_shares(site.state).values()]
     assert [one.body for one in said] == [site.receive(message)]  # what it says with its files in memory
-    assert Signed.from_bytes(said[0].body).sender == site.id
+    assert SignedMessage.from_bytes(said[0].body).sender == site.id
 
 
 def member(site, steps):
@@ -86,8 +88,8 @@ def member(site, steps):
 async def test_a_bug_in_one_fetch_leaves_the_site_hearing(tmp_path, monkeypatch, caplog):
     run, site, message = confirmed(monkeypatch)
     home, asked, again = SiteHome(tmp_path), [], asyncio.Event()
-    store = SumStore.open(home.sums)
-    store.keep(site.state, None)
+    store = SecAggStore.open(home.sums)
+    store.save(site.state, None)
 
     async def fetch(_folder: Path, sha256: str, _num_bytes: int) -> None:
         asked.append(sha256)
@@ -96,14 +98,14 @@ async def test_a_bug_in_one_fetch_leaves_the_site_hearing(tmp_path, monkeypatch,
         again.set()
         await asyncio.Event().wait()
 
-    sums = Sums(home, store, lambda _: None, lambda _: None, kept, fetch, unsent)
+    sums = SecAggClient(home, store, lambda _: None, lambda _: None, kept, fetch, unsent)
     running = asyncio.create_task(sums.run())
     asks = SecureMessage(Work(run.described.run, run.described.round, Phase.TRAIN), message)
-    await sums.hear(asks)
+    await sums.receive(asks)
     async with asyncio.timeout(30):
         while "message_failed" not in caplog.messages:
             await asyncio.sleep(0)
-        await sums.hear(asks)
+        await sums.receive(asks)
         await again.wait()
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
@@ -114,11 +116,11 @@ async def test_a_bug_in_one_fetch_leaves_the_site_hearing(tmp_path, monkeypatch,
 async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(tmp_path, monkeypatch):
     run, site, message = confirmed(monkeypatch)
     home, begun, may_end, said = SiteHome(tmp_path), [], threading.Event(), []
-    store = SumStore.open(home.sums)
-    store.keep(site.state, None)
-    answer = SumSteps.answer
+    store = SecAggStore.open(home.sums)
+    store.save(site.state, None)
+    answer = SecAggSteps.answer
 
-    def slow(steps: SumSteps, state: SiteState, body: bytes) -> Step:
+    def slow(steps: SecAggSteps, state: SiteState, body: bytes) -> Step:
         begun.append(state.stage)
         assert may_end.wait(30)
         return answer(steps, state, body)
@@ -127,18 +129,20 @@ async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(t
         run.fetch(site)
         (folder / sha256).write_bytes(files_of(site).held[run.described.sid, sha256])
 
-    monkeypatch.setattr(SumSteps, "member", lambda steps: member(site, steps))
-    monkeypatch.setattr(SumSteps, "answer", slow)
-    sums = Sums(home, store, said.append, lambda _: None, kept, fetch, unsent)
-    (SumFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(files_of(site).held[run.described.sid, OWN])
+    monkeypatch.setattr(SecAggSteps, "load_member", lambda steps: member(site, steps))
+    monkeypatch.setattr(SecAggSteps, "answer", slow)
+    sums = SecAggClient(home, store, said.append, lambda _: None, kept, fetch, unsent)
+    (SecAggFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(
+        files_of(site).held[run.described.sid, OWN]
+    )
     running = asyncio.create_task(sums.run())
     asks = SecureMessage(Work(run.described.run, run.described.round, Phase.TRAIN), message)
     async with asyncio.timeout(30):
-        await sums.hear(asks)
+        await sums.receive(asks)
         while not begun:
             await asyncio.sleep(0)
         sums.announce(Question(asks.work, "", 10))
-        await sums.hear(asks)
+        await sums.receive(asks)
         for _ in range(1000):
             await asyncio.sleep(0)
         assert begun == [Stage.CONFIRMED]
@@ -155,12 +159,14 @@ async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(t
 async def test_files_of_sessions_that_are_over_are_removed_when_the_site_starts(tmp_path, monkeypatch):
     run, site, _ = confirmed(monkeypatch)
     home = SiteHome(tmp_path)
-    store, files = SumStore.open(home.sums), SumFiles(home.sum_files)
-    store.keep(site.state, None)
+    store, files = SecAggStore.open(home.sums), SecAggFiles(home.sum_files)
+    store.save(site.state, None)
     left, needed = files.folder(b"x" * 32) / OWN, files.folder(run.described.sid) / OWN
     left.write_bytes(b"of a session that nothing is known of")
     needed.write_bytes(b"of one under way")
-    running = asyncio.create_task(Sums(home, store, lambda _: None, lambda _: None, kept, unfetched, unsent).run())
+    running = asyncio.create_task(
+        SecAggClient(home, store, lambda _: None, lambda _: None, kept, unfetched, unsent).run()
+    )
     async with asyncio.timeout(30):
         while left.parent.exists():
             await asyncio.sleep(0)

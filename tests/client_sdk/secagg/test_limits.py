@@ -7,28 +7,28 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.policy import Policy
 from foedus.errors import ConfigError
 from foedus.plan import Plan, SecureAggregation
-from foedus.privacy.secagg.crypto.roster import signed_roster
+from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.parameters.descriptor import Mode
-from foedus.privacy.secagg.planning.session import session_of
+from foedus.privacy.secagg.planning.session import build_session
 from foedus.privacy.secagg.planning.small_cohorts import fit_quorum_to_federation
-from foedus.server.rounds.sampling import select
-from foedus.server.validation import accepted_plan
+from foedus.server.rounds.sampling import sample_uniform
+from foedus.server.validation import prepare_plan
 
 
 def accept(**settings):
     plan = Plan(name="n", task="t", rounds=1, training={"steps": 1}, protection="masks", **settings)
-    return accepted_plan(Plan.model_validate_json(plan.model_dump_json()))
+    return prepare_plan(Plan.model_validate_json(plan.model_dump_json()))
 
 
 @pytest.mark.parametrize("num_sites", [3, 4, 5, 6, 11, 30])
 @pytest.mark.parametrize("cohort", [{}, {"quorum": 2}, {"count": 2}, {"fraction": 0.5}, {"late": "keep"}])
 def test_default_policy_accepts_a_plain_plan_with_masks(num_sites, cohort):
     plan = accept(cohort=cohort)
-    selection = select(plan.cohort, [str(n) for n in range(num_sites)], seed=0, round=1)
+    selection = sample_uniform(plan.cohort, [str(n) for n in range(num_sites)], seed=0, round=1)
     keys = tuple(bytes([int(site)]) * 32 for site in selection.cohort)
-    roster = signed_roster(Ed25519PrivateKey.from_private_bytes(bytes(32)), "f", 1, keys)
+    roster = create_roster(Ed25519PrivateKey.from_private_bytes(bytes(32)), "f", 1, keys)
     digests = dict.fromkeys(("layout_digest", "model_digest", "config_digest"), bytes(32))
-    session = session_of(
+    session = build_session(
         plan,
         quorum=selection.quorum,
         run="r",

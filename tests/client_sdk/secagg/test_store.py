@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from foedus.client_sdk.secagg.store import SumStore
-from foedus.privacy.secagg.client.model_reuse import Training
+from foedus.client_sdk.secagg.store import SecAggStore
+from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
 from foedus.protos.messages import Phase, Work
@@ -21,8 +21,8 @@ ELSEWHERE = Work("another", 1, Phase.TRAIN)
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[SumStore]:
-    made = SumStore.open(tmp_path)
+def store(tmp_path: Path) -> Iterator[SecAggStore]:
+    made = SecAggStore.open(tmp_path)
     yield made
     made.close()
 
@@ -35,56 +35,58 @@ def states_of(site: bytes, *phases: SumPhase):
         yield run, run.sites[site].state
 
 
-def test_what_is_sent_is_remembered_before_it_is_known_what_it_is_summed_with(store: SumStore, tmp_path: Path) -> None:
+def test_what_is_sent_is_remembered_before_it_is_known_what_it_is_summed_with(
+    store: SecAggStore, tmp_path: Path
+) -> None:
     """What it has acknowledged is not known to be summed: not before it has seen that others have too."""
     before = None
     for run, state in states_of(TEN.ids[0], SumPhase.DEALS, SumPhase.PRODUCTS, SumPhase.ACKS, SumPhase.SUMS):
-        store.keep(state, before)
+        store.save(state, before)
         before = state
-        again = SumStore.open(tmp_path)  # as a site that was killed now, and is started again
+        again = SecAggStore.open(tmp_path)  # as a site that was killed now, and is started again
         (training,) = again.trainings(MODEL.hex(), ELSEWHERE)
         again.close()
         assert bool(run.collection.weights) is (state.stage in (Stage.ACKED, Stage.REVEALED))
         known = frozenset(run.collection.weights) if state.stage is Stage.REVEALED else None
-        assert training == Training("spring", 3, run.described.colluders, known)
+        assert training == ModelUse("spring", 3, run.described.colluders, known)
     assert known is not None
     assert store.trainings(MODEL.hex(), Work("spring", 3, Phase.TRAIN)) == ()
     assert store.trainings("00" * 32, ELSEWHERE) == ()
 
 
-def test_the_end_of_a_round_forgets_none_of_it(store: SumStore) -> None:
+def test_the_end_of_a_round_forgets_none_of_it(store: SecAggStore) -> None:
     (_, state), *_ = states_of(TEN.ids[0], SumPhase.DEALS)
-    store.keep(state, None)
+    store.save(state, None)
     store.forget("spring", 3)
     store.forget("spring", 9)
     (training,) = store.trainings(MODEL.hex(), ELSEWHERE)
     assert training.summed is None
 
 
-def test_who_has_sent_nothing_has_not_trained(store: SumStore) -> None:
+def test_who_has_sent_nothing_has_not_trained(store: SecAggStore) -> None:
     (_, state), *_ = states_of(TEN.ids[0], SumPhase.SHARES)
-    store.keep(state, None)
+    store.save(state, None)
     assert store.trainings(MODEL.hex(), ELSEWHERE) == ()
 
 
-def test_another_attempt_is_another_training_of_the_same_round(store: SumStore) -> None:
+def test_another_attempt_is_another_training_of_the_same_round(store: SecAggStore) -> None:
     (_, state), *_ = states_of(TEN.ids[0], SumPhase.DEALS)
-    store.keep(state, None)
+    store.save(state, None)
     again = replace(state, descriptor=replace(state.descriptor, attempt=2))
-    store.keep(again, state)
+    store.save(again, state)
     first, second = store.trainings(MODEL.hex(), ELSEWHERE)
     assert first == second
     assert first.work == ("spring", 3)
 
 
 def test_a_sum_that_an_older_foedus_noted_when_it_was_acknowledged_is_not_known(tmp_path: Path) -> None:
-    SumStore.open(tmp_path).close()
+    SecAggStore.open(tmp_path).close()
     with sqlite3.connect(tmp_path / "sums.sqlite") as db:
         db.execute("INSERT INTO trainings VALUES ('spring', 1, 1, 'aa', 2, ?)", (b"".join(TEN.ids),))
         db.execute("PRAGMA user_version = 3")
     db.close()
-    store = SumStore.open(tmp_path)
-    assert store.trainings("aa", ELSEWHERE) == (Training("spring", 1, 2, None),)
+    store = SecAggStore.open(tmp_path)
+    assert store.trainings("aa", ELSEWHERE) == (ModelUse("spring", 1, 2, None),)
     store.close()
 
 
@@ -101,8 +103,8 @@ def test_what_an_older_file_says_was_masked_is_a_training_of_unknown_sites(tmp_p
             """
         )
     db.close()
-    store = SumStore.open(tmp_path)
-    assert store.trainings("aa", ELSEWHERE) == (Training("spring", 1, 0, None),)
+    store = SecAggStore.open(tmp_path)
+    assert store.trainings("aa", ELSEWHERE) == (ModelUse("spring", 1, 0, None),)
     assert store.trainings("bb", ELSEWHERE) == ()
     assert store.roster_version() == 4
     assert store.is_over("spring", 1)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from foedus.client_sdk.storage.outbox import Outbox, Trained
+from foedus.client_sdk.storage.outbox import Outbox, UpdateMetadata
 from foedus.core.clock import ManualClock
 from foedus.errors import Corrupt, DiskFull, InvalidUpdate, ProtocolError, SchemaTooNew, StaleRound, StoreError
 from foedus.protos.messages import Receipt
@@ -18,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 MODELS = ("a" * 64, "c" * 64)
 MODEL = MODELS[0]
-TRAINED = Trained(layout_sha256="b" * 64, num_examples=12, num_steps=3, metrics={"loss": 0.25})
+TRAINED = UpdateMetadata(layout_sha256="b" * 64, num_examples=12, num_steps=3, metrics={"loss": 0.25})
 HELLO = "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824"  # sha256("hello")
 
 
@@ -61,7 +61,7 @@ def test_a_parcel_is_found_by_run_round_and_model_only(box):
 def test_everything_is_still_there_after_reopening(box, folder):
     parcel = filled(box)
     receipt = Receipt(False, "InvalidUpdate", "no — ü")
-    assert box.delivered("run", 1, MODEL, receipt) == replace(parcel, receipt=receipt)
+    assert box.record_receipt("run", 1, MODEL, receipt) == replace(parcel, receipt=receipt)
     filled(box, 2)
     box.close()
     again = Outbox.open(folder, ManualClock())
@@ -77,7 +77,7 @@ def test_a_round_is_never_trained_twice(box):
     box.put("run", 1, MODEL, [b"x"], TRAINED)
     with pytest.raises(StaleRound, match="lies ready"):
         box.begin("run", 1, MODEL, 1)
-    box.delivered("run", 1, MODEL, Receipt(True))
+    box.record_receipt("run", 1, MODEL, Receipt(True))
     box.release("run", 1)
     for model in MODELS:
         with pytest.raises(StaleRound, match="counted already"):
@@ -86,7 +86,7 @@ def test_a_round_is_never_trained_twice(box):
 
 def test_a_round_that_did_not_count_may_be_asked_again(box):
     parcel = filled(box)
-    box.delivered("run", 1, MODEL, Receipt(False, "InvalidUpdate", ""))
+    box.record_receipt("run", 1, MODEL, Receipt(False, "InvalidUpdate", ""))
     box.release("run", 1)
     assert not parcel.path.exists()
     assert box.rounds_done("run") == 1
@@ -108,7 +108,7 @@ def test_steps_out_of_order_are_refused(box):
         box.put("run", 1, MODEL, [b"x"], TRAINED)
     box.begin("run", 1, MODEL, 1)
     with pytest.raises(StaleRound, match="is training here"):
-        box.delivered("run", 1, MODEL, Receipt(True))
+        box.record_receipt("run", 1, MODEL, Receipt(True))
     box.release("never", 9)
     box.release("run", 1)
     assert box.rounds_done("run") == 0
@@ -289,11 +289,11 @@ class AgainstAPlainDictionary(RuleBasedStateMachine):
     def deliver(self, key, model, accepted):
         row = self.rows.get(key, ["", ""])
         if row[0] in ("ready", "delivered") and row[1] == model:
-            self.box.delivered(*key, model, Receipt(accepted))
+            self.box.record_receipt(*key, model, Receipt(accepted))
             row[0], row[3] = "delivered", accepted
         else:
             with pytest.raises(StaleRound):
-                self.box.delivered(*key, model, Receipt(accepted))
+                self.box.record_receipt(*key, model, Receipt(accepted))
 
     @rule(key=keys)
     def release(self, key):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.rounds.job import Interrupted
-from foedus.client_sdk.task import Task, TrainingJob, evaluated
+from foedus.client_sdk.task import Task, TrainingJob, evaluate_model
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.schedule import epoch_order
 from foedus.core.clock import ManualClock
@@ -296,7 +296,7 @@ def test_an_evaluation_is_called_off_between_two_batches() -> None:
 
     ours = task(loss=counted, test_data=examples, evaluation_batch_size=8)
     with pytest.raises(Interrupted):
-        evaluated(ours, ours.initial(1), check)
+        evaluate_model(ours, ours.initial(1), check)
     assert calls == 2
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.training.conversion import layout_of_module, load_model, model_of_module
+from foedus.client_sdk.training.conversion import load_model, module_to_layout, module_to_model
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.layout import Role, names
 from foedus.modelfile import Model, ModelFile, write_model
@@ -26,7 +26,7 @@ class Everything(nn.Module):
 
 
 def test_roles_follow_the_kind_of_tensor() -> None:
-    layout = layout_of_module(Everything())
+    layout = module_to_layout(Everything())
     assert names(layout.of(Role.TRAINABLE)) == (
         "small",
         "scalar",
@@ -46,8 +46,8 @@ def test_a_module_comes_back_bit_for_bit_through_a_model_file(tmp_path) -> None:
     torch.manual_seed(3)
     source, target = Everything(), Everything()
     source.body(torch.randn(6, 3))  # moves running statistics and the counter
-    layout = layout_of_module(source)
-    write_model(tmp_path / "m.safetensors", model_of_module(source, layout))
+    layout = module_to_layout(source)
+    write_model(tmp_path / "m.safetensors", module_to_model(source, layout))
     load_model(target, ModelFile.open(tmp_path / "m.safetensors").read())
     for name, value in source.state_dict().items():
         assert target.state_dict()[name].dtype == value.dtype
@@ -56,7 +56,7 @@ def test_a_module_comes_back_bit_for_bit_through_a_model_file(tmp_path) -> None:
 
 def test_a_loaded_module_shares_no_memory_with_the_model() -> None:
     module = nn.Linear(2, 2)
-    model = model_of_module(module, layout_of_module(module))
+    model = module_to_model(module, module_to_layout(module))
     before = model.trainable_D.copy()
     load_model(module, model)
     with torch.no_grad():
@@ -73,9 +73,9 @@ def test_tied_weights_count_once_and_stay_tied() -> None:
             self.out.weight = self.embed.weight
 
     module, other = Tied(), Tied()
-    layout = layout_of_module(module)
+    layout = module_to_layout(module)
     assert names(layout.tensors) == ("embed.weight",)
-    load_model(other, model_of_module(module, layout))
+    load_model(other, module_to_model(module, layout))
     assert other.out.weight is other.embed.weight
     assert torch.equal(other.out.weight, module.embed.weight)
 
@@ -83,32 +83,32 @@ def test_tied_weights_count_once_and_stay_tied() -> None:
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_rounding_to_half_precision_is_no_update(dtype: torch.dtype) -> None:
     module = nn.Linear(40, 3).to(dtype)
-    layout = layout_of_module(module)
-    exact = model_of_module(module, layout)
+    layout = module_to_layout(module)
+    exact = module_to_model(module, layout)
     between = Model(layout, exact.trainable_D * np.float32(1.0003), exact.buffers_B, exact.counters_C, {})
     load_model(module, between)
-    untrained = model_of_module(module, layout, between)
+    untrained = module_to_model(module, layout, between)
     np.testing.assert_array_equal(untrained.trainable_D, between.trainable_D)
     with torch.no_grad():
         module.bias += 1
-    moved = model_of_module(module, layout, between).trainable_D - between.trainable_D
+    moved = module_to_model(module, layout, between).trainable_D - between.trainable_D
     np.testing.assert_array_equal(moved[: 40 * 3], 0)
     np.testing.assert_allclose(moved[40 * 3 :], 1, atol=2e-2)
 
 
 def test_what_cannot_travel_is_refused_by_name() -> None:
     with pytest.raises(ConfigError, match="'weight' is lazy"):
-        layout_of_module(nn.LazyLinear(3))
+        module_to_layout(nn.LazyLinear(3))
     with pytest.raises(ConfigError, match="no trainable"):
-        layout_of_module(nn.Linear(2, 2).requires_grad_(False))
+        module_to_layout(nn.Linear(2, 2).requires_grad_(False))
     with pytest.raises(ConfigError, match="complex64"):
-        layout_of_module(nn.Linear(2, 2, dtype=torch.complex64))
+        module_to_layout(nn.Linear(2, 2, dtype=torch.complex64))
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
 def test_a_value_that_is_not_finite_is_refused(bad: float) -> None:
     module = nn.BatchNorm1d(2)
-    layout = layout_of_module(module)
+    layout = module_to_layout(module)
     module.running_var[0] = bad
     with pytest.raises(InvalidUpdate, match="running_var"):
-        model_of_module(module, layout)
+        module_to_model(module, layout)

@@ -6,7 +6,7 @@ import hashlib
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.client_sdk.transport.payload import Parcel
+from foedus.client_sdk.transport.payload import UploadPayload
 from foedus.privacy.secagg.crypto.signing import Kind, sign
 from foedus.protos.messages import UploadHeader
 
@@ -28,18 +28,18 @@ def parcel(tmp_path):
         num_steps=3,
         metrics={"loss": 0.5},
     )
-    return Parcel(header, path, seed=1)
+    return UploadPayload(header, path, seed=1)
 
 
 def masked(parcel):
     message = sign(Ed25519PrivateKey.generate(), Kind.MASKED, bytes(32), hashlib.sha256(WORDS).digest())
-    return parcel.masked(memoryview(WORDS), message.to_bytes())
+    return parcel.to_masked(memoryview(WORDS), message.to_bytes())
 
 
 @pytest.mark.parametrize("offset", [0, 1, 33, 99, 100])
 def test_pieces_are_what_is_left(parcel, offset):
     for sent, whole in ((parcel, PLAIN), (masked(parcel), WORDS)):
-        pieces = list(sent.pieces(offset, lambda: 33))
+        pieces = list(sent.read_chunks(offset, lambda: 33))
         assert b"".join(pieces) == whole[offset:]
         assert all(0 < len(piece) <= 33 for piece in pieces)
 

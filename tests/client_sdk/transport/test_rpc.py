@@ -2,12 +2,12 @@ import asyncio
 
 import grpc
 import pytest
-from foedus.client_sdk.transport.rpc import calling
+from foedus.client_sdk.transport.rpc import translate_rpc_errors
 from foedus.errors import ConnectionFailed, ServerUnreachable
 
 
 async def test_a_call_broken_off_at_this_end_is_a_lost_connection():
-    with pytest.raises(ConnectionFailed, match="broken off at this end"), calling():
+    with pytest.raises(ConnectionFailed, match="broken off at this end"), translate_rpc_errors():
         raise asyncio.CancelledError
 
 
@@ -15,7 +15,7 @@ async def test_a_task_that_is_cancelled_in_a_call_is_cancelled():
     begun = asyncio.Event()
 
     async def call():
-        with calling():
+        with translate_rpc_errors():
             begun.set()
             await asyncio.Event().wait()
 
@@ -27,7 +27,7 @@ async def test_a_task_that_is_cancelled_in_a_call_is_cancelled():
 
 
 async def test_what_grpc_itself_raises_is_typed():
-    with pytest.raises(ServerUnreachable), calling():
+    with pytest.raises(ServerUnreachable), translate_rpc_errors():
         raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "gone")
 
 
@@ -39,6 +39,6 @@ async def test_grpc_does_raise_cancelled_when_requests_cannot_be_made():
         yield b""
 
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
-        with pytest.raises(ConnectionFailed), calling():
+        with pytest.raises(ConnectionFailed), translate_rpc_errors():
             async for _ in channel.stream_stream("/x/Y")(requests()):
                 pass

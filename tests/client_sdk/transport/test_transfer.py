@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 from foedus.client_sdk.transport import transfer
-from foedus.client_sdk.transport.transfer import download, worth_retrying
-from foedus.core.files import hashed
+from foedus.client_sdk.transport.transfer import download, is_retryable
+from foedus.core.files import hash_file
 from foedus.errors import ConnectionFailed, StoreError
 from foedus.protos.v1 import common_pb2, transfer_pb2
 
@@ -48,7 +48,9 @@ async def serving(stop_after):
 async def test_a_channel_closed_under_a_download_is_a_lost_connection_and_the_next_goes_on(tmp_path, monkeypatch):
     """As when a certificate was renewed and the old connection's time is up."""
     threads = []
-    monkeypatch.setattr(transfer, "hashed", lambda path: (threads.append(threading.current_thread()), hashed(path))[1])
+    monkeypatch.setattr(
+        transfer, "hash_file", lambda path: (threads.append(threading.current_thread()), hash_file(path))[1]
+    )
     closing = set()
     async with serving(stop_after=1024) as (address, asked):
         first = grpc.aio.insecure_channel(address)
@@ -63,7 +65,7 @@ async def test_a_channel_closed_under_a_download_is_a_lost_connection_and_the_ne
         with pytest.raises(ConnectionFailed) as failure:
             async with asyncio.timeout(20):
                 await download(lambda: first, tmp_path, DIGEST, len(MODEL), moved)
-        assert worth_retrying(failure.value)
+        assert is_retryable(failure.value)
         await asyncio.gather(*closing)
     assert not (tmp_path / DIGEST).exists()
     async with serving(stop_after=None) as (address, again), grpc.aio.insecure_channel(address) as second:
@@ -89,9 +91,9 @@ async def test_a_certificate_renewed_while_the_partial_model_is_hashed_costs_not
 
         def hashed_slowly(path):
             asyncio.run_coroutine_threadsafe(renew(), loop).result()
-            return hashed(path)
+            return hash_file(path)
 
-        monkeypatch.setattr(transfer, "hashed", hashed_slowly)
+        monkeypatch.setattr(transfer, "hash_file", hashed_slowly)
         path = await download(lambda: current[0], tmp_path, DIGEST, len(MODEL), lambda _: None)
     assert path.read_bytes() == MODEL
     assert asked == [512]

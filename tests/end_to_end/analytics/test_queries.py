@@ -12,7 +12,7 @@ from foedus.privacy.accounting.renyi import epsilon
 from foedus.privacy.analytics.answer import Answer, Answers
 from foedus.privacy.events import SkellamSum
 from foedus.protos.v1 import operations_pb2
-from foedus.server.operator import answers_of
+from foedus.server.operator import read_answers
 from loopback import loopback, typed
 from query_federation import POLICY, ages_of, asked, query_trial, sexes_of
 from real_sites import serving
@@ -82,7 +82,7 @@ async def test_a_site_that_does_not_answer_is_left_out(tmp_path):
         assert told(refused)["site-0"] == ("refused", "PolicyRefused")
         assert "the 6 sites differ by 1 from 5 that were answered before" in refused.sites[0].reason
         with pytest.raises(PolicyRefused, match="differ by 1"):
-            answers_of(refused)
+            read_answers(refused)
         # With noise the difference of two answers is nobody's.
         noisy = await trial.ask(asked(COUNT, noise={"multiplier": 1.0}))
         assert noisy.state == "answered"
@@ -165,7 +165,7 @@ async def test_too_few_sites_that_would_answer_end_a_query_at_once(tmp_path):
     assert shown.state == "failed"
     assert "4 connected sites that the roster names would answer, expected at least 5; site-0 refused" in shown.reason
     with pytest.raises(PolicyRefused, match="site-0: query 'q': this site does not answer"):
-        answers_of(shown)
+        read_answers(shown)
 
 
 async def test_without_a_roster_nobody_is_asked(tmp_path):
@@ -174,7 +174,7 @@ async def test_without_a_roster_nobody_is_asked(tmp_path):
     assert "foedus roster sign" in shown.reason
     assert not shown.sites
     with pytest.raises(RoundFailed, match="no roster"):
-        answers_of(shown)
+        read_answers(shown)
 
 
 async def test_people_are_counted_once(tmp_path):

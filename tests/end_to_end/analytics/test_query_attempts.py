@@ -6,9 +6,9 @@ import asyncio
 
 import numpy as np
 import pytest
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.errors import DiskFull
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.privacy.analytics.answer import Answers
 from foedus.privacy.secagg.client.state import Stage
@@ -17,7 +17,7 @@ from foedus.server.operator import ask_query, show_query
 from foedus.server.services.access import caller
 from foedus.server.services.transfer import TransferService
 from foedus.server.storage.queries import QueryRecords
-from foedus.server.storage.secagg import SumRecords
+from foedus.server.storage.secagg import SecAggRecords
 from loopback import plan
 from query_federation import POLICY, ages_of, asked, query_trial
 from real_sites import serving
@@ -118,7 +118,7 @@ async def test_an_answer_leaves_no_secret_at_the_sites_and_no_words_at_the_serve
             # What was released has been forgotten once the next query is answered.
             await trial.ask(asked(COUNT))
         for home in trial.homes:
-            store = SumStore.open(home.sums)
+            store = SecAggStore.open(home.sums)
             state = store.find(shown.id, 1)
             assert (state.stage, state.held, state.answers, state.masked) == (Stage.REVEALED, (), (), None)
             assert not any(secret for secret in (state.seed, state.rounding, state.seal_key, state.mask_key))
@@ -129,7 +129,7 @@ async def test_an_answer_leaves_no_secret_at_the_sites_and_no_words_at_the_serve
 
 async def test_what_is_recorded_of_a_site_is_masked(tmp_path, monkeypatch):
     """Whoever reads the server's disk while a query is under way sees words that are no counters."""
-    monkeypatch.setattr(SumRecords, "forget", lambda *_: None)
+    monkeypatch.setattr(SecAggRecords, "forget", lambda *_: None)
     async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
         assert value(await trial.ask(asked(COUNT))) == sum(len(ages_of(place)) for place in range(5))
         rows = trial.local.fed.queries.store.query("SELECT words FROM secure_messages WHERE words NOT NULL")
@@ -138,7 +138,7 @@ async def test_what_is_recorded_of_a_site_is_masked(tmp_path, monkeypatch):
 
 
 async def test_a_server_without_space_fails_the_query_and_answers_the_next(tmp_path, monkeypatch):
-    real = SumRecords.append
+    real = SecAggRecords.append
 
     def append(self, work, attempt, message, words=None):
         if message is None:  # the end of a phase
@@ -146,7 +146,7 @@ async def test_a_server_without_space_fails_the_query_and_answers_the_next(tmp_p
         real(self, work, attempt, message, words)
 
     async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
-        monkeypatch.setattr(SumRecords, "append", append)
+        monkeypatch.setattr(SecAggRecords, "append", append)
         shown = await trial.ask(asked(COUNT))
         assert (shown.state, shown.reason) == ("failed", "no space left")
         monkeypatch.undo()
@@ -186,7 +186,7 @@ async def test_a_query_does_not_wait_for_what_another_sum_fetches(tmp_path, monk
     arrived, let_go, real = [], asyncio.Event(), TransferService.Download
 
     async def slow(self, request, context):
-        if self._fed.sums.file_for(caller.get().name, request.sha256):
+        if self._fed.secagg.find_share(caller.get().name, request.sha256):
             arrived.append(caller.get().name)
             await let_go.wait()
         async for chunk in real(self, request, context):
@@ -200,7 +200,7 @@ async def test_a_query_does_not_wait_for_what_another_sum_fetches(tmp_path, monk
             cohort={"minimum": 10, "quorum": 10, "deadline_seconds": 60},
         )
         arrays = {"w": np.zeros(3, np.float32)}
-        run = await trial.local.submit(shared, Model.of(layout_of(arrays), arrays))
+        run = await trial.local.submit(shared, Model.of(infer_layout(arrays), arrays))
         async with asyncio.timeout(60):
             while len(arrived) < 10:
                 await asyncio.sleep(0.01)

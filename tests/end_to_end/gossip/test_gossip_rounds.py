@@ -6,8 +6,8 @@ import asyncio
 
 import numpy as np
 import pytest
-from foedus.client_sdk.gossip.model_store import States
-from foedus.client_sdk.site import Site, until_left
+from foedus.client_sdk.gossip.model_store import GossipStore
+from foedus.client_sdk.site import Site, serve_and_drain
 from foedus.errors import TooFewSites
 from foedus.modelfile import ModelFile
 from foedus.server.coordinators import round_loop as rounds
@@ -44,7 +44,7 @@ async def test_sites_average_what_each_has_trained(tmp_path):
         shown = await local.ended(run)
         assert shown.state == "finished", shown.reason
         for home in homes.values():
-            np.testing.assert_allclose(States(home.gossip).model(run).trainable_D, np.full(4, 6.0), rtol=1e-6)
+            np.testing.assert_allclose(GossipStore(home.gossip).load_model(run).trainable_D, np.full(4, 6.0), rtol=1e-6)
 
 
 async def test_a_clique_averages_under_masks(tmp_path):
@@ -55,7 +55,7 @@ async def test_a_clique_averages_under_masks(tmp_path):
         assert shown.state == "finished", shown.reason
         assert [round.num_models for round in shown.rounds] == [1, 1]
         for home in homes.values():
-            np.testing.assert_allclose(States(home.gossip).model(run).trainable_D, np.full(4, 6.0), rtol=1e-6)
+            np.testing.assert_allclose(GossipStore(home.gossip).load_model(run).trainable_D, np.full(4, 6.0), rtol=1e-6)
 
 
 async def test_how_far_mixing_moves_models_is_known_though_nobody_measures_them(tmp_path):
@@ -70,7 +70,7 @@ async def test_who_comes_later_begins_with_its_neighbours_models(tmp_path):
     async with loopback(tmp_path) as local, gossiping(local, dict.fromkeys("abc", 1)) as (homes, sites):
         sites["c"].cancel()
         while len(local.fed.sessions) > 2:
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         run = await local.submit(gossip(rounds=10, cohort={"minimum": 2, "deadline_seconds": 5}))
         await local.happened(run, "round_evaluated")
         sites["c"] = asyncio.create_task(Site.from_home(homes["c"].path).serve())
@@ -78,7 +78,7 @@ async def test_who_comes_later_begins_with_its_neighbours_models(tmp_path):
         assert shown.state == "finished", shown.reason
         took_part = [any(part.site == "c" for part in round.participations) for round in shown.rounds]
         assert (took_part[0], took_part[-1]) == (False, True)
-        assert States(homes["c"].gossip).model(run).trainable_D.tolist() == [10.0] * 4
+        assert GossipStore(homes["c"].gossip).load_model(run).trainable_D.tolist() == [10.0] * 4
 
 
 async def test_a_run_says_which_sites_exchange_no_models(tmp_path):
@@ -104,9 +104,11 @@ async def test_a_site_that_is_told_to_stop_leaves_what_it_has_learnt(tmp_path):
         assert shown.state == "finished", shown.reason
         (gone,) = [part for round in shown.rounds for part in round.participations if part.code == "HandedOn"]
         assert gone.site == "c"
-        trained = States(homes["c"].gossip).own(run).rounds_done  # 8 x (1 + 2) and so many times 6, of three sites
+        trained = (
+            GossipStore(homes["c"].gossip).load(run).rounds_done
+        )  # 8 x (1 + 2) and so many times 6, of three sites
         assert 0 < trained < 8
-        mean = States(homes["a"].gossip).model(run).trainable_D
+        mean = GossipStore(homes["a"].gossip).load_model(run).trainable_D
         np.testing.assert_allclose(mean, np.full(4, 8 + 2 * trained), rtol=1e-6)
 
 
@@ -121,7 +123,9 @@ async def test_a_site_that_is_told_to_stop_waits_for_no_run_that_has_ended(tmp_p
 
     monkeypatch.setattr(rounds, "open_round", open_one)
     # For as long as it takes: a site that waits in vain would hang.
-    monkeypatch.setattr("foedus.client_sdk.site.until_left", lambda serving, leave, _: until_left(serving, leave, None))
+    monkeypatch.setattr(
+        "foedus.client_sdk.site.serve_and_drain", lambda serving, leave, _: serve_and_drain(serving, leave, None)
+    )
     async with loopback(tmp_path) as local, gossiping(local, {"a": 1, "b": 3}) as (_, sites):
         ended = await local.ended(await local.submit(gossip(rounds=2, gossip={"mixing": "push-sum"})))
         assert (ended.state, ended.reason) == ("failed", "all others are gone")

@@ -9,16 +9,16 @@ import time
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from foedus.aggregators.gossip.topology import leader, visited
+from foedus.aggregators.gossip.topology import choose_cyclic_site, elect_leader
 from foedus.cli import root
-from foedus.client_sdk.gossip.model_store import States
+from foedus.client_sdk.gossip.model_store import GossipStore
 from foedus.client_sdk.gossip.peer import Peer
-from foedus.client_sdk.peers.grpc_transport import SitePost
+from foedus.client_sdk.peers.grpc_transport import GrpcPeerTransport
 from foedus.core.clock import ManualClock
 from foedus.modelfile import model_sha256
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
-from foedus.server.commands.run_format import details
+from foedus.server.commands.run_format import describe_run
 from gossip_sites import gossip, gossiping
 from loopback import loopback
 from real_sites import serving
@@ -29,7 +29,7 @@ STEPS = {"a": 1, "b": 2, "c": 6, "d": 31}
 
 
 def models(homes, run):
-    return {name: States(home.gossip).model(run) for name, home in homes.items()}
+    return {name: GossipStore(home.gossip).load_model(run) for name, home in homes.items()}
 
 
 def audited(homes, run, *options):
@@ -60,7 +60,7 @@ async def test_all_end_with_the_very_same_model(tmp_path, settings):
         findings, rows = audited(homes, run)
         assert findings == []
         assert min(row["entries"] for row in rows) >= 3
-        (tmp_path / "run.json").write_text(json.dumps({"data": details(await local.show(run))}))
+        (tmp_path / "run.json").write_text(json.dumps({"data": describe_run(await local.show(run))}))
         findings, rows = audited(homes, run, "--server", str(tmp_path / "run.json"))
         assert findings == []
         assert [row["vouched"] for row in rows] == [row["entries"] for row in rows]
@@ -96,25 +96,25 @@ async def test_one_model_goes_round_and_everybody_has_it_in_the_end(tmp_path):
             for part in local.fed.participations.in_phase(run, round.number, "train")
             if part.num_examples
         ]
-        assert trained == [visited(STEPS, plan.seed, round) for round in (1, 2, 3, 4)]
+        assert trained == [choose_cyclic_site(STEPS, plan.seed, round) for round in (1, 2, 3, 4)]
         assert audited(homes, run)[0] == []
 
 
 async def test_a_leader_that_dies_while_it_merges_is_replaced(tmp_path, monkeypatch):
     """Of what it had merged some have heard already; in the end all who are left have the same."""
     plan = gossip(rounds=1, cohort={"minimum": 4, "deadline_seconds": 2})
-    first, attempt = leader(STEPS, plan.seed, 1, 2), 2
-    died, told, send = asyncio.Event(), [], SitePost.send
+    first, attempt = elect_leader(STEPS, plan.seed, 1, 2), 2
+    died, told, send = asyncio.Event(), [], GrpcPeerTransport.send
 
     async def sent(post, exchange, receiver, path):
-        if (post.card.site, exchange.attempt) == (first, attempt):
+        if (post.record.site, exchange.attempt) == (first, attempt):
             if told:
                 died.set()
                 await asyncio.Event().wait()
             told.append(receiver)
         await send(post, exchange, receiver, path)
 
-    monkeypatch.setattr(SitePost, "send", sent)
+    monkeypatch.setattr(GrpcPeerTransport, "send", sent)
     async with loopback(tmp_path) as local, gossiping(local, STEPS) as (homes, sites):
         run = await local.submit(plan)
         await died.wait()
@@ -159,13 +159,13 @@ async def test_who_comes_later_ends_with_the_model_of_all(tmp_path, topology):
     async with loopback(tmp_path) as local, gossiping(local, STEPS) as (homes, sites):
         sites["d"].cancel()
         while len(local.fed.sessions) == len(sites):
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         run = await local.submit(gossip(rounds=6, cohort={"minimum": 3}, gossip={"topology": topology}))
         await local.happened(run, "round_evaluated")
         await local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="pause"))
         async with serving(local, homes["d"]):
             while len(local.fed.sessions) < len(sites):
-                await local.fed.sessions.change()
+                await local.fed.sessions.wait_for_change()
             await local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume"))
             shown = await local.ended(run)
             assert shown.state == "finished", shown.reason

@@ -8,12 +8,12 @@ import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.site import Site
-from foedus.client_sdk.transport.rpc import calling
+from foedus.client_sdk.transport.rpc import translate_rpc_errors
 from foedus.errors import ConfigError
 from foedus.protos import wire
 from foedus.server.commands.report import render
-from foedus.server.commands.run_format import details, in_words
-from foedus.server.services.site_messages import Conversation
+from foedus.server.commands.run_format import describe_run, format_run
+from foedus.server.services.site_messages import SessionHandler
 from loopback import plan
 from real_sites import enrolled, serving
 from secure_trial import secure_trial
@@ -84,13 +84,13 @@ async def test_run_report_and_ledger_agree(tmp_path, first_held_out, evaluation,
     home = trial.homes[0].path
     guarantee = ledger(home, "show", "--json")[0]["guarantee"]
     assert (guarantee["training_epsilon"], guarantee["held_out_epsilon"]) == pytest.approx(expected, abs=0.01)
-    assert details(shown)["privacy_by_site"] == {"site-0": guarantee}
+    assert describe_run(shown)["privacy_by_site"] == {"site-0": guarantee}
     sentence = ledger(home, "show").splitlines()[0].removeprefix("toy: ")
-    assert sentence in in_words(shown)
-    assert sentence in render(details(shown))
+    assert sentence in format_run(shown)
+    assert sentence in render(describe_run(shown))
     assert ("evaluation_exact" in {notice.code for notice in shown.notices}) == (not evaluation)
     shown.privacy_reports["site-0"].round = 1
-    assert details(shown)["privacy_by_site"] == {"site-0": None}
+    assert describe_run(shown)["privacy_by_site"] == {"site-0": None}
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ async def test_server_learns_only_pooled_metrics(tmp_path, evaluation, settings)
         shown = await finish(trial, rounds=2, evaluation=evaluation, **settings)
         assert not trial.local.fed.runs.store.query("SELECT * FROM secure_messages")
     low, high = (1e-10, 0.01) if "privacy" in evaluation else (0, 1e-12)
-    for round in details(shown)["rounds"]:
+    for round in describe_run(shown)["rounds"]:
         assert round["evaluation_metrics"].keys() == {"loss"}
         assert low <= abs(round["evaluation_metrics"]["loss"] - POOLED) < high
         seen = [(p["num_examples"], p["metrics"]) for p in round["participations"] if p["phase"] == "evaluate"]
@@ -123,18 +123,18 @@ async def test_pooling_continues_without_a_site_that_cannot_contribute(tmp_path)
         async with serving(trial.local, *trial.homes):
             shown = await trial.local.ended(await trial.submit(plan(evaluation=MASKED)))
     assert shown.rounds[0].evaluation_metrics["loss"] == pytest.approx(POOLED)
-    assert "site-3 refused" in in_words(shown)
+    assert "site-3 refused" in format_run(shown)
 
 
 async def test_masked_evaluation_needs_a_roster(tmp_path):
     async with secure_trial(tmp_path) as trial:
-        with pytest.raises(ConfigError, match="roster"), calling():
+        with pytest.raises(ConfigError, match="roster"), translate_rpc_errors():
             await trial.submit(plan(evaluation=MASKED))
 
 
 async def test_restarted_site_repeats_its_noisy_answer_without_a_new_charge(tmp_path, monkeypatch):
     answers = []
-    monkeypatch.setattr(Conversation, "_evaluated", lambda _self, _site, message: answers.append(message))
+    monkeypatch.setattr(SessionHandler, "_evaluated", lambda _self, _site, message: answers.append(message))
     async with federation(tmp_path, SOURCES[:1]) as trial:
         await trial.submit(plan(cohort={}, evaluation=PRIVATE))
         for _ in range(2):
@@ -148,7 +148,7 @@ async def test_restarted_site_repeats_its_noisy_answer_without_a_new_charge(tmp_
 
 async def test_evaluation_is_charged_before_the_data_are_read(tmp_path):
     async with federation(tmp_path, [ARRAY_TASK.format(1, "1 / 0")]) as trial:
-        assert "ZeroDivisionError" in in_words(await finish(trial, evaluation=PRIVATE))
+        assert "ZeroDivisionError" in format_run(await finish(trial, evaluation=PRIVATE))
     assert count_evaluations(trial.homes[0].path) == 1
 
 
@@ -163,7 +163,7 @@ async def test_site_that_ignores_the_new_fields_refuses(tmp_path, monkeypatch, e
 
     monkeypatch.setattr(wire, "assignment_from_pb", parse_known_fields)
     async with federation(tmp_path, SOURCES[:1]) as trial:
-        assert "UPGRADE" in in_words(await finish(trial, evaluation=evaluation))
+        assert "UPGRADE" in format_run(await finish(trial, evaluation=evaluation))
     assert count_evaluations(trial.homes[0].path) == 0
 
 
@@ -173,8 +173,8 @@ async def test_each_run_on_one_ledger_shows_its_own_epsilon(tmp_path):
     home = trial.homes[0].path
     assert ledger(home, "show", "--json")[0]["guarantee"]["held_out_epsilon"] == pytest.approx(2.953, abs=0.01)
     for shown in runs:
-        assert details(shown)["privacy_by_site"]["site-0"]["held_out_epsilon"] == pytest.approx(2, abs=0.01)
-        assert ledger(home, "show").split(f"run {shown.id}: ")[1].splitlines()[0] in in_words(shown)
+        assert describe_run(shown)["privacy_by_site"]["site-0"]["held_out_epsilon"] == pytest.approx(2, abs=0.01)
+        assert ledger(home, "show").split(f"run {shown.id}: ")[1].splitlines()[0] in format_run(shown)
 
 
 async def test_run_warns_of_a_loss_near_its_upper_bound(tmp_path):

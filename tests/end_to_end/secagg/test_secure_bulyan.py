@@ -6,7 +6,7 @@ import numpy as np
 from by_definition import combined, geometry, uniform
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.aggregators.rules.bulyan import Bulyan
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.server.secagg import unmasking as secure_sum
@@ -30,7 +30,7 @@ PLAN = plan(
 
 def initial() -> Model:
     arrays = {"w": np.zeros(NUM_VALUES, np.float32)}
-    return Model.of(layout_of(arrays), arrays)
+    return Model.of(infer_layout(arrays), arrays)
 
 
 async def federated(local, operator, policy):
@@ -47,8 +47,8 @@ async def federated(local, operator, policy):
 
 
 async def test_bulyan_over_shares_withstands_a_liar_that_its_selection_does_not_see(tmp_path, monkeypatch):
-    opened, real = [], secure_sum.add_up_shares
-    monkeypatch.setattr(secure_sum, "add_up_shares", lambda state: opened.append(real(state)) or opened[-1])
+    opened, real = [], secure_sum.reconstruct_sums
+    monkeypatch.setattr(secure_sum, "reconstruct_sums", lambda state: opened.append(real(state)) or opened[-1])
     async with loopback(tmp_path) as local:
         homes, numbers = await federated(
             local, Ed25519PrivateKey.generate(), f"secure = {{ {TRUSTING}, regrouping = true }}\n"

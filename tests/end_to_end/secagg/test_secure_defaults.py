@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from foedus.client_sdk.commands.site import site
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.errors import ConfigError
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.server.commands.report import render
-from foedus.server.commands.run_format import details, in_words
+from foedus.server.commands.run_format import describe_run, format_run
 from loopback import plan
 from real_sites import serving
 from secure_trial import VALUES, kept, secure_plan, secure_trial
@@ -54,7 +54,7 @@ async def test_default_sites_without_roster_key_run_twice_from_one_model(trial, 
     assert "secagg_cohort_changed" not in notices
     assert ("secagg_mixed_models" in notices) == ("buffer" in settings)
     assert f"only {num_sites} sites" in notices["secagg_small_cohort"]
-    report = render(details(await trial.local.ended(run)))
+    report = render(describe_run(await trial.local.ended(run)))
     assert f"their sum over at least {num_sites} sites" in report
     assert "does not verify the roster" in report
     assert "equal or capped example counts" in report
@@ -80,8 +80,8 @@ async def test_strict_sites_repeat_only_with_the_same_participants(trial):
         for cohort, reason in (({"count": 5}, "other participants"), ({"minimum": 6, "quorum": 5}, "no dropout")):
             shown = await trial.local.ended(await trial.submit(secure_plan(cohort=cohort)))
             assert shown.state == "failed"
-            assert in_words(shown).count(reason) == 1
-            assert render(details(shown)).count(reason) == 2  # the run's state, and one table row
+            assert format_run(shown).count(reason) == 1
+            assert render(describe_run(shown)).count(reason) == 2  # the run's state, and one table row
 
 
 async def test_default_sites_do_not_repeat_without_the_strict_site_that_refuses(trial):
@@ -126,7 +126,7 @@ async def test_tightened_site_trusts_only_the_key_its_administrator_pins(trial):
         trial.let_go(home)
         await assert_mean(trial, run, VALUES)
         assert "without verifying the roster" in trial.reason(run, "site-5")
-        store = SumStore.open(home.sums)
+        store = SecAggStore.open(home.sums)
         assert store.roster_version() == 0  # a forged high version would lock out the operator's rosters
         store.close()
         await trial.is_the_mean_of(await trial.submit(secure_plan(6), start=1.0), *VALUES, 0.75, start=1.0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from loopback import loopback, plan
 from real_sites import serving
@@ -16,7 +16,7 @@ HONEST = (0.5, 0.75, 1.0, 0.625, 0.875, 0.6875, 0.8125, 0.75, 0.5625)
 
 def initial():
     arrays = {"w": np.zeros(3, np.float32)}
-    return Model.of(layout_of(arrays), arrays)
+    return Model.of(infer_layout(arrays), arrays)
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from foedus.client_sdk.rounds import upload as delivery
 from foedus.client_sdk.site import Site
 from foedus.client_sdk.transport.transfer import upload
 from foedus.errors import ConfigError, ConnectionFailed, PolicyRefused
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
-from foedus.privacy.secagg.crypto.signing import Signed, site_id
+from foedus.privacy.secagg.crypto.signing import SignedMessage, site_id
 from foedus.protos.messages import Phase, Work
 from loopback import loopback, plan, typed
 from real_sites import serving
@@ -53,7 +53,7 @@ def operator():
 
 def initial():
     arrays = {"w": np.zeros(NUM_VALUES, np.float32)}
-    return Model.of(layout_of(arrays), arrays)
+    return Model.of(infer_layout(arrays), arrays)
 
 
 def noisy_plan(num_sites=5, quorum=5, noise="skellam", **changes):
@@ -224,7 +224,7 @@ async def test_a_site_started_again_after_masking_sends_the_same_words(tmp_path,
     sent, broken = {}, asyncio.Event()
 
     async def noted(connect, parcel, moved):
-        sender = Signed.from_bytes(parcel.header.masked).sender
+        sender = SignedMessage.from_bytes(parcel.header.masked).sender
         sent.setdefault(sender, []).append(bytes(parcel.words))
         if sender == first and len(sent[sender]) == 1:
             broken.set()

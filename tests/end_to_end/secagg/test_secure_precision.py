@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from foedus.client_sdk import session
-from foedus.layout import Role, layout_of
+from foedus.layout import Role, infer_layout
 from foedus.modelfile import Model
 from foedus.server.notice_sources.precision import check_plan_precision
 from loopback import plan
@@ -53,7 +53,7 @@ async def run(folder, examples, norm, *, d=300, buffers=False, policy="", **sett
     arrays = {"w": np.zeros(d, np.float32)}
     if buffers:
         arrays |= {"variance": np.ones(2, np.float32), "steps": np.array([-1, 3])}
-    model = Model.of(layout_of(arrays, {"variance": Role.BUFFER}), arrays)
+    model = Model.of(infer_layout(arrays, {"variance": Role.BUFFER}), arrays)
     async with secure_trial(folder) as trial:
         key = trial.operator.public_key().public_bytes_raw()
         for site, count in enumerate(examples):

@@ -6,7 +6,7 @@ import time
 
 import numpy as np
 import pytest
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
 from foedus.plan import AggregatorPlan, Buffer, Cohort, SecureAggregation
@@ -15,7 +15,7 @@ from foedus.protos.messages import Phase, Ready, Work
 from foedus.protos.v1 import common_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.model_update.staleness import discount
-from foedus.server.validation import require_coherent
+from foedus.server.validation import validate_plan
 from real_sites import serving
 from secure_trial import VALUES, secure_plan, secure_trial
 
@@ -38,7 +38,7 @@ async def gives_up(trial, site, run, round):
     work = Work(run, round, Phase.TRAIN)
 
     def is_missed():
-        return (session := trial.local.fed.sums.find(work)) is not None and session.waiting == {site}
+        return (session := trial.local.fed.secagg.find(work)) is not None and session.waiting == {site}
 
     await trial.until(is_missed, f"nobody but {site} is waited for")
     trial.local.let_pass(DEADLINE_SECONDS, work)
@@ -57,7 +57,7 @@ def ages(fed, run, round):
 
 def used(home, model_sha256):
     """The rounds in which a site remembers to have sent an update of a model."""
-    store = SumStore.open(home.sums)
+    store = SecAggStore.open(home.sums)
     try:
         return [training.round for training in store.trainings(model_sha256, Work("another", 1, Phase.TRAIN))]
     finally:
@@ -260,7 +260,7 @@ async def says_ready(site, round):
 )
 def test_a_plan_that_cannot_be_is_refused_at_submission(changes, told):
     with pytest.raises(ConfigError, match=told):
-        require_coherent(ready_plan().model_copy(update=validated(changes)))
+        validate_plan(ready_plan().model_copy(update=validated(changes)))
 
 
 def validated(changes):

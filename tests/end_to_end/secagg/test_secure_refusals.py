@@ -7,7 +7,7 @@ import dataclasses
 import os
 
 import pytest
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.protocol.messages import Shares
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
 from foedus.protos.v1 import operations_pb2
@@ -149,7 +149,7 @@ async def test_a_dealer_whose_shares_do_not_open_is_left_out_of_the_next_attempt
     async with serving(trial.local, *trial.homes[:5]):
         eve = await trial.raw(home)
         run = await trial.submit(secure_plan(5, max_failed_rounds=1))
-        dealt = Signed.from_bytes(await eve.hear(Kind.KEY_LIST))
+        dealt = SignedMessage.from_bytes(await eve.hear(Kind.KEY_LIST))
         noise = [dataclasses.replace(item, ciphertext=os.urandom(82)) for item in Shares.from_bytes(dealt.body).sealed]
         eve.say(sign(eve.site.member.key, Kind.SHARES, dealt.sid, Shares(tuple(noise)).to_bytes()).to_bytes())
         await trial.is_the_mean_of(run, *VALUES)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from foedus.client_sdk.secagg.client import Sums
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.client import SecAggClient
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
 from foedus.protos.messages import Phase, SecureMessage, Work
@@ -39,7 +39,7 @@ async def test_an_update_that_comes_again_stands_for_no_acknowledgement(tmp_path
             signed = eve.site.sent[-1]
             assert (await eve.upload(words, signed)).accepted
             ack = await eve.hear(Kind.SURVIVORS)
-            session = trial.local.fed.sums.current(Work(run, 1, Phase.TRAIN))
+            session = trial.local.fed.secagg.current(Work(run, 1, Phase.TRAIN))
             await trial.until(lambda: session.waiting == {"eve"}, "all others have acknowledged")
             assert (await eve.upload(words, signed)).accepted
             eve.say(ack)
@@ -55,8 +55,8 @@ async def test_a_message_of_an_earlier_attempt_does_not_stand_for_the_next(tmp_p
     session, state = earlier.described, earlier.sites[ten.ids[0]].state
     async with secure_trial(tmp_path) as trial:
         (home,) = await trial.enrol(1.0)
-        store = SumStore.open(home.sums)
-        store.keep(state, None)
+        store = SecAggStore.open(home.sums)
+        store.save(state, None)
         said, spoken = [], asyncio.Event()
 
         def say(message):
@@ -64,15 +64,15 @@ async def test_a_message_of_an_earlier_attempt_does_not_stand_for_the_next(tmp_p
             spoken.set()
 
         work = Work(session.run, session.round, Phase.TRAIN)
-        sums = Sums(home, store, say, lambda work: None, no_update, no_file, no_file)
+        sums = SecAggClient(home, store, say, lambda work: None, no_update, no_file, no_file)
         sums.announce(SimpleNamespace(work=work))
-        await sums.hear(SecureMessage(work, earlier.outbox[state.site]))
+        await sums.receive(SecureMessage(work, earlier.outbox[state.site]))
         order = SimpleNamespace(work=work)
         sums.announce(order)
         running = asyncio.create_task(sums.run())
         async with asyncio.timeout(30):
             await spoken.wait()
-        leaving = asyncio.create_task(sums.masked(order, no_update))
+        leaving = asyncio.create_task(sums.mask(order, no_update))
         done, _ = await asyncio.wait({leaving}, timeout=0.3)
         assert not done  # where the earlier attempt stands is nothing to this one
         for task in (running, leaving):

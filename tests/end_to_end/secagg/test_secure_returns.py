@@ -9,7 +9,7 @@ from foedus.errors import DiskFull
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
 from foedus.protos.v1 import operations_pb2
-from foedus.server.storage.secagg import SumRecords
+from foedus.server.storage.secagg import SecAggRecords
 from loopback import typed
 from real_sites import serving
 from secure_trial import VALUES, secure_plan, secure_trial
@@ -162,7 +162,7 @@ async def test_a_run_that_lacks_shares_is_held_and_ends_exactly_once_they_have_c
         assert trial.phase(run) is SumPhase.UNMASK
         for member, message in zip(slow, withheld, strict=True):
             member.say(message)
-        session = trial.local.fed.sums
+        session = trial.local.fed.secagg
         work = slow[0].order.work
         await trial.until(lambda: len(session.current(work).state.unmask) == 6, "the shares have come")
         await change_run(trial, run, "resume")
@@ -173,7 +173,7 @@ async def test_a_run_that_lacks_shares_is_held_and_ends_exactly_once_they_have_c
 @pytest.mark.parametrize("number", [1, 5, 6, 12, 13, 18, 20, 25, 28])
 async def test_a_message_that_cannot_be_recorded_holds_the_run_and_is_asked_for_again(trial, monkeypatch, number):
     """Whichever of the 29 records of five sites fails: nobody is believed to have said what no record has."""
-    append, calls = SumRecords.append, 0
+    append, calls = SecAggRecords.append, 0
 
     def failing(self, *args):
         nonlocal calls
@@ -182,7 +182,7 @@ async def test_a_message_that_cannot_be_recorded_holds_the_run_and_is_asked_for_
             raise DiskFull("recording a message: no space left on the disk")
         append(self, *args)
 
-    monkeypatch.setattr(SumRecords, "append", failing)
+    monkeypatch.setattr(SecAggRecords, "append", failing)
     async with serving(trial.local, *trial.homes[:5]):
         run = await trial.submit()
         await trial.until(lambda: trial.local.fed.runs.find(run).state == "paused", "the run is held")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from loopback import loopback, plan
 from real_sites import serving
@@ -27,7 +27,7 @@ def secure_plan(**changes):
 
 def initial():
     arrays = {"w": np.zeros(3, np.float32)}
-    return Model.of(layout_of(arrays), arrays)
+    return Model.of(infer_layout(arrays), arrays)
 
 
 @pytest.fixture

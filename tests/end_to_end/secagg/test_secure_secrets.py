@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from foedus.client_sdk.secagg.store import SumStore
+from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
 from real_sites import serving
@@ -18,7 +18,7 @@ def secrets_of(state):
 
 def beside(home, run):
     """A site's state, read while the site is running."""
-    store = SumStore.open(home.sums)
+    store = SecAggStore.open(home.sums)
     try:
         return store.find(run, 1)
     finally:

@@ -12,10 +12,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.aggregators.rules.geometric_median import GeometricMedian
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
-from foedus.privacy.secagg.crypto.padding import NUM_BLINDS
-from foedus.privacy.secagg.planning.validation import require_protectable, require_protectable_model
+from foedus.privacy.secagg.crypto.padding import PADDING_VALUES
+from foedus.privacy.secagg.planning.validation import validate_secagg_model, validate_secagg_plan
 from foedus.privacy.secagg.protocol import share_sizes as share_terms
 from foedus.protos.messages import Phase, Work
 from foedus.server.services.access import caller
@@ -33,7 +33,7 @@ ROWS_ND = np.vstack([HONEST_ND, -20 * HONEST_ND.mean(axis=0)])
 
 def initial(num_values: int = 3) -> Model:
     arrays = {"w": np.zeros(num_values, np.float32)}
-    return Model.of(layout_of(arrays), arrays)
+    return Model.of(infer_layout(arrays), arrays)
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_pat
         async with serving(local, *homes):
             run = await local.submit(shared_plan({"name": "multi-krum", "f": 0}, cohort=cohort, rounds=1), initial())
             work = Work(run, 1, Phase.TRAIN)
-            while (session := local.fed.sums.find(work)) is None or session.waiting != {f"site-{LIAR}"}:
+            while (session := local.fed.secagg.find(work)) is None or session.waiting != {f"site-{LIAR}"}:
                 await asyncio.sleep(0.01)
             local.let_pass(30, work)
             shown = await local.ended(run)
@@ -116,11 +116,11 @@ async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_pat
 async def test_a_median_that_is_one_sites_update_is_not_shown(tmp_path, operator):
     """On a line the geometric median is one of the updates, with all the weight; blinds would lead off it."""
     async with loopback(tmp_path) as local:
-        options = {"policy": UNEQUAL, "num_values": NUM_BLINDS}
+        options = {"policy": UNEQUAL, "num_values": PADDING_VALUES}
         homes = [await enrolled(local, operator, f"site-{n}", n / 10, **options) for n in range(10)]
         sign_roster(local, operator)
         async with serving(local, *homes):
-            run = await local.submit(shared_plan({"name": "geometric-median", "f": 1}), initial(NUM_BLINDS))
+            run = await local.submit(shared_plan({"name": "geometric-median", "f": 1}), initial(PADDING_VALUES))
             shown = await local.ended(run)
         assert shown.state == "failed"
         assert "does not hide an update as 5 alike do" in shown.reason
@@ -149,7 +149,7 @@ async def test_a_box_is_fetched_by_whom_it_is_for_alone(tmp_path, operator, monk
     names = [f"site-{n}" for n in range(10)]
 
     async def noted(self, request, context):
-        may_fetch = [name for name in names if self._fed.sums.file_for(name, request.sha256)]
+        may_fetch = [name for name in names if self._fed.secagg.find_share(name, request.sha256)]
         fetched.append((caller.get().name, may_fetch))
         async for chunk in real(self, request, context):
             yield chunk
@@ -179,7 +179,7 @@ async def test_an_update_of_150_000_values_is_shared(tmp_path, operator):
         wanted = shared_plan({"name": "geometric-median", "f": 1}, rounds=1)
         arrays = {"w": np.zeros(num_values, np.float32)}
         async with serving(local, *homes):
-            shown = await local.ended(await local.submit(wanted, Model.of(layout_of(arrays), arrays)))
+            shown = await local.ended(await local.submit(wanted, Model.of(infer_layout(arrays), arrays)))
         assert (shown.state, shown.reason) == ("finished", "")
         model = local.model(shown.last_sha256)
     assert abs(model.trainable_D.mean() - 0.01) < 1e-4
@@ -201,8 +201,8 @@ async def test_an_update_of_150_000_values_is_shared(tmp_path, operator):
 )
 def test_a_plan_that_cannot_be_done_in_shares_is_refused(aggregator, changes, reason):
     with pytest.raises(ConfigError, match=reason):
-        require_protectable(shared_plan(aggregator, **changes))
-    require_protectable(shared_plan({"name": "geometric-median", "f": 1}))
+        validate_secagg_plan(shared_plan(aggregator, **changes))
+    validate_secagg_plan(shared_plan({"name": "geometric-median", "f": 1}))
 
 
 def test_updates_alone_are_packed():
@@ -210,16 +210,16 @@ def test_updates_alone_are_packed():
         update={"protection": "sketch"}
     )
     with pytest.raises(ConfigError, match=r"leave secure\.packing out"):
-        require_protectable(wanted)
+        validate_secagg_plan(wanted)
 
 
 @pytest.mark.parametrize(("protection", "finest"), [("sketch", 2.0**16), ("shares", 2.0**17)])
 def test_a_scale_that_every_site_would_refuse_is_refused_before_anything_begins(protection, finest):
-    layout = layout_of({"w": np.zeros(300, np.float32)})
+    layout = infer_layout({"w": np.zeros(300, np.float32)})
 
     def require(scale: float) -> None:
         wanted = shared_plan({"name": "mean"}, secure={"scale": scale, "clip_norm": 10.0})
-        require_protectable_model(wanted.model_copy(update={"protection": protection}), layout)
+        validate_secagg_model(wanted.model_copy(update={"protection": protection}), layout)
 
     require(finest)
     with pytest.raises(ConfigError, match=r"with secure\.scale 1\.04858e\+06 updates may be .* steps long"):
@@ -231,5 +231,5 @@ def test_a_scale_that_every_site_would_refuse_is_refused_before_anything_begins(
 def test_a_model_that_is_too_large_to_be_shared_is_refused_with_the_largest_that_is_not():
     wanted = shared_plan({"name": "geometric-median", "f": 1})
     with pytest.raises(ConfigError, match=r"10000001 trainable values, expected at most 10000000"):
-        require_protectable_model(wanted, layout_of({"w": np.zeros(10_000_001, np.float32)}))
-    require_protectable_model(wanted, layout_of({"w": np.zeros(10_000_000, np.float32)}))
+        validate_secagg_model(wanted, infer_layout({"w": np.zeros(10_000_001, np.float32)}))
+    validate_secagg_model(wanted, infer_layout({"w": np.zeros(10_000_000, np.float32)}))

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 from foedus.client_sdk.task import TrainingJob, job_seed
 from foedus.errors import ConnectionFailed
-from foedus.examples.heart.data import HOSPITALS, together, training_and_test
+from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
 from foedus.examples.heart.logistic import PARTS, logistic_task, task_for
-from foedus.examples.heart.scaling import Scaling, scaling_of
+from foedus.examples.heart.scaling import Scaling, fit_scaling
 from foedus.modelfile import Model, ModelFile
 from foedus.plan import LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
@@ -31,9 +31,9 @@ LOST = ("va-long-beach", 4)
 ROUNDS = 6
 LOST_IN_ROUND = 3
 TRAINING = LocalTraining(epochs=2, batch_size=8, learning_rate=0.1)
-EVERYONE = together([training_and_test(hospital, 0)[0] for hospital in HOSPITALS])
-TESTED = together([training_and_test(hospital, 0)[1] for hospital in HOSPITALS])
-SCALING: Scaling = scaling_of(EVERYONE)
+EVERYONE = pool_patients([split_patients(hospital, 0)[0] for hospital in HOSPITALS])
+TESTED = pool_patients([split_patients(hospital, 0)[1] for hospital in HOSPITALS])
+SCALING: Scaling = fit_scaling(EVERYONE)
 
 
 def name(site: tuple[str, int]) -> str:

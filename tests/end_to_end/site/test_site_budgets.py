@@ -9,7 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.rounds import upload as delivery
 from foedus.client_sdk.transport.transfer import upload
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from loopback import loopback, plan
 from query_federation import POLICY, asked, query_trial
@@ -145,7 +145,7 @@ async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused
             wanted = plan(
                 protection="masks", cohort={"minimum": 6, "quorum": 5, "deadline_seconds": 60}, secure=secure, rounds=2
             )
-            shown = await local.ended(await local.submit(wanted, Model.of(layout_of(arrays), arrays)))
+            shown = await local.ended(await local.submit(wanted, Model.of(infer_layout(arrays), arrays)))
     assert (shown.state, shown.reason) == ("finished", "")
     sums = [entry for entry in ledger(homes[0]) if entry["entry"] == "Charge" and entry["use"]["purpose"] == "sum"]
     trainings = [use for use in uses(homes[0]) if use[0] == "training"]

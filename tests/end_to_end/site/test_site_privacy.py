@@ -7,15 +7,15 @@ from contextlib import aclosing
 import numpy as np
 import pytest
 from foedus.errors import ConfigError
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import session_pb2
-from foedus.server.commands.run_format import details
+from foedus.server.commands.run_format import describe_run
 from foedus.server.coordinators import dp_step as noised_step
-from foedus.server.coordinators import secure_unmasking as opening
+from foedus.server.coordinators import opening
 from foedus.server.rounds.sampling import Selection
-from foedus.server.storage.noise import noise_secrets
+from foedus.server.storage.noise import load_noise_secrets
 from loopback import loopback, plan, typed, update_bytes
 
 LITTLE = 1e-6  # a noise multiplier too small to see
@@ -72,10 +72,10 @@ async def test_a_run_ends_with_its_budget(tmp_path, monkeypatch):
         shown = await local.ended(run)
         assert (shown.state, shown.round) == ("finished", 2)
         assert "the privacy budget is spent" in shown.reason
-        told = details(shown)
+        told = describe_run(shown)
         assert [round["account"]["rounds_left"] for round in told["rounds"]] == [1, 0]
         assert "of 1.2 at δ = 1e-05 for each site; the budget lasts 0 more rounds" in told["privacy"]
-        assert not noise_secrets(local.fed.rounds.store, run)
+        assert not load_noise_secrets(local.fed.rounds.store, run)
     assert b"the secret of a round's own noise" not in local.home.database.read_bytes()
 
 
@@ -86,14 +86,14 @@ async def test_noise_does_not_hang_on_how_many_answer(tmp_path):
         for name in "abcd":
             await local.site(name).connect()
         sampled = private(noise_multiplier=5.0, population=10**12)
-        run = await local.submit(plan(cohort={"count": 4}, **sampled), Model.of(layout_of(arrays), arrays))
+        run = await local.submit(plan(cohort={"count": 4}, **sampled), Model.of(infer_layout(arrays), arrays))
         shown = await local.ended(run)
         assert (shown.state, len(shown.rounds[0].participations)) == ("finished", 0)
         assert local.model(shown.last_sha256).trainable_D.std() == pytest.approx(5.0 * 2.0 / 4, rel=0.03)
 
 
 async def test_nobody_is_told_how_many_were_drawn(tmp_path, monkeypatch):
-    monkeypatch.setattr(opening, "select_each", lambda available, *_: Selection(tuple(available), len(available), 0))
+    monkeypatch.setattr(opening, "sample_poisson", lambda available, *_: Selection(tuple(available), len(available), 0))
     async with loopback(tmp_path) as local:
         a, b = local.site("a"), local.site("b")
         await a.connect()

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 import numpy as np
 import pytest
 from foedus.client_sdk.site import Site
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from loopback import loopback, plan, toy_model
 from real_sites import TASK, enrolled, serving
@@ -94,7 +94,7 @@ async def test_a_model_of_another_layout_is_refused_by_tensor(tmp_path):
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a")
         async with serving(local, home):
-            run = await local.submit(plan(cohort={"count": 1}), Model.of(layout_of(arrays), arrays))
+            run = await local.submit(plan(cohort={"count": 1}), Model.of(infer_layout(arrays), arrays))
             shown = await local.ended(run)
         assert shown.state == "failed"
         part = told(shown, "a")
@@ -135,7 +135,7 @@ async def test_a_task_that_is_not_there_any_more(tmp_path):
 async def loopback_site(local, site):
     running = asyncio.create_task(site.serve())
     while not len(local.fed.sessions):
-        await local.fed.sessions.change()
+        await local.fed.sessions.wait_for_change()
     try:
         yield
     finally:

@@ -8,10 +8,10 @@ import logging
 import numpy as np
 import pytest
 from foedus.client_sdk import session as session_module
-from foedus.client_sdk.session import Line
+from foedus.client_sdk.session import ServerConnection
 from foedus.client_sdk.site import Site
 from foedus.client_sdk.storage.outbox import Outbox
-from foedus.client_sdk.worker import Desk
+from foedus.client_sdk.worker import SiteWorker
 from foedus.errors import DiskFull
 from foedus.protos.v1 import operations_pb2
 from loopback import loopback, plan
@@ -81,13 +81,13 @@ async def test_a_site_whose_desk_or_renewal_ended_ends(tmp_path, monkeypatch, ca
         if end == "is cancelled":
             raise asyncio.CancelledError
 
-    owner, method = (Desk, "run") if part == "desk" else (Line, "_keep_certificate")
+    owner, method = (SiteWorker, "run") if part == "desk" else (ServerConnection, "_keep_certificate")
     monkeypatch.setattr(owner, method, doomed)
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a")
         site = asyncio.create_task(Site.from_home(home.path).serve())
         while not len(local.fed.sessions):
-            await local.fed.sessions.change()
+            await local.fed.sessions.wait_for_change()
         with caplog.at_level(logging.ERROR, session_module.__name__):
             over.set()
             error = ZeroDivisionError if end == "raises" else RuntimeError
@@ -118,7 +118,7 @@ async def test_a_call_that_is_broken_off_here_is_made_again(tmp_path, monkeypatc
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a")
         broken = []
-        real = Desk._moved
+        real = SiteWorker._moved
 
         def moved(self, amount):
             if not broken:
@@ -126,7 +126,7 @@ async def test_a_call_that_is_broken_off_here_is_made_again(tmp_path, monkeypatc
                 raise asyncio.CancelledError  # what gRPC raises in the loop over the chunks
             real(self, amount)
 
-        monkeypatch.setattr(Desk, "_moved", moved)
+        monkeypatch.setattr(SiteWorker, "_moved", moved)
         async with serving(local, home):
             shown = await local.ended(await local.submit(plan(cohort={"count": 1})))
         assert broken

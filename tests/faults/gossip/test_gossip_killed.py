@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from foedus.client_sdk.task import TrainingJob, job_seed
 from foedus.errors import ConnectionFailed
-from foedus.examples.heart.data import HOSPITALS, together, training_and_test
+from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
 from foedus.examples.heart.logistic import logistic_task, task_for
-from foedus.examples.heart.scaling import scaling_of
+from foedus.examples.heart.scaling import fit_scaling
 from foedus.modelfile import model_sha256
 from foedus.plan import Cohort, Gossip, LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
@@ -24,9 +24,9 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(300), pytest.mark.slow]
 SITES = {f"{hospital}-{part}": {"hospital": hospital, "part": part} for hospital in HOSPITALS for part in range(2)}
 COMER, KILLED = "hungary-2", ("cleveland-1", "va-long-beach-0")
 ROUNDS, TRAINING = 8, LocalTraining(epochs=2, batch_size=8, learning_rate=0.1)
-TESTED = together([training_and_test(hospital, 0)[1] for hospital in HOSPITALS])
-EVERYONE = together([training_and_test(hospital, 0)[0] for hospital in HOSPITALS])
-TOGETHER = logistic_task(EVERYONE, TESTED, scaling_of(EVERYONE))
+TESTED = pool_patients([split_patients(hospital, 0)[1] for hospital in HOSPITALS])
+EVERYONE = pool_patients([split_patients(hospital, 0)[0] for hospital in HOSPITALS])
+TOGETHER = logistic_task(EVERYONE, TESTED, fit_scaling(EVERYONE))
 
 
 def accuracy(model):

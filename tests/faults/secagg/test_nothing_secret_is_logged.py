@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.plan import AggregatorPlan, Cohort, LocalTraining
 from query_federation import RECORDS, ages_of, asked, sexes_of
@@ -63,7 +63,7 @@ class Watched:
         before = len(self.secure.trained(self.trial))
         self.trial.hold("train")
         arrays = {"w": np.full(SIZE, before, np.float32)}  # a model of its own for each run
-        run = self.fed.submit(plan, Model.of(layout_of(arrays), arrays))
+        run = self.fed.submit(plan, Model.of(infer_layout(arrays), arrays))
         self.trial.until(lambda: len(self.secure.trained(self.trial)) == before + len(VALUES), "all train")
         self.trial.hold("train", "x")
         self.fed.kill("server")

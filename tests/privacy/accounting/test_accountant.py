@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from foedus.errors import ConfigError
-from foedus.privacy.accounting.accountant import epsilon, price
+from foedus.privacy.accounting.accountant import compute_privacy_loss, epsilon
 from foedus.privacy.accounting.renyi import ORDERS, divergence
 from foedus.privacy.accounting.subsampling import sampled_divergence
 from foedus.privacy.events import (
@@ -22,7 +22,7 @@ from foedus.privacy.events import (
     NoiselessRelease,
     PoissonSampledGaussian,
     SkellamSum,
-    repeated,
+    self_compose,
 )
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -141,24 +141,24 @@ def test_a_price_never_falls_and_knows_no_order(events: list[Event], random: Any
 @settings(max_examples=30, deadline=None)
 @given(EVENTS, st.integers(1, 5))
 def test_one_event_costs_what_so_many_like_it_do(event: Event, times: int) -> None:
-    assert epsilon([repeated(event, times)], DELTA, "rdp") == pytest.approx(epsilon([event] * times, DELTA, "rdp"))
+    assert epsilon([self_compose(event, times)], DELTA, "rdp") == pytest.approx(epsilon([event] * times, DELTA, "rdp"))
 
 
 def test_a_price_says_what_it_rests_on() -> None:
-    assert str(price([dp_sgd(1.0, 0.01, 1000)], DELTA)) == (
+    assert str(compute_privacy_loss([dp_sgd(1.0, 0.01, 1000)], DELTA)) == (
         "ε = 1.828 at δ = 1e-05, by privacy loss distributions; neighbours: add or remove one; every step's sample is "
         "drawn by Poisson, and known to nobody else"
     )
     skellam = SkellamSum(l2_sensitivity=8.0, l1_sensitivity=64.0, variance=900.0)
-    mixed = price([skellam, dp_sgd(1.0, 0.01, 10)], DELTA)
+    mixed = compute_privacy_loss([skellam, dp_sgd(1.0, 0.01, 10)], DELTA)
     assert mixed.accountant == "rdp"
-    assert price([Gaussian(noise_multiplier=1.0)], DELTA).sampling == "nothing rests on sampling"
-    assert price([NoiselessRelease()], DELTA).epsilon == math.inf
+    assert compute_privacy_loss([Gaussian(noise_multiplier=1.0)], DELTA).sampling == "nothing rests on sampling"
+    assert compute_privacy_loss([NoiselessRelease()], DELTA).epsilon == math.inf
 
 
 def test_without_dp_accounting_the_bound_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "dp_accounting", None)
-    found = price([dp_sgd(1.0, 0.01, 1000)], DELTA)
+    found = compute_privacy_loss([dp_sgd(1.0, 0.01, 1000)], DELTA)
     assert (found.accountant, round(found.epsilon, 3)) == ("rdp", 2.101)
 
 

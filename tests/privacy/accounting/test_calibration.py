@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from foedus.errors import ConfigError
 from foedus.privacy.accounting.accountant import epsilon
-from foedus.privacy.accounting.calibration import noise_multiplier_for, rounds_left
+from foedus.privacy.accounting.calibration import find_noise_multiplier, rounds_left
 from foedus.privacy.events import Event, Gaussian, NoiselessRelease, PoissonSampledGaussian
 
 BUDGET = json.loads((Path(__file__).parent / "federated.json").read_text())["budget_refusal"]
@@ -29,7 +29,7 @@ def test_how_many_rounds_a_budget_lasts() -> None:
 
 def test_noise_is_never_next_to_none() -> None:
     """Who is drawn once in a million times could do without, as far as ε and δ go."""
-    assert noise_multiplier_for(50.0, 1e-5, 1e-6, 1) == 0.3
+    assert find_noise_multiplier(50.0, 1e-5, 1e-6, 1) == 0.3
 
 
 @pytest.mark.slow
@@ -45,7 +45,7 @@ def test_noise_is_never_next_to_none() -> None:
 def test_noise_meets_the_target_and_not_much_less_would(
     target: float, q: float, steps: int, before: tuple[Event, ...]
 ) -> None:
-    z = noise_multiplier_for(target, 1e-5, q, steps, before)
+    z = find_noise_multiplier(target, 1e-5, q, steps, before)
 
     def spent(noise_multiplier: float) -> float:
         training = PoissonSampledGaussian(noise_multiplier=noise_multiplier, sampling_probability=q, steps=steps)
@@ -57,6 +57,6 @@ def test_noise_meets_the_target_and_not_much_less_would(
 def test_what_was_spent_before_is_part_of_the_target() -> None:
     spent = (PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=0.05, steps=200),)
     with pytest.raises(ConfigError, match=r"can be met by no noise: 4\.766 is spent"):
-        noise_multiplier_for(3.0, 1e-5, 0.05, 200, spent)
+        find_noise_multiplier(3.0, 1e-5, 0.05, 200, spent)
     with pytest.raises(ConfigError, match="expected a positive number"):
-        noise_multiplier_for(0.0, 1e-5, 0.05, 200)
+        find_noise_multiplier(0.0, 1e-5, 0.05, 200)

@@ -9,7 +9,14 @@ from fractions import Fraction
 import numpy as np
 import pytest
 from foedus.errors import ConfigError
-from foedus.privacy.accounting.renyi import ORDERS, concentrated, divergence, epsilon, skellam_divergence, to_epsilon
+from foedus.privacy.accounting.renyi import (
+    ORDERS,
+    concentrated_epsilon,
+    divergence,
+    epsilon,
+    skellam_divergence,
+    to_epsilon,
+)
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, SkellamSum
 from foedus.privacy.mechanisms.discrete import skellam_table
 from foedus.privacy.secagg.crypto.quantise import norm_bound
@@ -105,11 +112,11 @@ def test_no_divergence_is_above_what_is_charged(variance: int, shift: int, place
 def test_the_sum_of_discrete_gaussians_by_hand() -> None:
     event = DiscreteGaussianSum(l2_sensitivity=2.0, site_variance=0.25, num_sites=3, num_coordinates=5)
     tau = 10 * (math.exp(-(math.pi**2) / 4) + math.exp(-(math.pi**2) / 3))
-    assert concentrated(event) == pytest.approx(
+    assert concentrated_epsilon(event) == pytest.approx(
         min(math.sqrt(4 / 0.75 + tau * 5 / 2), 2 / math.sqrt(0.75) + tau * math.sqrt(5))
     )
     one = replace(event, num_sites=1)
-    assert concentrated(one) == pytest.approx(2 / 0.5)  # a single one is no sum: nothing is off
+    assert concentrated_epsilon(one) == pytest.approx(2 / 0.5)  # a single one is no sum: nothing is off
     assert divergence(one)[ORDERS.index(2)] == pytest.approx(0.5 * 16 * 2)
 
 

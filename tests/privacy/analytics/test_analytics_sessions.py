@@ -15,21 +15,21 @@ from foedus.privacy.analytics.counters import encode
 from foedus.privacy.analytics.differencing import Cohort
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.analytics.sessions import (
-    answers,
-    cost,
-    guarded,
-    local,
-    may_be_answered,
+    build_query_event,
+    decode_answers,
+    describe_local_query,
+    find_exposed_cohort,
+    guard_against_differencing,
     require_session,
     session_fields,
 )
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, SkellamSum
 from foedus.privacy.secagg.client.masking import mask
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.client.state import SiteState, Stage, stored
+from foedus.privacy.secagg.client.state import SiteState, Stage, serialise_state
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.crypto.prg import Ring
-from foedus.privacy.secagg.crypto.quantise import whole_numbers
+from foedus.privacy.secagg.crypto.quantise import encode_integers
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from secure_sums import Server, federation, server, session
 
@@ -54,7 +54,7 @@ def records(seed: int = 0) -> dict[bytes, np.ndarray]:
 def asked_of_all(asked: Query, absent: Collection[bytes] = ()) -> Server:
     run = server(TEN, described(asked))
     run.updates = {site: encode(asked, {"age": values}) for site, values in records().items()}
-    run.offer(known=local(asked))
+    run.offer(known=describe_local_query(asked))
     run.send()
     run.send()
     run.mask(absent)
@@ -67,7 +67,7 @@ def test_the_answer_is_that_over_all_records_but_the_drop_outs() -> None:
     asked = query()
     run = asked_of_all(asked, absent={TEN.ids[4]})
     opened = run.require_exact()
-    found = answers(asked, run.described, opened)
+    found = decode_answers(asked, run.described, opened)
     (variance,) = found.answers
     everything = np.concatenate([values for site, values in records().items() if site != TEN.ids[4]])
     assert variance.num_records == len(everything)
@@ -104,7 +104,7 @@ def test_sums_are_exact_where_no_float_is(largest: int) -> None:
 )
 def test_counters_that_are_not_what_was_agreed_do_not_leave(counters: np.ndarray, words: str) -> None:
     with pytest.raises(InvalidUpdate, match=words):
-        whole_numbers(counters, largest=100, ring=Ring.W64)
+        encode_integers(counters, largest=100, ring=Ring.W64)
     made = session(TEN, rule="sum", scale=1.0, clip_norm=100.0, ring=Ring.W64, num_coordinates=3)
     run = server(TEN, made)
     run.offer()
@@ -144,12 +144,12 @@ def test_noise_is_a_multiple_of_what_one_person_can_add(kind: str) -> None:
     honest = run.described.honest_survivors
     expected = 16 * 10 / honest
     assert 0.4 * expected < np.mean(off**2) < 2.2 * expected
-    found = answers(asked, run.described, opened)
+    found = decode_answers(asked, run.described, opened)
     one = next(one for one in found.answers[0].estimates if one.label == "[50, 55)")
     assert one.low is not None
     assert one.high is not None
     assert one.high - one.low == pytest.approx(2 * 1.96 * math.sqrt(expected))
-    event = cost(asked, run.described)
+    event = build_query_event(asked, run.described)
     if kind == "skellam":
         assert isinstance(event, SkellamSum)
         assert event.variance == pytest.approx(16)
@@ -167,12 +167,12 @@ def test_noise_is_a_multiple_of_what_one_person_can_add(kind: str) -> None:
             "noise": {"multiplier": 4.0},
         }
     )
-    dear = cost(mean, described(mean))
+    dear = build_query_event(mean, described(mean))
     assert isinstance(dear, SkellamSum)
     assert (dear.l1_sensitivity, dear.l2_sensitivity) == pytest.approx((360, 180 * math.sqrt(2)))
     assert dear.variance == pytest.approx((4 * 180) ** 2 * 2)
     assert (found.epsilon, found.delta) == (epsilon([event], 1e-6), 1e-6)
-    assert cost(query(), described(query())) == NoiselessRelease()
+    assert build_query_event(query(), described(query())) == NoiselessRelease()
 
 
 def test_a_server_that_changes_what_was_asked_is_refused() -> None:
@@ -197,7 +197,7 @@ def test_a_server_that_changes_what_was_asked_is_refused() -> None:
 def test_another_query_under_the_same_name_is_another_session() -> None:
     one, other = query(), query(high=90)
     run = server(TEN, described(one))
-    run.offer(known=local(other))
+    run.offer(known=describe_local_query(other))
     assert all(site.refusal is not None and site.refusal.code == "policy" for site in run.sites.values())
 
 
@@ -205,15 +205,15 @@ def acknowledged(asked: Query, answered: list[Cohort], survivors: int) -> list[S
     """Everybody's state once the survivors are known, as a site keeps it that remembers what was answered."""
     run = server(TEN, described(asked))
     run.updates = {site: encode(asked, {"age": values}) for site, values in records().items()}
-    run.offer(known=local(asked))
+    run.offer(known=describe_local_query(asked))
     run.send()
     run.send()
     run.mask(absent=TEN.ids[survivors:])
     states = []
     for id_, message in run.collection.close().items():
         site = run.sites[id_]
-        step = guarded(receive(site.state, message, site.member), answered)
-        site.stored = stored(step.state)
+        step = guard_against_differencing(receive(site.state, message, site.member), answered)
+        site.stored = serialise_state(step.state)
         if step.refusal is None:
             run.take(step.reply)
         else:
@@ -239,12 +239,12 @@ def test_a_cohort_of_one_site_fewer_than_one_answered_is_refused() -> None:
 def test_with_noise_it_is_answered() -> None:
     for state in acknowledged(query({"multiplier": 1.0}, kind="count"), [frozenset(TEN.ids)], 9):
         assert state.stage is Stage.ACKED
-        assert may_be_answered(state) is None
+        assert find_exposed_cohort(state) is None
 
 
 def test_what_is_remembered_is_every_cohort_that_may_have_been_answered() -> None:
     states = acknowledged(query(), [], 9)
-    assert {may_be_answered(state) for state in states} == {frozenset(TEN.ids[:9])}
+    assert {find_exposed_cohort(state) for state in states} == {frozenset(TEN.ids[:9])}
     run = server(TEN, session(TEN))
     run.run()
-    assert all(may_be_answered(site.state) is None for site in run.sites.values())  # updates are no query
+    assert all(find_exposed_cohort(site.state) is None for site in run.sites.values())  # updates are no query

@@ -6,7 +6,7 @@ from itertools import combinations
 
 import numpy as np
 import pytest
-from foedus.privacy.analytics.differencing import differencing_fault, isolates
+from foedus.privacy.analytics.differencing import can_isolate_sites, find_differencing_risk
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from secure_sums import federation, session
@@ -23,32 +23,32 @@ TEN = cohort(*range(10))
 
 def test_one_site_fewer_or_more_or_exchanged() -> None:
     for other in (TEN - cohort(3), TEN | cohort(10), TEN - cohort(3) | cohort(10), TEN - cohort(3, 4)):
-        assert "differ by" in differencing_fault(other, [TEN])
-    assert differencing_fault(TEN, []) == ""
-    assert differencing_fault(TEN, [TEN]) == ""
-    assert differencing_fault(TEN - cohort(3, 4, 5), [TEN]) == ""
-    assert "expected at least 5" in differencing_fault(TEN - cohort(3, 4, 5), [TEN], fewest=5)
+        assert "differ by" in find_differencing_risk(other, [TEN])
+    assert find_differencing_risk(TEN, []) == ""
+    assert find_differencing_risk(TEN, [TEN]) == ""
+    assert find_differencing_risk(TEN - cohort(3, 4, 5), [TEN]) == ""
+    assert "expected at least 5" in find_differencing_risk(TEN - cohort(3, 4, 5), [TEN], fewest=5)
 
 
 def test_a_cohort_of_one_or_two_is_an_answer_about_them() -> None:
-    assert differencing_fault(cohort(1), [])
-    assert differencing_fault(cohort(1, 2), [])
-    assert differencing_fault(cohort(1, 2, 3), []) == ""
+    assert find_differencing_risk(cohort(1), [])
+    assert find_differencing_risk(cohort(1, 2), [])
+    assert find_differencing_risk(cohort(1, 2, 3), []) == ""
 
 
 def test_three_sums_of_which_no_two_are_near() -> None:
     """{0..4, 10} + {5..9} - {0..9} is site 10 alone."""
     answered = [cohort(0, 1, 2, 3, 4, 10), cohort(5, 6, 7, 8, 9)]
-    assert differencing_fault(answered[1], answered[:1]) == ""
+    assert find_differencing_risk(answered[1], answered[:1]) == ""
     assert all(len(TEN ^ before) >= 3 for before in answered)
-    assert "together with 2 answers before" in differencing_fault(TEN, answered)
+    assert "together with 2 answers before" in find_differencing_risk(TEN, answered)
 
 
 def test_what_cancels_with_other_factors_than_one() -> None:
     """{0,1,2} + {0,3,4,5} + {1,3,4,5} + … counted twice over: here 2·x0 comes out."""
     answered = [cohort(0, 1, 2, 3), cohort(0, 4, 5, 6)]
-    assert not isolates(answered)
-    assert isolates([*answered, cohort(1, 2, 3, 4, 5, 6)])  # the first two less the third are twice site 0
+    assert not can_isolate_sites(answered)
+    assert can_isolate_sites([*answered, cohort(1, 2, 3, 4, 5, 6)])  # the first two less the third are twice site 0
 
 
 def by_ranks(cohorts: list[frozenset[bytes]], num_sites: int) -> bool:
@@ -63,7 +63,7 @@ def by_ranks(cohorts: list[frozenset[bytes]], num_sites: int) -> bool:
 @given(st.lists(st.sets(st.integers(0, 8), min_size=3), min_size=1, max_size=6))
 def test_isolation_is_what_ranks_say(chosen: list[set[int]]) -> None:
     cohorts = [cohort(*numbers) for numbers in chosen]
-    assert isolates(cohorts) == by_ranks(cohorts, 9)
+    assert can_isolate_sites(cohorts) == by_ranks(cohorts, 9)
 
 
 @pytest.mark.slow
@@ -71,15 +71,15 @@ def test_many_sites_and_answers_can_be_compared() -> None:
     random = np.random.default_rng(0)
     sites = [number.to_bytes(16, "big") for number in range(1000)]
     cohorts = [frozenset(sites[n] for n in random.choice(1000, 900, replace=False)) for _ in range(20)]
-    assert not isolates(cohorts)
-    assert isolates([*cohorts, cohorts[0] ^ frozenset([sites[0]])])
+    assert not can_isolate_sites(cohorts)
+    assert can_isolate_sites([*cohorts, cohorts[0] ^ frozenset([sites[0]])])
 
 
 def test_sites_always_asked_together_protect_each_other() -> None:
     together = [cohort(0, 1, 2, 3, 4, 5), cohort(0, 1, 2, 6, 7, 8), cohort(3, 4, 5, 6, 7, 8)]
-    assert not isolates(together)
-    assert isolates([*together, cohort(0, 1, 9, 10, 11)]) is False
-    assert isolates([cohort(0, 1, 2, 3, 4, 5), cohort(0, 1, 2, 3), cohort(6, 7, 8)])
+    assert not can_isolate_sites(together)
+    assert can_isolate_sites([*together, cohort(0, 1, 9, 10, 11)]) is False
+    assert can_isolate_sites([cohort(0, 1, 2, 3, 4, 5), cohort(0, 1, 2, 3), cohort(6, 7, 8)])
 
 
 def test_a_list_that_was_shown_and_not_opened_hides_a_difference_of_two_honest_sites() -> None:
@@ -95,6 +95,6 @@ def test_a_list_that_was_shown_and_not_opened_hides_a_difference_of_two_honest_s
     second = session(federation(len(again)), colluders=2)
     assert len((*fooled, *colluding[1:])) >= second.needed_acks
     fewest = second.colluders + 3
-    assert differencing_fault(again, [opened], fewest)  # those who are aware of it would refuse
-    assert not differencing_fault(again, [shown], fewest)
+    assert find_differencing_risk(again, [opened], fewest)  # those who are aware of it would refuse
+    assert not find_differencing_risk(again, [shown], fewest)
     assert len(opened - again - set(colluding)) == 2

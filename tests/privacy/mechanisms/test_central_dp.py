@@ -12,16 +12,16 @@ from foedus.errors import ConfigError
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.plan import Plan
 from foedus.privacy.accounting.accountant import Accountant, epsilon
-from foedus.privacy.accounting.run_account import Account, account_after, read_account
+from foedus.privacy.accounting.run_account import RunAccount, compose_round, read_account
 from foedus.privacy.mechanisms.central_dp import (
+    build_round_events,
+    calibrate_plan,
+    count_rest_rounds,
     deviation_of_mean,
-    events_of_round,
-    noise_of,
-    require_model_for_site_privacy,
-    require_site_privacy,
-    rest_between,
+    get_noise_multiplier,
     rounds_within_budget,
-    with_noise,
+    validate_central_dp,
+    validate_central_dp_model,
 )
 
 VECTOR = json.loads((Path(__file__).parents[1] / "accounting" / "federated.json").read_text())["client_level_dp_fedavg"]
@@ -40,7 +40,7 @@ def plan(privacy: dict[str, Any] | None = None, rounds: int = 10, **changes: Any
 
 
 def spent(of: Plan, rounds: int, accountant: Accountant = "pld") -> float:
-    events = [event for round in range(1, rounds + 1) for event in events_of_round(of, round)]
+    events = [event for round in range(1, rounds + 1) for event in build_round_events(of, round)]
     return epsilon(events, VECTOR["delta"], accountant)
 
 
@@ -52,11 +52,11 @@ def test_noise_hangs_on_nothing_but_the_plan() -> None:
 def test_rounds_add_up() -> None:
     everybody = plan()
     assert spent(everybody, VECTOR["rounds"]) == pytest.approx(VECTOR["no_amplification"], rel=1e-3)
-    accounts: list[Account] = []
+    accounts: list[RunAccount] = []
     for round in range(1, 4):
-        accounts.append(account_after(accounts, events_of_round(everybody, round), VECTOR["delta"]))
+        accounts.append(compose_round(accounts, build_round_events(everybody, round), VECTOR["delta"]))
     assert [account.epsilon for account in accounts] == [pytest.approx(spent(everybody, n)) for n in (1, 2, 3)]
-    assert read_account(accounts[-1].written()) == accounts[-1]
+    assert read_account(accounts[-1].to_json()) == accounts[-1]
 
 
 def test_sampled_sites_cost_less() -> None:
@@ -66,24 +66,24 @@ def test_sampled_sites_cost_less() -> None:
 
 @pytest.mark.parametrize("tree", [{}, {"mechanism": "tree"}, {"mechanism": "tree", "separation": 4}])
 def test_a_target_is_met_by_the_whole_run(tree: dict[str, Any]) -> None:
-    made = with_noise(plan({"target_epsilon": 4.0} | tree))
+    made = calibrate_plan(plan({"target_epsilon": 4.0} | tree))
     assert made.site_privacy is not None
     assert 3.9 < spent(made, made.rounds) <= 4.0
     assert rounds_within_budget(made) == made.rounds
-    assert noise_of(made.site_privacy) > 1
+    assert get_noise_multiplier(made.site_privacy) > 1
 
 
 def test_with_noise_and_target_the_run_is_as_long_as_the_budget() -> None:
-    made = with_noise(plan({"target_epsilon": 8.0, "noise_multiplier": 2.0}, rounds=100))
+    made = calibrate_plan(plan({"target_epsilon": 8.0, "noise_multiplier": 2.0}, rounds=100))
     lasts = rounds_within_budget(made)
     assert 0 < lasts < 100
     assert spent(made, lasts) <= 8.0 < spent(made, lasts + 1)
 
 
 def test_a_site_rests_between_two_rounds_of_a_tree() -> None:
-    assert rest_between(plan()) == 0
-    assert rest_between(plan({"noise_multiplier": 1.0, "mechanism": "tree"})) == 9
-    assert rest_between(plan({"noise_multiplier": 1.0, "mechanism": "tree", "separation": 3})) == 2
+    assert count_rest_rounds(plan()) == 0
+    assert count_rest_rounds(plan({"noise_multiplier": 1.0, "mechanism": "tree"})) == 9
+    assert count_rest_rounds(plan({"noise_multiplier": 1.0, "mechanism": "tree", "separation": 3})) == 2
 
 
 @pytest.mark.parametrize(
@@ -104,28 +104,28 @@ def test_a_site_rests_between_two_rounds_of_a_tree() -> None:
     ],
 )
 def test_what_cannot_keep_the_promise_is_refused(changes: dict[str, Any], told: str) -> None:
-    require_site_privacy(plan())
+    validate_central_dp(plan())
     with pytest.raises(ConfigError, match=told):
-        require_site_privacy(plan(**changes))
+        validate_central_dp(plan(**changes))
 
 
 @pytest.mark.parametrize("cohort", [{"count": 5, "quorum": 3}, {"count": 5, "over_selection": 0.5}, {"count": 11}])
 def test_sampling_takes_who_is_drawn(cohort: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"privacy for each site: (each site is drawn by itself|cohort.count is 11)"):
-        require_site_privacy(plan({"noise_multiplier": 1.0, "population": 10}, cohort=cohort))
+        validate_central_dp(plan({"noise_multiplier": 1.0, "population": 10}, cohort=cohort))
 
 
 def test_a_target_that_cannot_be_met_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"target_epsilon is 1, and one round with noise_multiplier 1 costs 4\.377"):
-        with_noise(plan({"target_epsilon": 1.0, "noise_multiplier": 1.0}))
+        calibrate_plan(plan({"target_epsilon": 1.0, "noise_multiplier": 1.0}))
     with pytest.raises(ConfigError, match="can be met by no noise"):
-        with_noise(plan({"target_epsilon": 1e-9, "delta": 1e-12}))
+        calibrate_plan(plan({"target_epsilon": 1e-9, "delta": 1e-12}))
     with pytest.raises(ConfigError, match="adaptive clipping with noise_multiplier 9 needs sums of more than 90"):
-        with_noise(plan({"noise_multiplier": 9.0, "clipping": "adaptive"}))
+        calibrate_plan(plan({"noise_multiplier": 9.0, "clipping": "adaptive"}))
 
 
 def test_what_gets_no_noise_must_stay_at_the_sites() -> None:
     layout = Layout((TensorSpec("w", (2,), "float32", Role.TRAINABLE), TensorSpec("m", (2,), "float32", Role.BUFFER)))
     with pytest.raises(ConfigError, match="2 values in buffers and counters, which get no noise"):
-        require_model_for_site_privacy(plan(), layout)
-    require_model_for_site_privacy(plan(aggregator={"buffers": "local"}), layout)
+        validate_central_dp_model(plan(), layout)
+    validate_central_dp_model(plan(aggregator={"buffers": "local"}), layout)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from foedus.errors import ConfigError
 from foedus.plan import SitePrivacy
-from foedus.privacy.mechanisms.adaptive_clipping import count_deviation, moved, sum_multiplier
+from foedus.privacy.mechanisms.adaptive_clipping import adapt_clip_norm, count_deviation, sum_multiplier
 from foedus.privacy.mechanisms.clipped_mean import MeanNoise, clipped_weights, next_clip_norm
 from pydantic import ValidationError
 
@@ -63,7 +63,7 @@ def test_too_few_sites_for_a_count_of_them() -> None:
 
 
 def test_no_learning_rate_moves_the_bound_to_where_float32_cannot_clip() -> None:
-    assert moved(1.0, within=1.0, quantile=0.5, learning_rate=1e4) == pytest.approx(1e-6)
-    assert moved(1.0, within=0.0, quantile=0.5, learning_rate=1e4) == pytest.approx(1e6)
+    assert adapt_clip_norm(1.0, within=1.0, quantile=0.5, learning_rate=1e4) == pytest.approx(1e-6)
+    assert adapt_clip_norm(1.0, within=0.0, quantile=0.5, learning_rate=1e4) == pytest.approx(1e6)
     with pytest.raises(ValidationError, match="clip_norm"):
         SitePrivacy(unit="site", noise_multiplier=1.0, clip_norm=1e-45)

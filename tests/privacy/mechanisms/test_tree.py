@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 from pathlib import Path
 
 import pytest
-from foedus.privacy.mechanisms.tree import nodes_through, noise_in, sensitivity
+from foedus.privacy.mechanisms.tree import noise_increment, prefix_nodes, sensitivity
 
 VECTORS = json.loads((Path(__file__).parents[1] / "accounting" / "federated.json").read_text())["matrix_mechanisms"]
 
@@ -16,9 +16,9 @@ VECTORS = json.loads((Path(__file__).parents[1] / "accounting" / "federated.json
 def test_the_sum_of_all_rounds_has_the_noise_of_few_nodes() -> None:
     noise: Counter[int] = Counter()
     for round in range(1, 130):
-        noise.update(noise_in(round))
+        noise.update(noise_increment(round))
         left = {node for node, times in noise.items() if times}
-        assert left == nodes_through(round)
+        assert left == prefix_nodes(round)
         assert all(noise[node] == 1 for node in left)
         assert len(left) == round.bit_count()
 
@@ -26,8 +26,8 @@ def test_the_sum_of_all_rounds_has_the_noise_of_few_nodes() -> None:
 def test_no_round_needs_noise_that_was_forgotten() -> None:
     kept: set[int] = set()
     for round in range(1, 130):
-        assert set(noise_in(round)) <= kept | {round}
-        kept = set(nodes_through(round))
+        assert set(noise_increment(round)) <= kept | {round}
+        kept = set(prefix_nodes(round))
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: str(vector["n"]))

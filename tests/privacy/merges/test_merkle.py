@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from foedus.privacy.merges.merkle import proof, proven, root
+from foedus.privacy.merges.merkle import proof, root, root_from_proof
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -44,20 +44,20 @@ def test_a_proof_leads_to_the_root_from_its_entry_at_its_place_alone(entries, da
     place, other = (data.draw(st.integers(0, len(entries) - 1)) for _ in range(2))
     beside = proof(entries, place)
     assert len(beside) <= len(entries).bit_length()
-    assert proven(entries[place], place, len(entries), beside) == root(entries)
+    assert root_from_proof(entries[place], place, len(entries), beside) == root(entries)
     if other != place:
-        assert proven(entries[other], place, len(entries), beside) != root(entries)
-        assert proven(entries[place], other, len(entries), beside) != root(entries)
+        assert root_from_proof(entries[other], place, len(entries), beside) != root(entries)
+        assert root_from_proof(entries[place], other, len(entries), beside) != root(entries)
     for wrong in (beside[:-1], (*beside, bytes(32))):
-        assert proven(entries[place], place, len(entries), wrong) != root(entries) or wrong == beside
+        assert root_from_proof(entries[place], place, len(entries), wrong) != root(entries) or wrong == beside
 
 
 def test_a_node_is_no_entry():
     node = b"".join(root([entry]) for entry in ENTRIES[:2])
     assert root([node]) != root(ENTRIES[:2])
-    assert proven(node, 0, 1, ()) != root(ENTRIES[:2])
+    assert root_from_proof(node, 0, 1, ()) != root(ENTRIES[:2])
 
 
 @pytest.mark.parametrize(("place", "count"), [(-1, 3), (3, 3), (0, 0), (0, 1 << 5000)])
 def test_what_is_no_place_has_no_proof(place, count):
-    assert proven(b"", place, count, (bytes(32),)) is None
+    assert root_from_proof(b"", place, count, (bytes(32),)) is None

@@ -9,21 +9,21 @@ from dataclasses import replace
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.errors import AccessDenied, CorruptTransfer, ProtocolError
-from foedus.privacy.peers.envelopes import Exchange, Label, opened, sealed, signed_label
-from foedus.privacy.peers.records import PeerCard, signed_card
-from foedus.privacy.secagg.crypto.keys import fresh_secret, public_key
+from foedus.privacy.peers.envelopes import ExchangeId, MessageHeader, decrypt_file, encrypt_file, sign_header
+from foedus.privacy.peers.records import PeerRecord, sign_peer_record
+from foedus.privacy.secagg.crypto.keys import generate_secret, public_key
 from foedus.protos.bounds import MAX_CARD_BYTES, MAX_LABEL_BYTES
 from hypothesis import given
 from hypothesis import strategies as st
 
-EXCHANGE = Exchange("run", 3, 2)
+EXCHANGE = ExchangeId("run", 3, 2)
 
 
 class Party:
     def __init__(self, name):
-        self.signer, self.private = Ed25519PrivateKey.generate(), fresh_secret()
+        self.signer, self.private = Ed25519PrivateKey.generate(), generate_secret()
         keys = self.signer.public_key().public_bytes_raw(), public_key(self.private)
-        self.card = signed_card(self.signer, "hearts", PeerCard(name, 7, "10.0.0.1:8445", *keys))
+        self.card = sign_peer_record(self.signer, "hearts", PeerRecord(name, 7, "10.0.0.1:8445", *keys))
 
 
 ANNA, BERLIN, EVE = Party("anna"), Party("berlin"), Party("eve")
@@ -32,14 +32,16 @@ ANNA, BERLIN, EVE = Party("anna"), Party("berlin"), Party("eve")
 def send(content, sender=ANNA, receiver=BERLIN):
     body = io.BytesIO()
     source = io.BytesIO(content)
-    label = sealed(source, len(content), body.write, exchange=EXCHANGE, sender=sender.card, receiver=receiver.card)
-    return signed_label(sender.signer, label), body.getvalue()
+    label = encrypt_file(
+        source, len(content), body.write, exchange=EXCHANGE, sender=sender.card, receiver=receiver.card
+    )
+    return sign_header(sender.signer, label), body.getvalue()
 
 
 def take(label, body, receiver=BERLIN):
     found = io.BytesIO()
     label.require_signed()
-    opened(label, io.BytesIO(body), receiver.private, found.write)
+    decrypt_file(label, io.BytesIO(body), receiver.private, found.write)
     return found.getvalue()
 
 
@@ -81,8 +83,8 @@ def test_chunks_cannot_be_dropped_or_moved():
 @pytest.mark.parametrize(
     "change",
     [
-        {"exchange": Exchange("run", 4, 2)},
-        {"exchange": Exchange("run", 3, 3)},
+        {"exchange": ExchangeId("run", 4, 2)},
+        {"exchange": ExchangeId("run", 3, 3)},
         {"sender": replace(ANNA.card, incarnation=8)},
         {"receiver": replace(BERLIN.card, incarnation=8)},
         {"receiver": EVE.card},
@@ -99,15 +101,15 @@ def test_nothing_on_the_label_can_be_changed(change):
 def test_who_signs_anothers_parcel_as_its_own_cannot_make_it_open():
     """The keys of both are in what seals it: no site can pass off as its own what it cannot read."""
     label, body = send(b"a model")
-    stolen = signed_label(EVE.signer, replace(label, sender=EVE.card))
+    stolen = sign_header(EVE.signer, replace(label, sender=EVE.card))
     with pytest.raises(CorruptTransfer):
         take(stolen, body)
 
 
 def test_after_a_restart_the_same_sealed_bytes_go_under_a_new_label():
     label, body = send(b"a model")
-    again = signed_card(ANNA.signer, "hearts", replace(ANNA.card, incarnation=8))
-    assert take(signed_label(ANNA.signer, replace(label, sender=again)), body) == b"a model"
+    again = sign_peer_record(ANNA.signer, "hearts", replace(ANNA.card, incarnation=8))
+    assert take(sign_header(ANNA.signer, replace(label, sender=again)), body) == b"a model"
 
 
 def test_a_card_says_what_its_site_has_signed_and_nothing_else():
@@ -125,12 +127,12 @@ def test_a_card_says_what_its_site_has_signed_and_nothing_else():
 
 def test_cards_and_labels_are_read_as_they_were_written():
     longest = replace(ANNA.card, site="a" * 63, address="b" * 249 + ":65535")
-    assert PeerCard.from_bytes(longest.to_bytes()) == longest
+    assert PeerRecord.from_bytes(longest.to_bytes()) == longest
     assert len(longest.to_bytes()) <= MAX_CARD_BYTES
-    label = replace(LABEL, exchange=Exchange("r" * 128, 2**32 - 1, 2**32 - 1), sender=longest, receiver=longest)
-    assert Label.from_bytes(label.to_bytes()) == label
+    label = replace(LABEL, exchange=ExchangeId("r" * 128, 2**32 - 1, 2**32 - 1), sender=longest, receiver=longest)
+    assert MessageHeader.from_bytes(label.to_bytes()) == label
     assert len(label.to_bytes()) <= MAX_LABEL_BYTES
-    for read, data in ((PeerCard.from_bytes, longest.to_bytes()), (Label.from_bytes, label.to_bytes())):
+    for read, data in ((PeerRecord.from_bytes, longest.to_bytes()), (MessageHeader.from_bytes, label.to_bytes())):
         for wrong in (b"", data[:-1], data + b"\0"):
             with pytest.raises(ProtocolError):
                 read(wrong)
@@ -138,6 +140,6 @@ def test_cards_and_labels_are_read_as_they_were_written():
 
 @given(st.binary(max_size=600))
 def test_any_bytes_are_a_card_and_a_label_or_a_protocol_error(data):
-    for read in (PeerCard.from_bytes, Label.from_bytes):
+    for read in (PeerRecord.from_bytes, MessageHeader.from_bytes):
         with contextlib.suppress(ProtocolError):
             assert read(data).to_bytes() == data

@@ -5,7 +5,7 @@ import random
 
 import numpy as np
 import pytest
-from foedus.privacy.sharing.decoding import wrong_by_column, wrong_positions, wrong_rows
+from foedus.privacy.sharing.decoding import locate_errors, locate_errors_by_column, locate_faulty_rows
 from foedus.privacy.sharing.field import P, uniform
 from hypothesis import given
 from hypothesis import strategies as st
@@ -32,7 +32,7 @@ def test_up_to_e_wrong_values_are_found(degree: int, errors: int, more: int, dat
     wrong = sorted(data.draw(positions))
     for position in wrong:
         values[position] = (values[position] + data.draw(st.integers(1, P - 1))) % P
-    assert wrong_positions(points, values, degree, errors) == tuple(wrong)
+    assert locate_errors(points, values, degree, errors) == tuple(wrong)
 
 
 @pytest.mark.parametrize(("degree", "errors"), [(2, 0), (6, 1), (14, 2), (31, 10), (8, 5)])
@@ -40,21 +40,21 @@ def test_more_wrong_values_are_undecodable(degree: int, errors: int) -> None:
     points, values = word(degree + 2 + 2 * errors, degree)
     for position in range(errors + 1):
         values[position] = int(uniform(os.urandom, 1)[0])
-    assert wrong_positions(points, values, degree, errors) is None
+    assert locate_errors(points, values, degree, errors) is None
 
 
 @pytest.mark.parametrize(("degree", "errors"), [(2, 0), (6, 1), (14, 2)])
 def test_a_polynomial_of_one_degree_more_is_undecodable(degree: int, errors: int) -> None:
     points, values = word(degree + 5 + 2 * errors, degree + 1)
-    assert wrong_positions(points, values, degree, errors) is None
-    assert wrong_positions(points, values, degree + 1, errors) == ()
+    assert locate_errors(points, values, degree, errors) is None
+    assert locate_errors(points, values, degree + 1, errors) == ()
 
 
 def test_too_few_values_for_so_many_errors_are_undecodable() -> None:
     points, values = word(8, 4)
-    assert wrong_positions(points, values, 4, 1) == ()
-    assert wrong_positions(points, values, 4, 2) is None
-    assert wrong_by_column(points, np.array([values], np.uint64).T, 4, 2) == [None]
+    assert locate_errors(points, values, 4, 1) == ()
+    assert locate_errors(points, values, 4, 2) is None
+    assert locate_errors_by_column(points, np.array([values], np.uint64).T, 4, 2) == [None]
 
 
 def test_more_liars_than_e_who_agree_with_each_other_can_forge_a_word() -> None:
@@ -68,20 +68,20 @@ def test_more_liars_than_e_who_agree_with_each_other_can_forge_a_word() -> None:
     for liar in liars:
         values[liar] = (values[liar] + value(vanishing, points[liar])) % P
     assert len(liars) == errors + 1
-    assert wrong_positions(points, values, degree, errors) == (degree + 3, degree + 4)
+    assert locate_errors(points, values, degree, errors) == (degree + 3, degree + 4)
 
 
 def test_one_decoding_finds_who_is_wrong_in_any_column() -> None:
     columns = [word(11, 4) for _ in range(40)]
     points = columns[0][0]
     answers = np.array([values for _, values in columns], np.uint64).T.copy()
-    assert wrong_rows(points, answers, 4, 3, os.urandom) == ()
+    assert locate_faulty_rows(points, answers, 4, 3, os.urandom) == ()
     answers[2, 17] ^= np.uint64(1)
     answers[9] = uniform(os.urandom, 40)
-    assert wrong_rows(points, answers, 4, 3, os.urandom) == (2, 9)
+    assert locate_faulty_rows(points, answers, 4, 3, os.urandom) == (2, 9)
     # In no column are more than three wrong, but four holders are.
     answers[5, 3], answers[6, 4] = 1, 2
-    assert wrong_rows(points, answers, 4, 3, os.urandom) is None
+    assert locate_faulty_rows(points, answers, 4, 3, os.urandom) is None
 
 
 def test_columns_are_decoded_each_by_itself() -> None:
@@ -91,4 +91,4 @@ def test_columns_are_decoded_each_by_itself() -> None:
     answers[8, 1] ^= np.uint64(1)
     answers[0, 2] ^= np.uint64(1)
     answers[:5, 3] = random.Random(0).sample(range(P), 5)
-    assert wrong_by_column(points, answers, 4, 2) == [(), (8,), (0,), None]
+    assert locate_errors_by_column(points, answers, 4, 2) == [(), (8,), (0,), None]

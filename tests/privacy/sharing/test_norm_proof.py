@@ -8,11 +8,11 @@ from by_definition import uniform
 from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.rules.krum import MultiKrum
 from foedus.errors import ConfigError, InvalidUpdate
-from foedus.privacy.sharing.dealer_checks import judge_degrees, judge_shortness
+from foedus.privacy.sharing.dealer_checks import check_degrees, check_norms
 from foedus.privacy.sharing.field import P, add, from_integers, to_integers
 from foedus.privacy.sharing.field import uniform as uniform_elements
-from foedus.privacy.sharing.gram import assembled
-from foedus.privacy.sharing.norm_proof import PROJECTIONS, bits_of, projections, width_for
+from foedus.privacy.sharing.gram import decode_gram
+from foedus.privacy.sharing.norm_proof import PROJECTIONS, choose_width, decompose_bits, project_rows
 from foedus.privacy.sharing.packing import Packing, deal
 from foedus.privacy.sharing.selection import squared_distances
 from shared_updates import Dealt, dealt, stream
@@ -41,7 +41,7 @@ def test_projections_are_those_by_the_public_matrix(columns: int) -> None:
     rows[0] = from_integers(np.random.default_rng(1).integers(-(2**20), 2**20, columns))
     rows[1] = P - 1
     expected = (rows.astype(object) @ matrix_by_definition(columns, "R").T.astype(object)) % P
-    np.testing.assert_array_equal(projections(rows, stream("R")), expected.astype(np.uint64))
+    np.testing.assert_array_equal(project_rows(rows, stream("R")), expected.astype(np.uint64))
 
 
 def test_the_matrix_has_its_distribution() -> None:
@@ -53,32 +53,32 @@ def test_the_matrix_has_its_distribution() -> None:
 def test_shares_of_projections_are_projections_of_shares() -> None:
     round_ = dealt(PACKING, np.arange(20).reshape(1, 20).repeat(10, axis=0))
     rows = round_.blocks[0]
-    projected = deal(PACKING, projections(rows, stream("R")))
-    np.testing.assert_array_equal(projected, projections(round_.shares_NHL[0], stream("R")))
+    projected = deal(PACKING, project_rows(rows, stream("R")))
+    np.testing.assert_array_equal(projected, project_rows(round_.shares_NHL[0], stream("R")))
 
 
 @pytest.mark.parametrize(("length", "bound"), [(10**6, 2**16), (10**7, 2**14), (1, 2**25)])
 def test_the_width_leaves_room_below_the_field(length: int, bound: int) -> None:
-    width = width_for(bound, length)
+    width = choose_width(bound, length)
     assert 2 ** (width - 1) < 8 * bound <= 2**width
     assert length * (2 ** (width + 1)) ** 2 < 2**60  # entries below 2^(w + 1): no inner product reaches p / 2
     with pytest.raises(ConfigError, match="could wrap around"):
-        width_for(bound + 1, length)
+        choose_width(bound + 1, length)
 
 
 def test_bits_are_those_of_the_shifted_projections() -> None:
     values = np.array([[-8, -1, 0, 7], [3, -5, 1, 2]])
-    bits = bits_of(from_integers(values), 3).reshape(2, 4, 4).astype(int)
+    bits = decompose_bits(from_integers(values), 3).reshape(2, 4, 4).astype(int)
     np.testing.assert_array_equal(bits @ [1, 2, 4, 8] - 8, values)
     for beyond in (-9, 8):
         with pytest.raises(InvalidUpdate, match="too long"):
-            bits_of(from_integers(np.array([[beyond]])), 3)
+            decompose_bits(from_integers(np.array([[beyond]])), 3)
 
 
 def short_updates() -> tuple[np.ndarray, int]:
     updates_ND = np.rint(9 * np.random.default_rng(2).standard_normal((10, 301))).astype(np.int64)
     bound = int(np.ceil(np.linalg.norm(updates_ND, axis=1).max()))
-    return updates_ND, width_for(bound, 301)
+    return updates_ND, choose_width(bound, 301)
 
 
 @pytest.mark.parametrize("packing", [PACKING, Packing(10, 1, 2, 1, 2)], ids=str)
@@ -89,15 +89,15 @@ def test_honest_dealers_are_proved_short_whoever_lies_about_it(packing: Packing)
     round_.lies = {5: 1}
     holders = HOLDERS[1:]
     for judgement in (
-        judge_shortness(packing, holders, round_.shortness(holders)),
-        judge_degrees(packing, holders, round_.degrees(holders)),
+        check_norms(packing, holders, round_.shortness(holders)),
+        check_degrees(packing, holders, round_.degrees(holders)),
     ):
         assert judgement.bad == ()
         assert judgement.disputes == tuple((dealer, 5) for dealer in range(10))
 
 
 def bits_with(width: int, tamper: str, round_: Dealt) -> np.ndarray:
-    bits_KB = bits_of(projections(round_.blocks[3][:2], stream(round_.challenge)), width)
+    bits_KB = decompose_bits(project_rows(round_.blocks[3][:2], stream(round_.challenge)), width)
     match tamper:
         case "another number":
             bits_KB[0, 0] ^= np.uint64(1)
@@ -114,7 +114,7 @@ def test_bad_bits_are_the_dealers_fault(tamper: str) -> None:
     round_ = dealt(PACKING, updates_ND)
     round_.prove_short(width)
     round_.share_bits(3, bits_with(width, tamper, round_))
-    assert judge_shortness(PACKING, HOLDERS, round_.shortness(HOLDERS)).bad == (3,)
+    assert check_norms(PACKING, HOLDERS, round_.shortness(HOLDERS)).bad == (3,)
 
 
 @pytest.mark.adversarial
@@ -124,7 +124,7 @@ def test_bits_of_too_high_a_degree_are_the_dealers_fault() -> None:
     round_.prove_short(width)
     points = np.array(PACKING.holder_points(), np.uint64)
     round_.bits_NHB[3, :, 2] = add(round_.bits_NHB[3, :, 2], points ** np.uint64(PACKING.degree + 1))
-    assert judge_degrees(PACKING, HOLDERS, round_.degrees(HOLDERS)).bad == (3,)
+    assert check_degrees(PACKING, HOLDERS, round_.degrees(HOLDERS)).bad == (3,)
 
 
 @pytest.mark.adversarial
@@ -133,7 +133,7 @@ def test_a_mask_that_does_not_vanish_is_the_dealers_fault() -> None:
     round_ = dealt(PACKING, updates_ND)
     round_.prove_short(width)
     round_.vanishing_NH[3] = add(round_.vanishing_NH[3], np.uint64(1))
-    assert judge_shortness(PACKING, HOLDERS, round_.shortness(HOLDERS)).bad == (3,)
+    assert check_norms(PACKING, HOLDERS, round_.shortness(HOLDERS)).bad == (3,)
 
 
 DEAD = 60  # coordinates that every honest update leaves at 0
@@ -177,7 +177,7 @@ def test_two_who_wrap_around_are_chosen_without_the_proof_and_refused_with_it() 
     round_ = dealt(PACKING, wrapped(updates_ND, wanted))
 
     # Control arm: every distance to the honest is what it would be without u and v, both are chosen, v is in the sum.
-    found = assembled(PACKING, 10, HOLDERS, round_.products(HOLDERS), os.urandom)
+    found = decode_gram(PACKING, 10, HOLDERS, round_.products(HOLDERS), os.urandom)
     assert found is not None
     benign_NN = updates_ND @ updates_ND.T
     pair = np.zeros_like(benign_NN, dtype=bool)
@@ -193,9 +193,9 @@ def test_two_who_wrap_around_are_chosen_without_the_proof_and_refused_with_it() 
 
     # They cannot share bits of projections as large as p, so they share some.
     for dealer, blocks in enumerate(round_.blocks):
-        own = projections(blocks[:2], stream(round_.challenge))
+        own = project_rows(blocks[:2], stream(round_.challenge))
         lifted = to_integers(own)
         fitting = np.where(np.abs(lifted) < 1 << width, lifted, 0)
-        round_.share_bits(dealer, bits_of(from_integers(fitting), width))
+        round_.share_bits(dealer, decompose_bits(from_integers(fitting), width))
     round_.width = width
-    assert judge_shortness(PACKING, HOLDERS, round_.shortness(HOLDERS)).bad == (0, 1)
+    assert check_norms(PACKING, HOLDERS, round_.shortness(HOLDERS)).bad == (0, 1)

@@ -9,12 +9,12 @@ from foedus.errors import ConfigError, QuorumNotMet
 from foedus.privacy.sharing.field import P, interpolation, matrix_product
 from foedus.privacy.sharing.packing import (
     Packing,
-    at_data_points,
+    append_random_rows,
     deal,
-    degree_masks,
-    hidden,
-    vanishing_masks,
-    zero_sum_masks,
+    deal_degree_masks,
+    deal_vanishing_masks,
+    deal_zero_sum_masks,
+    reconstruct_blocks,
 )
 from hypothesis import given
 from hypothesis import strategies as st
@@ -48,18 +48,18 @@ def test_any_degree_plus_one_holders_give_the_vector(packing: Packing, vector: l
         expected = value(points, rows[:, column].tolist(), packing.blocks + packing.colluders + 1 + j)
         assert int(shares[j, column]) == expected
     some = random.sample(range(packing.holders), packing.degree + 1)  # type: ignore[attr-defined]
-    assert at_data_points(packing, some, shares[some], packing.degree).reshape(-1).tolist() == padded
+    assert reconstruct_blocks(packing, some, shares[some], packing.degree).reshape(-1).tolist() == padded
     with pytest.raises(QuorumNotMet, match="expected at least"):
-        at_data_points(packing, some[1:], shares[some[1:]], packing.degree)
+        reconstruct_blocks(packing, some[1:], shares[some[1:]], packing.degree)
 
 
 @given(packings())
 def test_masks_are_of_their_degree_and_vanish_where_they_say(packing: Packing) -> None:
     everyone = list(range(packing.holders))
     needed = packing.product_degree + 1
-    for make in (vanishing_masks, zero_sum_masks, degree_masks):
+    for make in (deal_vanishing_masks, deal_zero_sum_masks, deal_degree_masks):
         masks = make(packing, 3, os.urandom)
-        degree = packing.degree if make is degree_masks else packing.product_degree
+        degree = packing.degree if make is deal_degree_masks else packing.product_degree
         assert masks.shape == (packing.holders, 3)
         assert masks.any()
         # Any degree + 1 holders tell what the others have.
@@ -73,7 +73,7 @@ def test_masks_are_of_their_degree_and_vanish_where_they_say(packing: Packing) -
     for column in range(3):
         at = [
             value(packing.holder_points(everyone[:needed]), masks[:needed, column].tolist(), k)
-            for masks in (vanishing_masks(packing, 3, os.urandom), zero_sum_masks(packing, 3, os.urandom))
+            for masks in (deal_vanishing_masks(packing, 3, os.urandom), deal_zero_sum_masks(packing, 3, os.urandom))
             for k in packing.data_points
         ]
         assert at[: packing.blocks] == [0] * packing.blocks
@@ -105,7 +105,7 @@ def test_what_hides_is_drawn_afresh() -> None:
     vector = np.zeros(4, np.uint64)
     assert (hidden_blocks(packing, vector, os.urandom)[2:] != hidden_blocks(packing, vector, os.urandom)[2:]).all()
     rows = np.arange(6, dtype=np.uint64).reshape(2, 3)
-    np.testing.assert_array_equal(hidden(packing, rows, os.urandom)[:2], rows)
+    np.testing.assert_array_equal(append_random_rows(packing, rows, os.urandom)[:2], rows)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import pytest
 from by_definition import geometry
 from foedus.aggregators.geometry import Geometry
 from foedus.errors import ConfigError
-from foedus.privacy.sharing.selection import hides_enough, implausible, integer_weights, squared_distances
+from foedus.privacy.sharing.selection import find_implausible, has_effective_size, integer_weights, squared_distances
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
@@ -19,7 +19,7 @@ def test_distances_are_those_of_the_vectors(updates_ND: np.ndarray) -> None:
     assert squared_PP.dtype == np.float64
     np.testing.assert_array_equal(expected, geometry(updates_ND).squared_PP)  # whole numbers below 2^53
     np.testing.assert_array_equal(squared_distances(gram_NN, 2**53, 0.125), expected / 8)
-    assert implausible(gram_NN, 2**53, len(gram_NN) - 1) == ()
+    assert find_implausible(gram_NN, 2**53, len(gram_NN) - 1) == ()
 
 
 def benign(n: int = 6) -> np.ndarray:
@@ -31,7 +31,7 @@ def benign(n: int = 6) -> np.ndarray:
 def test_an_impossible_square_makes_a_dealer_implausible_and_far_from_all(own: int) -> None:
     gram_NN = benign()
     gram_NN[2, 2] = own
-    assert implausible(gram_NN, 10**6, 4) == (2,)
+    assert find_implausible(gram_NN, 10**6, 4) == (2,)
     squared_PP = squared_distances(gram_NN, 10**6)
     assert np.isinf(np.delete(squared_PP[2], 2)).all()
     np.testing.assert_array_equal(squared_PP, squared_PP.T)
@@ -40,7 +40,7 @@ def test_an_impossible_square_makes_a_dealer_implausible_and_far_from_all(own: i
 
 def test_the_limit_itself_is_plausible() -> None:
     gram_NN = np.array([[10, 10, -10], [10, 10, -10], [-10, -10, 10]])  # x, x and -x
-    assert implausible(gram_NN, 10, 2) == ()
+    assert find_implausible(gram_NN, 10, 2) == ()
     assert squared_distances(gram_NN, 10).tolist() == [[0, 0, 40, 10], [0, 0, 40, 10], [40, 40, 0, 10], [10, 10, 10, 0]]
 
 
@@ -49,8 +49,8 @@ def test_an_impossible_product_brings_nobody_nearer(product: int) -> None:
     # The last one is within the limit, but gives a negative distance.
     gram_NN = benign()
     gram_NN[0, 1] = gram_NN[1, 0] = product
-    assert implausible(gram_NN, 10**6, 5) == (0, 1)
-    assert implausible(gram_NN, 10**6, 4) == ()
+    assert find_implausible(gram_NN, 10**6, 5) == (0, 1)
+    assert find_implausible(gram_NN, 10**6, 4) == ()
     squared_PP = squared_distances(gram_NN, 10**6)
     assert np.isinf(squared_PP[0, 1])
     assert np.isinf(squared_PP).sum() == 2
@@ -60,7 +60,7 @@ def test_f_who_spoil_their_products_with_an_honest_dealer_do_not_make_it_implaus
     gram_NN = benign(7)
     gram_NN[3, :2] = gram_NN[:2, 3] = 10**9
     gram_NN[0, 4:] = gram_NN[4:, 0] = 10**9
-    assert implausible(gram_NN, 10**6, 7 - 2 - 1) == (0,)
+    assert find_implausible(gram_NN, 10**6, 7 - 2 - 1) == (0,)
 
 
 @pytest.mark.parametrize(
@@ -96,4 +96,4 @@ def test_weights_that_are_none_are_refused(weights: list[float]) -> None:
     ],
 )
 def test_a_sum_of_few_is_told_from_one_of_many(weights: list[int], least: int, enough: bool) -> None:
-    assert hides_enough(np.array(weights), least) is enough
+    assert has_effective_size(np.array(weights), least) is enough

@@ -10,11 +10,11 @@ from by_definition import geometry, uniform
 from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.rules.krum import MultiKrum
 from foedus.errors import InvalidUpdate, QuorumNotMet
-from foedus.privacy.sharing.dealer_checks import judge_degrees, judge_masks
+from foedus.privacy.sharing.dealer_checks import check_degrees, check_masks
 from foedus.privacy.sharing.field import P, add
-from foedus.privacy.sharing.gram import Products, assembled
+from foedus.privacy.sharing.gram import DecodedGram, decode_gram
 from foedus.privacy.sharing.packing import Packing
-from foedus.privacy.sharing.selection import implausible, squared_distances
+from foedus.privacy.sharing.selection import find_implausible, squared_distances
 from foedus.privacy.sharing.sums import WeightedSums
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -38,8 +38,8 @@ def honest_and_reversed(n: int, d: int, f: int) -> np.ndarray:
     return updates_ND
 
 
-def products(round_: Dealt, holders: list[int]) -> Products | None:
-    return assembled(round_.packing, round_.dealers, holders, round_.products(holders), os.urandom)
+def products(round_: Dealt, holders: list[int]) -> DecodedGram | None:
+    return decode_gram(round_.packing, round_.dealers, holders, round_.products(holders), os.urandom)
 
 
 def weighted_sum(round_: Dealt, holders: list[int], weights: list[int], length: int) -> WeightedSums | None:
@@ -56,16 +56,16 @@ def test_gram_selection_and_sum_are_those_in_the_clear(packing: Packing) -> None
     rng = np.random.default_rng(n)
     order = rng.permutation(n).tolist()
     holders = sorted(order[packing.dropouts :])
-    liars = sorted(order[-packing.liars :])
+    liars = sorted(order[-packing.max_faulty :])
     round_.lies = {liar: 1 + int(rng.integers(2**60)) for liar in liars}
 
     found = products(round_, holders)
     assert found is not None
-    assert found.liars == tuple(liars)
+    assert found.faulty == tuple(liars)
     np.testing.assert_array_equal(found.gram_NN, updates_ND @ updates_ND.T)
 
     limit = int(found.gram_NN.diagonal().max())
-    assert implausible(found.gram_NN, limit, n - 1) == ()
+    assert find_implausible(found.gram_NN, limit, n - 1) == ()
     secure = MultiKrum(f).judge(Geometry(squared_distances(found.gram_NN, limit)), uniform(n))
     assert secure.selected == MultiKrum(f).judge(geometry(updates_ND), uniform(n)).selected
     assert min(secure.selected) >= f
@@ -73,7 +73,7 @@ def test_gram_selection_and_sum_are_those_in_the_clear(packing: Packing) -> None
     weights = [int(rng.integers(1, 1025)) if i in secure.selected else 0 for i in range(n)]
     total = weighted_sum(round_, holders, weights, d)
     assert total is not None
-    assert total.liars == tuple(liars)
+    assert total.faulty == tuple(liars)
     np.testing.assert_array_equal(total.sums_GD[0], np.array(weights) @ updates_ND)
 
 
@@ -85,12 +85,12 @@ def test_whoever_drops_out_or_lies_the_results_are_exact(packing: Packing, data:
     updates_ND = np.array(data.draw(values)).reshape(n, d)
     order = data.draw(st.permutations(range(packing.holders)))
     holders = order[packing.dropouts :]
-    liars = order[: data.draw(st.integers(0, packing.liars))]
+    liars = order[: data.draw(st.integers(0, packing.max_faulty))]
     round_ = dealt(packing, updates_ND)
     round_.lies = {liar: data.draw(st.integers(1, P - 1)) for liar in liars}
     found = products(round_, holders)
     assert found is not None
-    assert set(found.liars) == set(liars) & set(holders)
+    assert set(found.faulty) == set(liars) & set(holders)
     np.testing.assert_array_equal(found.gram_NN, updates_ND @ updates_ND.T)
     weights = data.draw(st.lists(st.integers(0, 1024), min_size=n, max_size=n))
     total = summed(packing, d, [2**40], holders, round_.sums(holders, weights), os.urandom)
@@ -102,7 +102,7 @@ def test_whoever_drops_out_or_lies_the_results_are_exact(packing: Packing, data:
 def test_one_liar_more_leaves_nothing_decodable(packing: Packing) -> None:
     round_ = dealt(packing, honest_and_reversed(packing.holders, 40, 0))
     holders = list(range(packing.dropouts, packing.holders))
-    round_.lies = {holder: 1000 + holder**3 for holder in holders[: packing.liars + 1]}
+    round_.lies = {holder: 1000 + holder**3 for holder in holders[: packing.max_faulty + 1]}
     assert products(round_, holders) is None
 
 
@@ -141,14 +141,14 @@ def test_honest_dealers_pass_and_a_lying_holder_is_in_dispute_with_all() -> None
     round_.lies = {4: 1}
     holders = list(range(1, 10))
     for judgement in (
-        judge_degrees(packing, holders, round_.degrees(holders)),
-        judge_masks(packing, holders, round_.masks(holders)),
+        check_degrees(packing, holders, round_.degrees(holders)),
+        check_masks(packing, holders, round_.masks(holders)),
     ):
         assert judgement.bad == ()
         assert {holder for _, holder in judgement.disputes} == {4}
-    assert len(judge_degrees(packing, holders, round_.degrees(holders)).disputes) == 10
+    assert len(check_degrees(packing, holders, round_.degrees(holders)).disputes) == 10
     with pytest.raises(QuorumNotMet):
-        judge_degrees(packing, holders[1:], round_.degrees(holders[1:]))
+        check_degrees(packing, holders[1:], round_.degrees(holders[1:]))
 
 
 @pytest.mark.adversarial
@@ -159,7 +159,7 @@ def test_shares_of_too_high_a_degree_are_the_dealers_fault() -> None:
     # One degree more, in one column only: x^4 at the holders' points.
     points = np.array(packing.holder_points(), np.uint64)
     round_.shares_NHL[3, :, 11] = add(round_.shares_NHL[3, :, 11], points ** np.uint64(packing.degree + 1))
-    judgement = judge_degrees(packing, holders, round_.degrees(holders))
+    judgement = check_degrees(packing, holders, round_.degrees(holders))
     assert judgement.bad == (3,)
     # Without the test nobody would be named: the products are undecodable, whoever it is.
     assert products(round_, holders) is None
@@ -171,7 +171,7 @@ def test_a_dealer_that_sends_one_holder_something_else_is_in_dispute_with_it() -
     round_ = dealt(packing, honest_and_reversed(10, 40, 0))
     round_.shares_NHL[3, 7, 0] ^= np.uint64(1)
     holders = list(range(10))
-    judgement = judge_degrees(packing, holders, round_.degrees(holders))
+    judgement = check_degrees(packing, holders, round_.degrees(holders))
     assert judgement.bad == ()
     assert judgement.disputes == ((3, 7),)
 
@@ -184,11 +184,11 @@ def test_masks_that_do_not_add_up_to_zero_are_the_dealers_fault() -> None:
     # A constant, so of a fine degree, that adds 2000 to one product.
     round_.masks_ZHA[2, :, 5] = add(round_.masks_ZHA[2, :, 5], np.uint64(1000))
     holders = list(range(10))
-    assert judge_masks(packing, holders, round_.masks(holders)).bad == (2,)
+    assert check_masks(packing, holders, round_.masks(holders)).bad == (2,)
     # Without the test it would go unnoticed.
     found = products(round_, holders)
     assert found is not None
-    assert found.liars == ()
+    assert found.faulty == ()
     assert (found.gram_NN - updates_ND @ updates_ND.T)[0, 5] == 2000
 
 
@@ -199,4 +199,4 @@ def test_masks_of_too_high_a_degree_are_the_dealers_fault() -> None:
     points = np.array(packing.holder_points(), np.uint64)
     round_.masks_ZHA[0, :, 5] = add(round_.masks_ZHA[0, :, 5], points ** np.uint64(packing.product_degree + 1))
     holders = list(range(10))
-    assert judge_masks(packing, holders, round_.masks(holders)).bad == (0,)
+    assert check_masks(packing, holders, round_.masks(holders)).bad == (0,)

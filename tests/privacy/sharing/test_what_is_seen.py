@@ -5,11 +5,18 @@ from __future__ import annotations
 import os
 
 import numpy as np
-from foedus.privacy.sharing.dealer_checks import mask_answers
+from foedus.privacy.sharing.dealer_checks import compute_mask_checks
 from foedus.privacy.sharing.field import add, from_integers, inner_products, negate, total, uniform
 from foedus.privacy.sharing.gram import pair_count
-from foedus.privacy.sharing.packing import Packing, at_data_points, deal, degree_masks, hidden, zero_sum_masks
-from foedus.privacy.sharing.sums import sum_answers
+from foedus.privacy.sharing.packing import (
+    Packing,
+    append_random_rows,
+    deal,
+    deal_degree_masks,
+    deal_zero_sum_masks,
+    reconstruct_blocks,
+)
+from foedus.privacy.sharing.sums import sum_shares
 from looks_alike import CRITICAL, chi_squared
 from shared_updates import stream
 from whole_vectors import degree_answers
@@ -29,13 +36,15 @@ def transcripts(updates_ND: np.ndarray, *, masked: bool) -> np.ndarray:
     # The runs lie side by side as columns of one dealing.
     shares_NHC = np.array(
         [
-            deal(PACKING, hidden(PACKING, np.tile(from_integers(update_D).reshape(2, -1), RUNS), os.urandom))
+            deal(
+                PACKING, append_random_rows(PACKING, np.tile(from_integers(update_D).reshape(2, -1), RUNS), os.urandom)
+            )
             for update_D in updates_ND
         ]
     )
-    masks_HRA = zero_sum_masks(PACKING, pairs * RUNS, os.urandom).reshape(HOLDERS, RUNS, pairs)
-    hiding_HR = zero_sum_masks(PACKING, RUNS, os.urandom)
-    degree_HRN = degree_masks(PACKING, DEALERS * RUNS, os.urandom)
+    masks_HRA = deal_zero_sum_masks(PACKING, pairs * RUNS, os.urandom).reshape(HOLDERS, RUNS, pairs)
+    hiding_HR = deal_zero_sum_masks(PACKING, RUNS, os.urandom)
+    degree_HRN = deal_degree_masks(PACKING, DEALERS * RUNS, os.urandom)
     no_bits = np.zeros((RUNS * DEALERS, 0), np.uint64)
     products, degrees, masks, sums = [], [], [], []
     for holder in range(HOLDERS):
@@ -44,15 +53,15 @@ def transcripts(updates_ND: np.ndarray, *, masked: bool) -> np.ndarray:
         products.append(add(products_RA, masks_HRA[holder]) if masked else products_RA)
         rows = shares_RNL.reshape(RUNS * DEALERS, -1)
         degrees.append(degree_answers(rows, no_bits, degree_HRN[holder], stream("rho")))
-        masks.append(mask_answers(masks_HRA[holder], hiding_HR[holder], stream("mu")))
-        sums.append(sum_answers(shares_NHC[:, holder], np.ones(DEALERS, np.int64)))
+        masks.append(compute_mask_checks(masks_HRA[holder], hiding_HR[holder], stream("mu")))
+        sums.append(sum_shares(shares_NHC[:, holder], np.ones(DEALERS, np.int64)))
     sent = [np.array(answers).reshape(HOLDERS, RUNS, -1) for answers in (products, degrees, masks, sums)]
     # What the server may try: to decode products of blocks and combinations of blocks, and to take off the products
     # what the test of the masks says of the masks.
     tested = inner_products(sent[0].reshape(HOLDERS * RUNS, -1), uniform(stream("mu"), 1, pairs))
     unmasked = add(tested.reshape(HOLDERS, RUNS, 1), negate(sent[2]))
     for answers, degree in ((sent[0], 4), (sent[1], 2), (unmasked, 4)):
-        decoded = at_data_points(PACKING, range(HOLDERS), answers.reshape(HOLDERS, -1), degree)
+        decoded = reconstruct_blocks(PACKING, range(HOLDERS), answers.reshape(HOLDERS, -1), degree)
         sent.append(decoded.reshape(PACKING.blocks, RUNS, -1))
     return np.hstack([of_runs for answers in sent for of_runs in answers])
 
@@ -75,8 +84,8 @@ def test_without_masks_the_products_of_blocks_tell_them_apart() -> None:
 
 def test_one_honest_dealer_of_masks_makes_what_is_decoded_uniform_given_its_sum() -> None:
     # The polynomial that hides: any values at all data points but one, and at the further points that fix it.
-    masks = zero_sum_masks(PACKING, 20_000, os.urandom)
-    at = at_data_points(PACKING, range(HOLDERS), masks, 4)
+    masks = deal_zero_sum_masks(PACKING, 20_000, os.urandom)
+    at = reconstruct_blocks(PACKING, range(HOLDERS), masks, 4)
     assert not total(at).any()
     free = np.stack([at[0], *masks[:3]])
     everywhere = np.stack([uniform(os.urandom, 20_000) for _ in range(4)])

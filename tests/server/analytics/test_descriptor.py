@@ -7,10 +7,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.analytics.sessions import require_session
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.crypto.roster import signed_roster
+from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.messages import Phase, Work
-from foedus.server.analytics.descriptor import describe_query, fewest_sites
+from foedus.server.analytics.descriptor import count_required_sites, describe_query
 
 WORK = Work("q1", 1, Phase.QUERY)
 NOISE = {"multiplier": 4.0}
@@ -23,7 +23,7 @@ def query(**fields):
 
 def described(asked, num_sites, attempt=1):
     keys = [bytes([place >> 8, place & 255]) + bytes(30) for place in range(num_sites)]
-    roster = signed_roster(Ed25519PrivateKey.generate(), "hearts", 1, tuple(sorted(keys)))
+    roster = create_roster(Ed25519PrivateKey.generate(), "hearts", 1, tuple(sorted(keys)))
     return describe_query(asked, WORK, attempt, roster, tuple(map(site_id, keys)))
 
 
@@ -34,7 +34,7 @@ def test_every_site_accepts_it(num_sites, noise):
     session = described(asked, num_sites)
     SumPolicy().require(session)
     require_session(asked, session)
-    assert session.needed_survivors == fewest_sites(asked, num_sites)
+    assert session.needed_survivors == count_required_sites(asked, num_sites)
     assert (session.run, session.round, session.attempt) == ("q1", 1, 1)
     assert (session.degree > 0) == (num_sites > 256)
 
@@ -44,6 +44,6 @@ def test_what_the_query_says_of_sites_is_kept_to():
     session = described(asked, 10, attempt=2)
     assert (session.min_sites, session.colluders, session.attempt) == (8, 3, 2)
     assert session.deadlines_seconds == (3,) * 5
-    assert fewest_sites(asked, 10) == 8
-    assert fewest_sites(query(min_sites=3, colluders=4), 10) == 7
-    assert fewest_sites(query(min_sites=3), 30) == 15
+    assert count_required_sites(asked, 10) == 8
+    assert count_required_sites(query(min_sites=3, colluders=4), 10) == 7
+    assert count_required_sites(query(min_sites=3), 30) == 15

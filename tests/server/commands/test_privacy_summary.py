@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 from foedus.plan import ExamplePrivacy, PrivacyPlan
-from foedus.privacy.accounting.run_account import account_after, within_budget
+from foedus.privacy.accounting.run_account import attach_budget, compose_round
 from foedus.privacy.events import Gaussian
 from foedus.privacy.guarantee import Guarantee
 from foedus.protos.v1.operations_pb2 import Run
-from foedus.server.commands.run_format import privacy_told, read_guarantees
+from foedus.server.commands.run_format import describe_privacy, read_guarantees
 from foedus.server.notice_sources.secagg import describe_protection
 from loopback import plan
 
 
 def told(privacy: PrivacyPlan | None, *accounts: str) -> str:
-    return privacy_told(plan(rounds=3, privacy=privacy, evaluation={"every": 0}).model_dump(mode="json"), accounts)
+    return describe_privacy(plan(rounds=3, privacy=privacy, evaluation={"every": 0}).model_dump(mode="json"), accounts)
 
 
 def test_the_latest_account_with_what_is_left_and_what_it_counts_on() -> None:
-    first = account_after([], (Gaussian(noise_multiplier=1.0),), 1e-5)
-    second = within_budget(account_after([first], (Gaussian(noise_multiplier=1.0),), 1e-5), 8.0, 14)
-    assert told(None, first.written(), second.written(), "") == (
+    first = compose_round([], (Gaussian(noise_multiplier=1.0),), 1e-5)
+    second = attach_budget(compose_round([first], (Gaussian(noise_multiplier=1.0),), 1e-5), 8.0, 14)
+    assert told(None, first.to_json(), second.to_json(), "") == (
         "ε = 6.573 of 8 at δ = 1e-05 for each site; the budget lasts 14 more rounds; neighbours: add or remove one "
         "site's updates; nothing rests on sampling; this covers the models, not training metrics and example counts"
     )
@@ -51,7 +51,7 @@ def test_sites_without_a_report_are_unknown_if_anything_left_them():
 @pytest.mark.parametrize("splits", [[True], [True, False], [False]])
 def test_statement_says_when_it_assumes_disjoint_sets(splits):
     sites = {str(one): Guarantee(training_epsilon=1, held_out_epsilon=1, delta=1e-5, disjoint=one) for one in splits}
-    assert ("assum" in privacy_told(plan().model_dump(mode="json"), [], sites)) == any(splits)
+    assert ("assum" in describe_privacy(plan().model_dump(mode="json"), [], sites)) == any(splits)
 
 
 @pytest.mark.parametrize("privacy", [None, ExamplePrivacy(target_epsilon=2)])
@@ -62,5 +62,5 @@ def test_masks_do_not_hide_the_training_set_size_under_dp_sgd(privacy):
 
 def test_central_dp_says_why_the_ledgers_differ():
     settings = plan().model_dump(mode="json") | {"privacy": {"unit": "site"}}
-    account = account_after([], (Gaussian(noise_multiplier=1.0),), 1e-5)
-    assert "does not hold against the server" in privacy_told(settings, [account.written()])
+    account = compose_round([], (Gaussian(noise_multiplier=1.0),), 1e-5)
+    assert "does not hold against the server" in describe_privacy(settings, [account.to_json()])

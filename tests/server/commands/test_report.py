@@ -141,8 +141,8 @@ def test_a_score_is_shaded_by_how_far_it_is_above_its_rounds_median():
 
 def test_a_rule_without_scores_that_leaves_out():
     a, eve = score_map(rounds_of([scored("a", None), scored("eve", None, "rejected")]))
-    assert (a.num_left_out, a.median_score, eve.num_left_out) == (0, None, 1)
-    assert eve.cells[0].told == "round 1: left out"
+    assert (a.num_excluded, a.median_score, eve.num_excluded) == (0, None, 1)
+    assert eve.cells[0].tooltip == "round 1: left out"
 
 
 def test_a_site_that_was_away_has_no_cell():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.errors import ConfigError, ProtocolError
-from foedus.privacy.secagg.crypto.roster import signed_roster
+from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.v1 import operations_pb2
 from foedus.server.commands.roster_signing import compare, make_roster_key, public_roster_key, publish, read_roster_key
@@ -26,7 +26,7 @@ def drawn(*members, published=None):
 
 
 def roster(version, *keys, by=OPERATOR, federation="hearts"):
-    return signed_roster(by, federation, version, keys)
+    return create_roster(by, federation, version, keys)
 
 
 def shown(draft):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 import pytest
-from foedus.server.coordinators.bounded_staleness import may_begin
+from foedus.server.coordinators.bounded_staleness import select_startable
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,18 +21,20 @@ from hypothesis import strategies as st
     ],
 )
 def test_the_lead_is_counted_from_the_slowest(max_lead, clocks, expected):
-    assert may_begin({"a", "b"}, {"slow"}, clocks, max_lead) == expected
+    assert select_startable({"a", "b"}, {"slow"}, clocks, max_lead) == expected
 
 
 def test_whoever_comes_late_joins_the_slowest():
-    assert may_begin({"new"}, {"a", "b"}, {"a": 9, "b": 8}, 1) == {"new": 8}
-    assert may_begin({"new"}, set(), {}, 0) == {"new": 0}
+    assert select_startable({"new"}, {"a", "b"}, {"a": 9, "b": 8}, 1) == {"new": 8}
+    assert select_startable({"new"}, set(), {}, 0) == {"new": 0}
 
 
 def test_whoever_was_away_holds_nobody_up_and_joins_the_slowest():
     clocks = {"a": 9, "b": 8, "back": 2}
-    assert may_begin({"a", "back"}, {"b"}, clocks, 1) == {"a": 9, "back": 8}
-    assert may_begin({"a"}, {"b", "back"}, clocks, 1) == {"a": 9}, "also while it still trains what it was once asked"
+    assert select_startable({"a", "back"}, {"b"}, clocks, 1) == {"a": 9, "back": 8}
+    assert select_startable({"a"}, {"b", "back"}, clocks, 1) == {"a": 9}, (
+        "also while it still trains what it was once asked"
+    )
 
 
 @dataclass
@@ -47,7 +49,7 @@ class Track:
     waiting: set[str] = field(default_factory=set)
 
     def begin(self) -> None:
-        begin = may_begin(self.idle, self.at_work | self.waiting, self.clocks, self.max_lead)
+        begin = select_startable(self.idle, self.at_work | self.waiting, self.clocks, self.max_lead)
         for site, clock in begin.items():
             assert clock == self.clocks.get(site, 0), "nobody was away"
         self.clocks |= begin

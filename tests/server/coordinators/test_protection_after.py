@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from foedus.errors import SecureSumFailed
 from foedus.plan import Plan, Protection
-from foedus.server.coordinators.secure_recovery import protection_after
+from foedus.server.coordinators.secure_recovery import select_next_mode
 from foedus.server.storage.records import RoundState, Verdict
 from loopback import plan
 
@@ -27,11 +27,11 @@ def after(run: Plan, protection: Protection, *, named: bool = False, state: Roun
     verdicts = {"eve": (Verdict.REJECTED, "bad-dealer") if named else (Verdict.ACCEPTED, "")}
     parts = [SimpleNamespace(site=site, verdict=verdict, code=code) for site, (verdict, code) in verdicts.items()]
     fed: Any = SimpleNamespace(
-        rounds=SimpleNamespace(spent_before=lambda *_: [previous]),
+        rounds=SimpleNamespace(list_aborted_before=lambda *_: [previous]),
         participations=SimpleNamespace(in_phase=lambda *_: parts),
     )
     asked: Any = SimpleNamespace(id="spring", plan=run)
-    return protection_after(fed, asked, previous)
+    return select_next_mode(fed, asked, previous)
 
 
 def test_after_a_spent_fallback_round_of_groups_none_can_rest() -> None:

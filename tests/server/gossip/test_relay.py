@@ -8,7 +8,7 @@ import os
 import pytest
 from foedus.client_sdk.transport.transfer import download
 from foedus.errors import AccessDenied
-from foedus.privacy.peers.envelopes import Label
+from foedus.privacy.peers.envelopes import MessageHeader
 from foedus.protos.messages import ParcelTaken
 from foedus.server.gossip.relay import Relay
 from loopback import loopback
@@ -27,8 +27,8 @@ async def test_a_parcel_waits_for_its_receiver_through_a_restart_of_the_server(t
         async with connected(homes["anna"]) as anna:
             async with connected(homes["berlin"]) as berlin:
                 exchange = await trial.exchange(anna, berlin)
-                cards = {"anna": anna.post.card, "berlin": berlin.post.card}
-            await anna.post.send(exchange, "berlin", tmp_path / "state")
+                cards = {"anna": anna.peer_transport.record, "berlin": berlin.peer_transport.record}
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
         (path,) = lying(trial.local)
         assert content[:1000] not in path.read_bytes()
         for thief in ("anna", "eve"):
@@ -39,16 +39,16 @@ async def test_a_parcel_waits_for_its_receiver_through_a_restart_of_the_server(t
     async with loopback(tmp_path, listen=address) as local:
         assert lying(local) == [path]
         async with connected(homes["berlin"]) as berlin:
-            berlin.post.expect(exchange, cards, MAX_BYTES)
-            async for arrival in berlin.post.arrivals(exchange):
+            berlin.peer_transport.expect(exchange, cards, MAX_BYTES)
+            async for arrival in berlin.peer_transport.arrivals(exchange):
                 assert arrival.path.read_bytes() == content
                 break
             while lying(local):  # until berlin has said so
                 await asyncio.sleep(0.01)
         assert [file.suffix for file in path.parent.iterdir()] == [".taken"]
         async with connected(homes["berlin"]) as berlin:
-            berlin.post.expect(exchange, cards, MAX_BYTES)
-            assert [arrival.sender for arrival in berlin.post.arrived(exchange)] == ["anna"]
+            berlin.peer_transport.expect(exchange, cards, MAX_BYTES)
+            assert [arrival.sender for arrival in berlin.peer_transport.arrived(exchange)] == ["anna"]
 
 
 async def test_a_site_may_leave_so_many_and_the_newest_attempt_takes_the_place_of_the_one_before(tmp_path):
@@ -59,16 +59,16 @@ async def test_a_site_may_leave_so_many_and_the_newest_attempt_takes_the_place_o
                 exchange = await trial.exchange(anna, berlin, cork)
                 second = type(exchange)(exchange.run, exchange.round, 2)
                 trial.expect(second, anna, (anna, berlin, cork))
-            await anna.post.send(exchange, "berlin", tmp_path / "state")
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
             (first,) = lying(trial.local)
-            await anna.post.send(second, "berlin", tmp_path / "state")
+            await anna.peer_transport.send(second, "berlin", tmp_path / "state")
             (only,) = lying(trial.local)
             assert only != first
-            too_many = asyncio.create_task(anna.post.send(exchange, "cork", tmp_path / "state"))
+            too_many = asyncio.create_task(anna.peer_transport.send(exchange, "cork", tmp_path / "state"))
             async with connected(trial.homes["berlin"]) as berlin:
                 trial.expect(second, berlin, (anna, berlin, cork))
                 await too_many  # goes on trying until berlin has fetched its own
-                assert [arrival.sender for arrival in berlin.post.arrived(second)] == ["anna"]
+                assert [arrival.sender for arrival in berlin.peer_transport.arrived(second)] == ["anna"]
 
 
 async def test_what_lies_there_goes_with_its_round(tmp_path):
@@ -77,18 +77,18 @@ async def test_what_lies_there_goes_with_its_round(tmp_path):
         async with connected(trial.homes["anna"]) as anna:
             async with connected(trial.homes["berlin"]) as berlin:
                 exchange = await trial.exchange(anna, berlin)
-            await anna.post.send(exchange, "berlin", tmp_path / "state")
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
             (path,) = lying(trial.local)
             relay = Relay(trial.local.fed)
-            assert relay.file_for("berlin", path.name) == path
+            assert relay.find_file("berlin", path.name) == path
             trial.local.fed.inbox.forget_round(exchange.run, exchange.round)
-            assert relay.file_for("berlin", path.name) is None
-            relay.taken("berlin", ParcelTaken(path.name))  # it was fetched just before
+            assert relay.find_file("berlin", path.name) is None
+            relay.acknowledge("berlin", ParcelTaken(path.name))  # it was fetched just before
             (tmp_path / "state").write_bytes(b"another model")
             async with connected(trial.homes["berlin"]) as berlin:
                 trial.expect(exchange, berlin, (anna, berlin))
-                await anna.post.send(exchange, "berlin", tmp_path / "state")
-                async for arrival in berlin.post.arrivals(exchange):
+                await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
+                async for arrival in berlin.peer_transport.arrivals(exchange):
                     assert arrival.path.read_bytes() == b"another model"
                     break
 
@@ -100,11 +100,15 @@ async def test_a_parcel_is_given_up_when_it_is_refused_unless_its_sender_will_se
             async with connected(trial.homes["berlin"]) as berlin, connected(trial.homes["cork"]) as cork:
                 exchange = await trial.exchange(anna, berlin, cork)
             for receiver in ("berlin", "cork"):
-                await anna.post.send(exchange, receiver, tmp_path / "state")
+                await anna.peer_transport.send(exchange, receiver, tmp_path / "state")
         relay, heard = Relay(trial.local.fed), []
-        monkeypatch.setattr(trial.local.fed.collector, "hear", lambda site, said: heard.append((site, said.sha256)))
+        monkeypatch.setattr(
+            trial.local.fed.collector, "record_report", lambda site, said: heard.append((site, said.sha256))
+        )
         for receiver, code in {"berlin": "StaleRound", "cork": "AccessDenied"}.items():
-            (waits,) = relay.waiting(receiver)
-            relay.taken(receiver, ParcelTaken(Label.from_bytes(waits.label).sealed_sha256.hex(), code, "no"))
+            (waits,) = relay.list_waiting(receiver)
+            relay.acknowledge(
+                receiver, ParcelTaken(MessageHeader.from_bytes(waits.label).sealed_sha256.hex(), code, "no")
+            )
         assert heard == [("cork", "")]
         assert lying(trial.local) == []

@@ -17,7 +17,7 @@ from foedus.layout import Layout, Role, TensorSpec
 from foedus.modelfile import Model, ModelFile, write_model
 from foedus.plan import AggregatorPlan
 from foedus.server.model_update.aggregator_state import LAST_AGGREGATE, StoredRows
-from foedus.server.model_update.combine import Step, step_model, trainable_rows
+from foedus.server.model_update.combine import StepFiles, map_trainable_rows, step_model
 from foedus.server.model_update.update_file import UpdateFile
 from foedus.server.optimizers import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi, ServerOptimizer
 from hypothesis import HealthCheck, given, settings
@@ -72,7 +72,7 @@ def _counters(updates: list[UpdateFile]) -> np.ndarray:
     return np.array([np.fromfile(update.path, "<i8", C, offset=4 * (D + B)) for update in updates])
 
 
-def _step(folder: Path, optimizer: ServerOptimizer, name: str = "next", **changes: object) -> Step:
+def _step(folder: Path, optimizer: ServerOptimizer, name: str = "next", **changes: object) -> StepFiles:
     arguments: dict[str, object] = {
         "state": None,
         "combination": WeightedSum(np.array(COUNTS) / sum(COUNTS)),
@@ -282,7 +282,7 @@ def test_the_combined_update_can_be_kept_and_begun_from(tmp_path: Path) -> None:
 
 def test_the_rows_of_updates_are_their_differences(tmp_path: Path) -> None:
     updates = _updates(tmp_path)
-    np.testing.assert_array_equal(trainable_rows(updates).read(0, D), _floats(updates)[:, :D].astype(np.float32))
+    np.testing.assert_array_equal(map_trainable_rows(updates).read(0, D), _floats(updates)[:, :D].astype(np.float32))
 
 
 def _peak_bytes(folder: Path, size: int) -> int:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from foedus.modelfile import write_model
 from foedus.server.model_update import fedasync as model_mixing
-from foedus.server.model_update.fedasync import towards
+from foedus.server.model_update.fedasync import write_fedasync_update
 from foedus.server.model_update.update_file import UpdateFile
 from loopback import toy_model, update_bytes
 
@@ -22,7 +22,7 @@ def test_the_published_mixture(tmp_path, monkeypatch, block):
     newest = write_model(tmp_path / "newest", replace(toy, trainable_D=now_D, buffers_B=np.array([10, 20], "f4")))
     (tmp_path / "update").write_bytes(update_bytes(1.0, buffers=30.0, counter=7))
     update = UpdateFile.open(tmp_path / "update", toy.layout)
-    made = towards(update, base, newest, 0.25, tmp_path / "out")
+    made = write_fedasync_update(update, base, newest, 0.25, tmp_path / "out")
     floats, counters = made.path.read_bytes()[:24], made.path.read_bytes()[24:]
     # The site has trained 2 + 1; a quarter of the way there.
     moved_D = now_D + 0.25 * np.frombuffer(floats[:16], "f4")

@@ -10,7 +10,7 @@ from foedus.aggregators.compute.rows import ArrayRows
 from foedus.errors import ConfigError
 from foedus.plan import Buffer
 from foedus.server.model_update.staleness import discount, staleness_weight
-from foedus.server.validation import require_coherent
+from foedus.server.validation import validate_plan
 from loopback import plan
 
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 2}, "cohort": {}}
@@ -83,7 +83,7 @@ def test_fedasync_has_its_share_of_the_new_model():
 @pytest.mark.parametrize("aggregator", [{}, {"name": "median", "f": 1}, {"name": "median", "f": 1, "pre": ["nnm"]}])
 def test_an_asynchronous_plan_is_coherent(aggregator):
     changes = {"buffer": {"size": 4}, "cohort": {"quorum": 3}, "aggregator": aggregator}
-    require_coherent(plan(**{**ASYNCHRONOUS, **changes}))
+    validate_plan(plan(**{**ASYNCHRONOUS, **changes}))
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_an_asynchronous_plan_is_coherent(aggregator):
 )
 def test_what_hangs_on_one_model_for_all_is_refused(changes, reason):
     with pytest.raises(ConfigError, match=reason):
-        require_coherent(plan(**{**ASYNCHRONOUS, **changes}))
+        validate_plan(plan(**{**ASYNCHRONOUS, **changes}))
 
 
 @pytest.mark.parametrize("changes", [{"buffer": None}, {"coordinator": "synchronous"}])

@@ -7,7 +7,7 @@ import pytest
 from foedus.errors import Corrupt, InvalidUpdate, LayoutMismatch, StoreError
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.server.model_update import update_file
-from foedus.server.model_update.update_file import LARGEST, UpdateFile, scan
+from foedus.server.model_update.update_file import MAX_MAGNITUDE, UpdateFile, scan
 
 LAYOUT = Layout(
     (
@@ -43,7 +43,7 @@ def test_the_first_tensor_that_is_not_finite_is_named(
 
 def test_finite_updates_pass_whatever_their_counters_look_like(tmp_path: Path) -> None:
     nan_bits = int(np.array([np.nan, np.nan], np.float32).view(np.int64)[0])
-    scan(LAYOUT, _write(tmp_path / "a", np.full(16, -LARGEST), nan_bits))
+    scan(LAYOUT, _write(tmp_path / "a", np.full(16, -MAX_MAGNITUDE), nan_bits))
 
 
 @pytest.mark.parametrize("value", [1.001e18, -3.4e38])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from foedus.core.clock import ManualClock
-from foedus.server.monitoring.events import MAX_BEHIND, Feed
+from foedus.server.monitoring.events import MAX_BEHIND, EventFeed
 
 
 async def watching(feed):
@@ -17,7 +17,7 @@ async def watching(feed):
 
 
 async def test_every_watcher_hears_everything_in_order():
-    feed = Feed(ManualClock())
+    feed = EventFeed(ManualClock())
     feed.publish("before anybody watched")
     watches = [await watching(feed) for _ in range(2)]
     for number in range(3):
@@ -30,7 +30,7 @@ async def test_every_watcher_hears_everything_in_order():
 
 
 async def test_who_falls_behind_misses_the_oldest_and_still_hears_the_end():
-    feed = Feed(ManualClock())
+    feed = EventFeed(ManualClock())
     watch, first = await watching(feed)
     feed.publish("first")
     assert (await first).name == "first"
@@ -42,7 +42,7 @@ async def test_who_falls_behind_misses_the_oldest_and_still_hears_the_end():
 
 
 async def test_who_leaves_costs_nothing_more():
-    feed = Feed(ManualClock())
+    feed = EventFeed(ManualClock())
     _, first = await watching(feed)
     first.cancel()
     await asyncio.gather(first, return_exceptions=True)

@@ -10,7 +10,14 @@ from collections import Counter
 
 import pytest
 from foedus.plan import Cohort
-from foedus.server.rounds.sampling import Selection, middle, over_sites, select, select_each, weighted_mean
+from foedus.server.rounds.sampling import (
+    Selection,
+    aggregate_metrics,
+    median_metrics,
+    sample_poisson,
+    sample_uniform,
+    weighted_mean,
+)
 from hypothesis import given
 from hypothesis import strategies as st
 from loopback import plan
@@ -38,9 +45,9 @@ cohorts = st.one_of(
 
 @given(cohorts, st.sets(st.sampled_from(SITES)), st.integers(0, 2**63 - 1), st.integers(1, 10**6), st.data())
 def test_a_cohort_is_chosen_by_seed_and_names_alone(cohort, available, seed, round, data):
-    found = select(cohort, available, seed=seed, round=round)
+    found = sample_uniform(cohort, available, seed=seed, round=round)
     shuffled = data.draw(st.permutations(sorted(available)))
-    assert select(cohort, shuffled, seed=seed, round=round) == found
+    assert sample_uniform(cohort, shuffled, seed=seed, round=round) == found
     if len(available) < cohort.sites_needed or not available:
         assert found is None
         return
@@ -68,13 +75,13 @@ def test_a_cohort_is_chosen_by_seed_and_names_alone(cohort, available, seed, rou
     ],
 )
 def test_sizes(cohort, num_available, expected):
-    found = select(cohort, SITES[:num_available], seed=1, round=1)
+    found = sample_uniform(cohort, SITES[:num_available], seed=1, round=1)
     assert (None if found is None else (len(found.cohort), found.target, found.quorum)) == expected
 
 
 def test_round_attempt_and_seed_each_change_the_draw():
     def draw(**changes):
-        return select(Cohort(count=10), SITES, **{"seed": 1, "round": 1, "attempt": 1, **changes})
+        return sample_uniform(Cohort(count=10), SITES, **{"seed": 1, "round": 1, "attempt": 1, **changes})
 
     assert draw() == draw()
     assert len({draw(), draw(seed=2), draw(round=2), draw(attempt=2)}) == 4
@@ -82,7 +89,7 @@ def test_round_attempt_and_seed_each_change_the_draw():
 
 def test_every_pair_of_sites_is_chosen_equally_often():
     """Chi-squared over the 10 pairs of 5 sites: 9 degrees of freedom, 99.99 % lie below 33.7."""
-    counts = Counter(select(Cohort(count=2), SITES[:5], seed=7, round=round).cohort for round in range(1, 5001))
+    counts = Counter(sample_uniform(Cohort(count=2), SITES[:5], seed=7, round=round).cohort for round in range(1, 5001))
     expected = 5000 / 10
     assert set(counts) == set(itertools.combinations(SITES[:5], 2))
     assert sum((count - expected) ** 2 / expected for count in counts.values()) < 33.7
@@ -112,7 +119,7 @@ def test_a_mean_stays_between_its_values(metrics, cap):
 
 @given(reports)
 def test_a_median_is_the_middle_of_those_who_measured(metrics):
-    for name, median in middle(metrics).items():
+    for name, median in median_metrics(metrics).items():
         values = [report[name] for weight, report in metrics if name in report and weight]
         assert math.isfinite(median)
         assert 2 * sum(value <= median for value in values) >= len(values)
@@ -121,9 +128,9 @@ def test_a_median_is_the_middle_of_those_who_measured(metrics):
 
 def test_a_median_by_hand():
     said = [(1, {"auc": 0.5}), (9, {"auc": 0.75, "f1": 1.0}), (0, {"auc": 9.0, "f2": 1.0}), (1 << 53, {"auc": 1e308})]
-    assert middle(said) == {"auc": 0.75, "f1": 1.0}
-    assert middle(said[:2]) == {"auc": 0.625, "f1": 1.0}
-    assert middle([]) == {}
+    assert median_metrics(said) == {"auc": 0.75, "f1": 1.0}
+    assert median_metrics(said[:2]) == {"auc": 0.625, "f1": 1.0}
+    assert median_metrics([]) == {}
 
 
 def test_a_mean_by_hand():
@@ -139,12 +146,12 @@ def test_a_boast_about_examples_is_capped_as_for_updates():
 def test_each_site_is_drawn_by_itself():
     """The number drawn has the variance of as many coins; a cohort of one size would have none (opacus#128)."""
     chance, sites = random.Random(0), [f"site-{n:03}" for n in range(200)]
-    drawn = [select_each(sites, 0.1, chance) for _ in range(4000)]
+    drawn = [sample_poisson(sites, 0.1, chance) for _ in range(4000)]
     sizes = [len(selection.cohort) for selection in drawn]
     assert all((selection.target, selection.quorum) == (len(selection.cohort), 0) for selection in drawn)
     assert statistics.mean(sizes) == pytest.approx(20, abs=0.3)
     assert statistics.variance(sizes) == pytest.approx(200 * 0.1 * 0.9, abs=2)
-    assert select_each(sites, 0.0, chance).cohort == ()
+    assert sample_poisson(sites, 0.0, chance).cohort == ()
 
 
 @pytest.mark.parametrize(
@@ -158,4 +165,4 @@ def test_each_site_is_drawn_by_itself():
 )
 def test_metrics_withstand_liars_where_the_plan_expects_any(settings, auc) -> None:
     said = [(10, {"auc": 0.5}), (10, {"auc": 0.7}), (10, {"auc": 0.0})]
-    assert over_sites(plan(**settings), said) == {"auc": pytest.approx(auc)}
+    assert aggregate_metrics(plan(**settings), said) == {"auc": pytest.approx(auc)}

@@ -12,13 +12,13 @@ import pytest
 from apart_sums import apart_server, files_of, short_messages
 from foedus.errors import AccessDenied, DiskFull
 from foedus.privacy.secagg.client.share_files import ANSWER
-from foedus.privacy.secagg.crypto.signing import Kind, Signed
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
 from foedus.protos.messages import Phase, Receipt, UploadHeader, Work
 from foedus.server.rounds import uploads as intake_module
-from foedus.server.rounds.uploads import Incoming, Intake
-from foedus.server.secagg.sessions import Session, Sums
+from foedus.server.rounds.uploads import IncomingUpdate, UploadReceiver
+from foedus.server.secagg.sessions import SecAggSession, SecAggSessions
 from foedus.server.storage.blobs import Inbox
 from foedus.server.storage.records import RoundState
 from secure_sums import federation
@@ -42,15 +42,15 @@ class Server:
             rounds=SimpleNamespace(find=lambda *_: round),
             runs=SimpleNamespace(find=lambda *_: run),
             layout=lambda _: LAYOUT,
-            sums=sums(self.inbox) if sums else None,
+            secagg=sums(self.inbox) if sums else None,
             inbox=self.inbox,
-            collector=SimpleNamespace(alive=lambda _: None, settle=lambda *_, **__: None),
-            metrics=SimpleNamespace(bytes_moved=lambda *_: None),
+            collector=SimpleNamespace(keep_alive=lambda _: None, settle=lambda *_, **__: None),
+            metrics=SimpleNamespace(count_bytes=lambda *_: None),
             hold=lambda run, _: self.held.append(run),
         )
-        self.intake = Intake(fed)  # type: ignore[arg-type]
+        self.intake = UploadReceiver(fed)  # type: ignore[arg-type]
 
-    async def begin(self, site: str, data: bytes, masked: bytes = b"") -> Incoming | Receipt:
+    async def begin(self, site: str, data: bytes, masked: bytes = b"") -> IncomingUpdate | Receipt:
         header = UploadHeader(
             run=WORK.run,
             round=WORK.round,
@@ -81,11 +81,11 @@ async def test_shares_of_sums_that_were_taken_are_not_replaced_in_another_sites_
     run.to(SumPhase.ACKS)
     run.outbox = run.collection.close()
     names = {id: f"s{place}" for place, id in enumerate(made.ids)}
-    session = Session(1, run.collection, names)
+    session = SecAggSession(1, run.collection, names)
     records: Any = SimpleNamespace(append=lambda *_: None)
     other: Any = None
     server = Server(
-        tmp_path, "shares", lambda inbox: Sums(records, other, other, lambda *_: (), inbox, {WORK: session})
+        tmp_path, "shares", lambda inbox: SecAggSessions(records, other, other, lambda *_: (), inbox, {WORK: session})
     )
     eve, silent = made.ids[0], made.ids[9]
     for id in made.ids[:9]:
@@ -93,14 +93,14 @@ async def test_shares_of_sums_that_were_taken_are_not_replaced_in_another_sites_
         assert (await server.upload(names[id], files_of(run.sites[id]).held[run.described.sid, ANSWER], reply)).accepted
     taken = server.inbox.sums(WORK.run, WORK.round, names[eve])
     before, bad = taken.read_bytes(), bytes(run.collection.sum_bytes)
-    own = Signed.from_bytes(run.sites[eve].sent[-1])
-    forged = Signed(Kind.SUM, own.sid, silent, own.body, own.signature)
+    own = SignedMessage.from_bytes(run.sites[eve].sent[-1])
+    forged = SignedMessage(Kind.SUM, own.sid, silent, own.body, own.signature)
     with pytest.raises(AccessDenied, match=f"s0 sent a message of site {silent.hex()[:12]}"):
         await server.upload("s0", bad, forged.to_bytes())
     assert (await server.upload("s0", bad, own.to_bytes())).accepted  # it was before; what it is now, nobody looks at
     assert taken.read_bytes() == before
-    (found,) = add_up_shares(run.collection)
-    assert found.liars == ()
+    (found,) = reconstruct_sums(run.collection)
+    assert found.faulty == ()
 
 
 async def test_an_update_needs_room_beside_those_that_are_on_their_way(
@@ -116,8 +116,8 @@ async def test_an_update_needs_room_beside_those_that_are_on_their_way(
     server, updates = Server(tmp_path, "none"), [bytes([place]) * 1000 for place in range(3)]
     first = await server.begin("a", updates[0])
     second = await server.begin("b", updates[1])
-    assert isinstance(first, Incoming)
-    assert isinstance(second, Incoming)
+    assert isinstance(first, IncomingUpdate)
+    assert isinstance(second, IncomingUpdate)
     server.intake.write(first, 0, memoryview(updates[0])[:600])
     with pytest.raises(
         DiskFull, match="does not fit into the 2900 bytes left on the disk, of which 1400 are for others"
@@ -126,11 +126,11 @@ async def test_an_update_needs_room_beside_those_that_are_on_their_way(
     assert server.held == ["spring"]
     server.intake.abandon(first)
     again = await server.begin("a", updates[0])  # of which 400 bytes are missing
-    assert isinstance(again, Incoming)
+    assert isinstance(again, IncomingUpdate)
     assert again.file.received == 600
     for incoming in (again, second):
         server.intake.abandon(incoming)
     assert shutil.disk_usage(tmp_path).free == 2900
     third = await server.begin("c", updates[2])  # nobody is on the way any more
-    assert isinstance(third, Incoming)
+    assert isinstance(third, IncomingUpdate)
     server.intake.abandon(third)

@@ -12,13 +12,13 @@ from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.plan import Plan
-from foedus.privacy.secagg.planning.validation import require_protectable
-from foedus.privacy.secagg.protocol.dealing import Dealing
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
-from foedus.privacy.secagg.server.share_verification import Judged
+from foedus.privacy.secagg.planning.validation import validate_secagg_plan
+from foedus.privacy.secagg.protocol.dealing import SharingScheme
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
+from foedus.privacy.secagg.server.share_verification import Candidates
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import Elements, add
-from foedus.server.secagg.selection import combination_of_groups, decision_of, selected_by
+from foedus.server.secagg.selection import evaluate_rule, make_group_combination, select_sites
 from hypothesis import given
 from hypothesis import strategies as st
 from secure_sums import federation
@@ -46,18 +46,18 @@ def planned(num_sites: int = 17, f: int = 1, **changes: object) -> Plan:
 
 def run_of(plan: Plan, num_coordinates: int = 31) -> ShareServer:
     described = shared_in_groups(MADE, num_coordinates=num_coordinates)
-    return share_server(MADE, described, choose=lambda judged: selected_by(plan, described, judged), policy=GROUPED)
+    return share_server(MADE, described, choose=lambda judged: select_sites(plan, described, judged), policy=GROUPED)
 
 
 def aggregate(run: ShareServer, plan: Plan) -> tuple[np.ndarray, np.ndarray]:
     """What comes of a session, and the means of the groups, by definition."""
-    judged, described, groups = run.collection.judged, run.described, run.collection.groups
+    judged, described, groups = run.collection.candidates, run.described, run.collection.groups
     assert judged is not None
     sums_GD = np.array([np.mean([run.plain[site] for site in group], axis=0) for group in groups])
     means_GD = sums_GD[:, : described.num_coordinates] / described.scale  # without the blinds behind
-    found_GD = np.array([found.mean_D() for found in add_up_shares(run.collection)])
+    found_GD = np.array([found.mean_D() for found in reconstruct_sums(run.collection)])
     np.testing.assert_allclose(found_GD, means_GD, rtol=1e-6)
-    combination = combination_of_groups(plan, judged, decision_of(plan, described, judged), len(groups))
+    combination = make_group_combination(plan, judged, evaluate_rule(plan, described, judged), len(groups))
     return combined(combination, found_GD), means_GD
 
 
@@ -92,14 +92,14 @@ def test_a_liar_in_one_coordinate_is_selected_and_spoils_one_group_alone() -> No
 
 
 def test_who_has_lied_is_expected_in_no_group() -> None:
-    plan, judged = planned(), Judged(MADE.ids[1:], geometry(np.eye(16)).squared_PP, {}, 0, (), None)  # type: ignore[arg-type]
-    decision = decision_of(plan, shared_in_groups(MADE), judged)
-    assert combination_of_groups(plan, judged, decision, 3).statistic.count == 1  # type: ignore[union-attr]
-    refused = replace(judged, refused={MADE.ids[0]: "because"}, num_liars=1)
-    assert len(decision_of(plan, shared_in_groups(MADE), refused).selected) == 14
-    assert combination_of_groups(plan, refused, decision, 3).statistic.count == 3  # type: ignore[union-attr]
+    plan, judged = planned(), Candidates(MADE.ids[1:], geometry(np.eye(16)).squared_PP, {}, 0, (), None)  # type: ignore[arg-type]
+    decision = evaluate_rule(plan, shared_in_groups(MADE), judged)
+    assert make_group_combination(plan, judged, decision, 3).statistic.count == 1  # type: ignore[union-attr]
+    refused = replace(judged, refused={MADE.ids[0]: "because"}, num_faulty=1)
+    assert len(evaluate_rule(plan, shared_in_groups(MADE), refused).selected) == 14
+    assert make_group_combination(plan, refused, decision, 3).statistic.count == 3  # type: ignore[union-attr]
     with pytest.raises(InvalidUpdate, match="2 of 18 updates are worthless"):
-        combination_of_groups(plan, replace(judged, refused=dict.fromkeys(LIARS, ""), num_liars=2), decision, 3)
+        make_group_combination(plan, replace(judged, refused=dict.fromkeys(LIARS, ""), num_faulty=2), decision, 3)
 
 
 @pytest.mark.slow
@@ -112,13 +112,13 @@ def test_two_that_contradict_each_other_are_one_liar_less(
     fields = {"byzantine": f, "wrong_holders": f, "privacy_threshold": 1, "dropouts": 2, "packing": 2}
     described = shared_in_groups(made, num_coordinates=200, **fields)
     policy = replace(GROUPED, colluding_percent=3, colluding_percent_in_groups=3)
-    run = share_server(made, described, choose=lambda judged: selected_by(plan, described, judged), policy=policy)
+    run = share_server(made, described, choose=lambda judged: select_sites(plan, described, judged), policy=policy)
     run.to(Phase.KEYS)
     run.send()
     victim, other = made.ids[-1], made.ids[7]
     liar = next(site for site in made.ids[:5] if site not in run.collection.dealing.mask_dealers)
 
-    def to_the_victim(_: Dealing, rows: Elements) -> None:
+    def to_the_victim(_: SharingScheme, rows: Elements) -> None:
         rows[-1, 0] = add(rows[-1:, 0], np.uint64(1))[0]
 
     dealing_badly(monkeypatch, [liar], to_the_victim)
@@ -128,12 +128,12 @@ def test_two_that_contradict_each_other_are_one_liar_less(
         run.updates[other][9] += 16
     run.deal()
     run.to(Phase.SUMS)
-    judged, groups = run.collection.judged, run.collection.groups
+    judged, groups = run.collection.candidates, run.collection.groups
     assert judged is not None
-    assert (set(judged.refused), judged.num_liars) == ({liar, victim}, 1)
-    decision = decision_of(plan, described, judged)
-    found_GD = np.array([found.mean_D() for found in add_up_shares(run.collection)])
-    combination = combination_of_groups(plan, judged, decision, len(groups))
+    assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
+    decision = evaluate_rule(plan, described, judged)
+    found_GD = np.array([found.mean_D() for found in reconstruct_sums(run.collection)])
+    combination = make_group_combination(plan, judged, decision, len(groups))
     spoilt = np.array([f == 2 and other in group for group in groups])
     assert spoilt.sum() == f - 1
     good_G, found = found_GD[~spoilt, 9], combined(combination, found_GD)[9]
@@ -145,11 +145,14 @@ def test_who_is_too_long_is_one_liar_less_unless_none_is_expected(f: int, select
     """Of 17 one is refused for its norm."""
     rows_ND = np.eye(17)
     rows_ND[4] *= 100
-    described, judged = shared_in_groups(MADE), Judged(MADE.ids, geometry(rows_ND * 4096).squared_PP, {}, 0, (), None)  # type: ignore[arg-type]
+    described, judged = (
+        shared_in_groups(MADE),
+        Candidates(MADE.ids, geometry(rows_ND * 4096).squared_PP, {}, 0, (), None),
+    )  # type: ignore[arg-type]
     plan = planned(aggregator={"name": "bulyan", "f": f, "reject_norm": 10.0})
-    decision = decision_of(plan, described, judged)
+    decision = evaluate_rule(plan, described, judged)
     assert (set(decision.refused), len(decision.selected)) == ({4}, selected)
-    assert combination_of_groups(plan, judged, decision, 3).statistic.count == kept  # type: ignore[union-attr]
+    assert make_group_combination(plan, judged, decision, 3).statistic.count == kept  # type: ignore[union-attr]
 
 
 @given(
@@ -201,7 +204,7 @@ def test_a_plan_with_a_cohort_that_makes_too_few_groups_is_refused(
     num_sites: int, f: int, changes: dict[str, object], reason: str
 ) -> None:
     with pytest.raises(ConfigError, match=reason):
-        require_protectable(planned(num_sites, f, **changes))
+        validate_secagg_plan(planned(num_sites, f, **changes))
 
 
 @pytest.mark.parametrize(
@@ -215,13 +218,15 @@ def test_a_plan_with_a_cohort_that_makes_too_few_groups_is_refused(
     ],
 )
 def test_what_a_refusal_asks_for_is_taken(num_sites: int, f: int, changes: dict[str, object]) -> None:
-    require_protectable(planned(num_sites, f, **changes))
+    validate_secagg_plan(planned(num_sites, f, **changes))
 
 
 def test_over_sketches_the_selection_alone_is_taken() -> None:
     with pytest.raises(ConfigError, match="masks leave one: take bulyan-selection"):
-        require_protectable(planned(protection="sketch"))
-    require_protectable(planned(protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}))
-    require_protectable(planned(aggregator={"name": "bulyan-selection", "f": 1}))
+        validate_secagg_plan(planned(protection="sketch"))
+    validate_secagg_plan(planned(protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}))
+    validate_secagg_plan(planned(aggregator={"name": "bulyan-selection", "f": 1}))
     with pytest.raises(ConfigError, match="aggregator 'bulyan-selection' selects 3 of 7 updates, and sites expect 5"):
-        require_protectable(planned(7, protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}, secure={}))
+        validate_secagg_plan(
+            planned(7, protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}, secure={})
+        )

@@ -27,7 +27,7 @@ def fed(tmp_path: Path) -> Iterator[Any]:
     registry.add("olga", "operator", key_sha256="0", expires=9_000.0)
     for number, name in enumerate(("a", "b", "c")):
         registry.add(name, "site", key_sha256=str(number), expires=2_000.0 + number)
-    registry.saw("b", 700.0)
+    registry.set_last_seen("b", 700.0)
     registry.invite("d", "site", lifetime_seconds=60.0, approved=False)
     yield SimpleNamespace(registry=registry, sessions=Sessions(), metrics=new_metrics("0"), clock=clock)
     store.close()
@@ -60,7 +60,7 @@ async def test_last_seen_is_the_sessions_or_else_the_registrys(fed: Any) -> None
 async def test_a_revoked_site_stays_forgotten(fed: Any) -> None:
     await observe_sites(fed)
     fed.registry.change("site", "b", "revoke")
-    fed.metrics.site_gone("b")
+    fed.metrics.remove_site("b")
     await observe_sites(fed)
     assert value(fed, "foedus_sites", state="revoked") == 1
     assert value(fed, "foedus_site_last_seen_timestamp_seconds", site="b") is None

@@ -8,7 +8,7 @@ import pytest
 from foedus.core.clock import ManualClock
 from foedus.errors import Corrupt, SchemaTooNew, StoreError
 from foedus.server.storage import database as store_module
-from foedus.server.storage.audit_log import append_event, verify_journal
+from foedus.server.storage.audit_log import append_event, verify_audit_log
 from foedus.server.storage.database import MIGRATIONS, Store
 
 
@@ -36,7 +36,7 @@ def test_opening_again_keeps_what_is_there(tmp_path):
     add(first, "a")
     first.close()
     second = Store(tmp_path / "foedus.db")
-    assert verify_journal(second)[0] == 1
+    assert verify_audit_log(second)[0] == 1
     second.close()
 
 
@@ -86,7 +86,7 @@ def test_a_transaction_that_fails_leaves_nothing(store):
         failing("INSERT INTO nowhere VALUES (1)")
     assert store.query("SELECT * FROM events") == []
     add(store, "afterwards")
-    assert verify_journal(store)[0] == 1
+    assert verify_audit_log(store)[0] == 1
 
 
 @pytest.mark.adversarial
@@ -105,38 +105,38 @@ def test_a_transaction_that_fails_leaves_nothing(store):
 )
 def test_tampering_shows(store, tampering):
     add(store, "a", "b", "c")
-    count, head = verify_journal(store)
+    count, head = verify_audit_log(store)
     assert (count, len(head)) == (3, 64)
     with store.transaction("tampering") as db:
         db.execute(tampering)
     with pytest.raises(Corrupt, match="does not follow"):
-        verify_journal(store)
+        verify_audit_log(store)
 
 
 def test_a_journal_that_was_cut_off_has_another_head(store):
     """The chain alone cannot show it; whoever keeps the head somewhere else sees it."""
     add(store, "a", "b")
-    head = verify_journal(store)
+    head = verify_audit_log(store)
     with store.transaction("cutting") as db:
         db.execute("DELETE FROM events WHERE seq = 2")
-    assert verify_journal(store) != head
+    assert verify_audit_log(store) != head
     with pytest.raises(Corrupt, match="none of the journal's 1 entries has the digest"):
-        verify_journal(store, noted=head[1])
+        verify_audit_log(store, noted=head[1])
 
 
 def test_a_digest_that_was_noted_is_found_again(store):
     add(store, "a")
-    _, noted = verify_journal(store)
+    _, noted = verify_audit_log(store)
     add(store, "b")
-    assert verify_journal(store, noted)[0] == 2
+    assert verify_audit_log(store, noted)[0] == 2
 
 
 def test_a_reader_beside_the_server_cannot_write(store):
     add(store, "a")
     reader = Store(store.path, read_only=True)
-    assert verify_journal(reader) == verify_journal(store)
+    assert verify_audit_log(reader) == verify_audit_log(store)
     add(store, "b")
-    assert verify_journal(reader)[0] == 2
+    assert verify_audit_log(reader)[0] == 2
     with pytest.raises(StoreError, match="readonly"):
         add(reader, "c")
     reader.close()

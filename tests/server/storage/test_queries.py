@@ -41,7 +41,7 @@ def test_from_queued_to_answered(records):
     done = records.answer(id, ANSWERS, {"a": Verdict.ACCEPTED, "b": Verdict.ABSENT})
     assert (done.state, done.answers, done.finished is not None) == (QueryState.ANSWERED, ANSWERS, True)
     assert [asked.verdict for asked in records.asked(id)] == [Verdict.ACCEPTED, Verdict.ABSENT]
-    assert records.under_way() == []
+    assert records.list_unfinished() == []
     assert events(records) == ["query_created", "query_asked", "query_accepted", "query_answered"]
 
 

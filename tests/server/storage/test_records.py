@@ -11,10 +11,10 @@ import pytest
 from foedus.core.clock import ManualClock
 from foedus.errors import NotFound, RunStateError
 from foedus.protos.messages import Phase, UploadHeader, Work
-from foedus.server.storage.audit_log import verify_journal
+from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import Store
 from foedus.server.storage.participations import ParticipationRecords
-from foedus.server.storage.records import ALIVE, Judgement, RoundState, RunState, Verdict
+from foedus.server.storage.records import ALIVE, RoundState, RunState, UpdateScore, Verdict
 from foedus.server.storage.registry import Registry
 from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
@@ -73,7 +73,7 @@ def test_terminal_states_are_final(moves):
                     records.runs.move(run.id, to, allowed=allowed, reason="too late")
             assert records.runs.find(run.id).state is state
             assert records.runs.find(run.id).reason != "too late"
-        assert verify_journal(store)[0] == 1 + journalled
+        assert verify_audit_log(store)[0] == 1 + journalled
         store.close()
 
 
@@ -140,8 +140,8 @@ def open_round(records, run, number, cohort=(), base_sha256=SHA):
     )
 
 
-COUNTED = Judgement(1, weight=0.5, score=1.5)
-LEFT = Judgement(1, weight=0.0, score=9.5, reason="krum left it out")
+COUNTED = UpdateScore(1, weight=0.5, score=1.5)
+LEFT = UpdateScore(1, weight=0.0, score=9.5, reason="krum left it out")
 
 
 def commit(records, run, number=1, **changes):
@@ -214,11 +214,11 @@ def test_a_prepared_updates_model_is_in_use_until_it_is_summed(records):
     for number in range(1, 6):
         open_round(records, run, number, base_sha256=models[number - 1])
         ready = ["a", "late"] if number == 2 else ["a"]
-        records.rounds.ask_beside(Work(run.id, number, Phase.PREPARE), dict.fromkeys(ready, 0))
+        records.rounds.ask_with_clocks(Work(run.id, number, Phase.PREPARE), dict.fromkeys(ready, 0))
         for site in ready:
             records.participations.settle(Work(run.id, number, Phase.PREPARE), site, Verdict.ACCEPTED)
         summed = [(number, "a"), (2, "late")] if number == 4 else [(number, "a")]
-        records.rounds.enter(run.id, number, summed)
+        records.rounds.ask_prepared(run.id, number, summed)
         needed = {SHA, models[number - 1]} | ({models[1]} if 2 <= number <= 4 else set())
         assert records.runs.blobs_in_use() == needed, "another attempt may have to ask for them again"
         for _, site in summed:
@@ -232,7 +232,7 @@ def test_what_became_of_each_update(records):
     for site in ("a", "b", "c"):
         records.participations.settle(work, site, Verdict.ACCEPTED, upload=header(run))
     records.rounds.close(run.id, 1, absent={})
-    scoreless = Judgement(1, weight=None, score=None)
+    scoreless = UpdateScore(1, weight=None, score=None)
     commit(records, run, judgements={"a": COUNTED, "b": LEFT, "c": scoreless})
     a, b, c = records.participations.in_phase(run.id, 1, Phase.TRAIN)
     assert (a.verdict, a.code, a.weight, a.score) == ("accepted", "", 0.5, 1.5)
@@ -248,7 +248,7 @@ def test_what_became_of_each_update(records):
 
 def standings(records):
     registry = Registry(records.runs.store, ManualClock())
-    return {name: (s.rejection_rate, s.rounds_judged) for name in "abcd" for s in [registry.standing(name)]}
+    return {name: (s.rejection_rate, s.rounds_judged) for name in "abcd" for s in [registry.get_reputation(name)]}
 
 
 def judged(records, verdicts, judgements, memory=0.5):

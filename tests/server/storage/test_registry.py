@@ -11,10 +11,10 @@ from foedus.errors import AccessDenied, EnrolmentError, NotApproved, NotFound, R
 from foedus.privacy.pki.identity import Identity
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.privacy.secrets import Secret, new_token
-from foedus.server.storage.audit_log import verify_journal
+from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import Store
 from foedus.server.storage.members import MemberState
-from foedus.server.storage.registry import Registry, Standing, judge_sites
+from foedus.server.storage.registry import Registry, SiteReputation, update_reputations
 
 KEY, OTHER = "1" * 64, "2" * 64
 SIGNS, SIGNS_TOO = b"1" * 32, b"2" * 32
@@ -93,7 +93,7 @@ def test_an_expired_invitation_fetches_the_first_certificate_and_no_other(regist
     approved, late = invite(registry), invite(registry, "paris", approved=False)
     redeem(registry, approved)
     redeem(registry, late)
-    registry.certified("site", "berlin", key_sha256=KEY, expires=9e9)
+    registry.record_certificate("site", "berlin", key_sha256=KEY, expires=9e9)
     clock.advance(59.0)
     redeem(registry, approved)  # the answer may have been lost
     clock.advance(1.0)
@@ -101,7 +101,7 @@ def test_an_expired_invitation_fetches_the_first_certificate_and_no_other(regist
         redeem(registry, approved)
     registry.change("site", "paris", "approve")
     assert redeem(registry, late).state is MemberState.ACTIVE
-    registry.certified("site", "paris", key_sha256=KEY, expires=9e9)
+    registry.record_certificate("site", "paris", key_sha256=KEY, expires=9e9)
     with pytest.raises(TokenRefused, match="was issued"):
         redeem(registry, late)
 
@@ -232,33 +232,33 @@ def test_every_change_is_in_the_journal(registry, store):
     registry.change("site", "berlin", "revoke")
     names = [row["name"] for row in store.query("SELECT name FROM events ORDER BY seq")]
     assert names == ["site_invited", "site_joined", "site_suspended", "site_revoked"]
-    assert verify_journal(store)[0] == 4
+    assert verify_audit_log(store)[0] == 4
 
 
 def judge(registry, store, rejected, times=1, name="berlin"):
     for _ in range(times):
         with store.transaction("a test") as db:
-            judge_sites(db, {name: rejected}, memory=0.5)
-    return registry.standing(name)
+            update_reputations(db, {name: rejected}, memory=0.5)
+    return registry.get_reputation(name)
 
 
 def test_a_standing(registry, store):
-    assert registry.standing("nobody") == Standing(0.0, 0)
+    assert registry.get_reputation("nobody") == SiteReputation(0.0, 0)
     redeem(registry, invite(registry))
-    assert registry.standing("berlin") == Standing(0.0, 0)
-    assert judge(registry, store, True, times=2) == Standing(0.75, 2)
-    assert judge(registry, store, False) == Standing(0.375, 3)
+    assert registry.get_reputation("berlin") == SiteReputation(0.0, 0)
+    assert judge(registry, store, True, times=2) == SiteReputation(0.75, 2)
+    assert judge(registry, store, False) == SiteReputation(0.375, 3)
 
 
 def test_whoever_is_approved_begins_anew(registry, store):
     redeem(registry, invite(registry))
     judge(registry, store, True, times=3)
     registry.change("site", "berlin", "approve")  # it is active: that changes nothing
-    assert registry.standing("berlin") == Standing(0.875, 3)
+    assert registry.get_reputation("berlin") == SiteReputation(0.875, 3)
     registry.change("site", "berlin", "suspend")
-    assert registry.standing("berlin") == Standing(0.875, 3)
+    assert registry.get_reputation("berlin") == SiteReputation(0.875, 3)
     registry.change("site", "berlin", "approve")
-    assert registry.standing("berlin") == Standing(0.0, 0)
+    assert registry.get_reputation("berlin") == SiteReputation(0.0, 0)
 
 
 def test_a_new_member_of_an_old_name_begins_anew(registry, store):
@@ -266,7 +266,7 @@ def test_a_new_member_of_an_old_name_begins_anew(registry, store):
     judge(registry, store, True)
     registry.change("site", "berlin", "revoke")
     redeem(registry, invite(registry), OTHER)
-    assert registry.standing("berlin") == Standing(0.0, 0)
+    assert registry.get_reputation("berlin") == SiteReputation(0.0, 0)
 
 
 def test_who_is_distrusted(registry, store):
@@ -274,9 +274,9 @@ def test_who_is_distrusted(registry, store):
         redeem(registry, invite(registry, name))
         judge(registry, store, name != "rome", rounds, name)
     registry.change("site", "oslo", "suspend")
-    assert registry.distrusted(0.4, 2) == {"berlin": Standing(0.75, 2)}
-    assert list(registry.distrusted(0.4, 1)) == ["berlin", "paris"]
-    assert registry.distrusted(0.75, 1) == {}  # to exceed is more than to reach
+    assert registry.list_distrusted(0.4, 2) == {"berlin": SiteReputation(0.75, 2)}
+    assert list(registry.list_distrusted(0.4, 1)) == ["berlin", "paris"]
+    assert registry.list_distrusted(0.75, 1) == {}  # to exceed is more than to reach
 
 
 def test_the_reason_of_a_suspension_is_journalled(registry, store):
@@ -303,13 +303,13 @@ def test_signing_keys_are_those_of_active_sites(registry):
 
 def test_the_site_of_an_id(registry):
     redeem(registry, invite(registry), KEY, SIGNS)
-    assert registry.site_of(site_id(SIGNS)) == "berlin"
+    assert registry.find_signer(site_id(SIGNS)) == "berlin"
     registry.change("site", "berlin", "revoke")
-    assert registry.site_of(site_id(SIGNS)) == "berlin"  # one that was thrown out can still be named
+    assert registry.find_signer(site_id(SIGNS)) == "berlin"  # one that was thrown out can still be named
     redeem(registry, invite(registry, "zurich"), OTHER, SIGNS)
-    assert registry.site_of(site_id(SIGNS)) == "zurich"
+    assert registry.find_signer(site_id(SIGNS)) == "zurich"
     with pytest.raises(NotFound, match=site_id(SIGNS_TOO).hex()):
-        registry.site_of(site_id(SIGNS_TOO))
+        registry.find_signer(site_id(SIGNS_TOO))
 
 
 @pytest.mark.adversarial

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from foedus.core.clock import ManualClock
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
-from foedus.server.storage.audit_log import verify_journal
+from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import MIGRATIONS, Store
 from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.queries import QueryRecords
@@ -31,7 +31,7 @@ def test_released_database_keeps_its_rows_and_their_meaning(tmp_path):
         for table, rows in before.items():
             for old, new in zip(rows, read_table(store.query, table), strict=True):
                 assert old.items() <= new.items()
-        assert verify_journal(store)[0] == len(before["events"])
+        assert verify_audit_log(store)[0] == len(before["events"])
 
         finished, running = (RunRecords(store, clock).find(row["id"]) for row in before["runs"])
         assert (finished.state, running.state) == ("finished", "running")

@@ -8,10 +8,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError, MessageTooLarge, NotFound, ProtocolError, RunStateError, StoreError
-from foedus.privacy.secagg.crypto.encoding import listed, number, text
-from foedus.privacy.secagg.crypto.roster import Roster, signed_roster
+from foedus.privacy.secagg.crypto.encoding import encode_list, encode_text, encode_uint
+from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
-from foedus.server.storage.audit_log import verify_journal
+from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.database import Store
 from foedus.server.storage.registry import Registry
 from foedus.server.storage.rosters import MAX_ROSTER_BYTES, Rosters
@@ -44,7 +44,7 @@ def rosters(store, registry):
 
 
 def signed(version, *names, federation="hearts"):
-    return signed_roster(OPERATOR, federation, version, tuple(KEYS[name] for name in names)).to_bytes()
+    return create_roster(OPERATOR, federation, version, tuple(KEYS[name] for name in names)).to_bytes()
 
 
 def events(store):
@@ -67,7 +67,7 @@ def test_versions_follow_one_another_and_stay(rosters, store):
         (1, 2, Roster.from_bytes(first).digest.hex()),
         (2, 3, Roster.from_bytes(second).digest.hex()),
     ]
-    verify_journal(store)
+    verify_audit_log(store)
 
 
 def test_the_newest_once_more_is_answered_as_done_and_an_older_one_is_not(rosters, registry, store):
@@ -111,7 +111,7 @@ def test_a_key_of_a_site_that_is_not_active_is_refused_by_its_id(rosters, regist
 
 @pytest.mark.adversarial
 def test_a_key_of_nobody_is_refused(rosters):
-    stranger = signed_roster(OPERATOR, "hearts", 1, (b"x" * 32,))
+    stranger = create_roster(OPERATOR, "hearts", 1, (b"x" * 32,))
     with pytest.raises(RunStateError, match=site_id(b"x" * 32).hex()):
         rosters.publish(stranger.to_bytes())
 
@@ -127,10 +127,10 @@ def test_what_is_no_roster(rosters, store):
     backwards = tuple(sorted((KEYS["berlin"], KEYS["paris"]), key=site_id, reverse=True))
     twice = (KEYS["berlin"], KEYS["berlin"])
     wrong_order = (
-        text("hearts") + number(1, 8) + listed(backwards) + bytes(64),
-        text("hearts") + number(1, 8) + listed(twice) + bytes(64),
+        encode_text("hearts") + encode_uint(1, 8) + encode_list(backwards) + bytes(64),
+        encode_text("hearts") + encode_uint(1, 8) + encode_list(twice) + bytes(64),
     )
-    for data in (b"", good[:-1], good + b"\0", *wrong_order, number(255, 1) * 300):
+    for data in (b"", good[:-1], good + b"\0", *wrong_order, encode_uint(255, 1) * 300):
         with pytest.raises(ProtocolError, match="this is no roster"):
             rosters.publish(data)
     with pytest.raises(MessageTooLarge, match=f"at most {MAX_ROSTER_BYTES}"):

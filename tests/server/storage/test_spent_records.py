@@ -12,7 +12,7 @@ from foedus.protos.messages import Phase, UploadHeader, Work
 from foedus.server.storage import database as store_module
 from foedus.server.storage.database import MIGRATIONS, Store
 from foedus.server.storage.participations import ParticipationRecords
-from foedus.server.storage.records import RoundState, Verdict, under
+from foedus.server.storage.records import RoundState, Verdict, with_protection
 from foedus.server.storage.registry import Registry
 from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
@@ -59,11 +59,11 @@ def opened(records, number=1, run=None, base=SHA, protection="sketch"):
 
 def spend(records, run, number=1, **changes):
     values = {"code": "sketch-mismatch", "reason": "not judged", "summed": "abc", "blamed": "", "marked": "abc"}
-    return records.rounds.spend(run, number, **{**values, "memory": 0.5, **changes})
+    return records.rounds.abort_unmasked(run, number, **{**values, "memory": 0.5, **changes})
 
 
 def rates(records):
-    return [records.registry.standing(site).rejection_rate for site in SITES]
+    return [records.registry.get_reputation(site).rejection_rate for site in SITES]
 
 
 @pytest.mark.parametrize("closed", [False, True])
@@ -114,15 +114,17 @@ def test_the_rounds_in_a_row_before_one_that_were_spent(records):
     for number in (2, 3):
         opened(records, number, run, "22" * 32)
         spend(records, run, number)
-    found = {number: [round.number for round in records.rounds.spent_before(run, number)] for number in (1, 2, 3, 4)}
+    found = {
+        number: [round.number for round in records.rounds.list_aborted_before(run, number)] for number in (1, 2, 3, 4)
+    }
     assert found == {1: [], 2: [], 3: [2], 4: [3, 2]}
     assert "22" * 32 in records.runs.blobs_in_use()
 
 
 def test_a_run_under_another_protection_has_no_fallback_left(records):
     run = records.runs.create(Plan.model_validate({**plan().model_dump(), "secure": {"fallback": "groups"}}), SHA)
-    assert under(run, run.plan.protection) is run
-    changed = under(run, "shares").plan
+    assert with_protection(run, run.plan.protection) is run
+    changed = with_protection(run, "shares").plan
     assert (changed.protection, changed.secure.fallback, changed.rounds) == ("shares", None, run.plan.rounds)
 
 

@@ -43,7 +43,7 @@ def test_a_plan_is_audited_beside_half_its_noise(plan: str) -> None:
 
 def test_more_than_the_account_allows_ends_with_1(plan: str, monkeypatch: pytest.MonkeyPatch) -> None:
     leaky = canaries.Audit(canaries.Guesses(100, 100, 100), least=3.0, charged=1.0)
-    monkeypatch.setattr(canary_findings, "audited", lambda *terms: leaky)
+    monkeypatch.setattr(canary_findings, "run_audit", lambda *terms: leaky)
     done = CliRunner().invoke(audit, ["privacy", plan, "--examples", "320"])
     assert done.exit_code == 1
     assert "leaks" in done.output

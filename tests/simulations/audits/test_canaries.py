@@ -9,38 +9,45 @@ from dataclasses import replace
 from fractions import Fraction
 
 import pytest
-from foedus.client_sdk.dpsgd.mechanism import Noise
-from foedus.client_sdk.task import Terms
+from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.task import DpSgdParameters
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
 from foedus.privacy.accounting.accountant import epsilon
-from foedus.simulations.audits.canaries import CANARIES, Audit, audited, own_terms, planned_terms, terms_to_audit
+from foedus.simulations.audits.canaries import (
+    CANARIES,
+    Audit,
+    make_audit_terms,
+    make_default_terms,
+    make_plan_terms,
+    run_audit,
+)
 
 
-def seeded(charged: Terms, done: Terms | None = None) -> Audit:
-    return audited(charged, done, seed=1, noise=Noise(b"the same noise in every run here"))
+def seeded(charged: DpSgdParameters, done: DpSgdParameters | None = None) -> Audit:
+    return run_audit(charged, done, seed=1, noise=GaussianNoise(b"the same noise in every run here"))
 
 
 def test_what_gets_out_stays_below_the_account_and_is_well_above_nothing() -> None:
-    audit = seeded(own_terms())
+    audit = seeded(make_default_terms())
     assert 1.0 < audit.least < audit.charged < 2.6
 
 
 def test_half_the_noise_is_noticed() -> None:
-    terms = own_terms()
+    terms = make_default_terms()
     audit = seeded(terms, replace(terms, noise_multiplier=terms.noise_multiplier / 2))
     assert audit.least > audit.charged
 
 
 def test_everything_in_every_step_charged_as_a_sample_is_noticed() -> None:
-    every = terms_to_audit(ExamplePrivacy(noise_multiplier=5.0), 5.0, Fraction(1), 10)
+    every = make_audit_terms(ExamplePrivacy(noise_multiplier=5.0), 5.0, Fraction(1), 10)
     audit = seeded(replace(every, batch_size=every.num_examples // 10), every)
     assert audit.least > audit.charged
 
 
 def test_samples_drawn_by_poisson_give_away_less_than_they_are_charged_for() -> None:
     """The draws are the system's: the bound would have to double to fail here, by hundreds of lucky guesses."""
-    audit = seeded(terms_to_audit(ExamplePrivacy(noise_multiplier=1.0), 1.0, Fraction(1, 10), 40))
+    audit = seeded(make_audit_terms(ExamplePrivacy(noise_multiplier=1.0), 1.0, Fraction(1, 10), 40))
     assert 0.5 < audit.least < audit.charged
 
 
@@ -51,18 +58,18 @@ def plan(**changes: object) -> Plan:
 
 
 def test_a_plan_s_own_steps_are_audited() -> None:
-    terms = planned_terms(plan(), 700)
+    terms = make_plan_terms(plan(), 700)
     assert terms.sampling_probability == pytest.approx(30 / 700)
     assert terms.num_examples >= CANARIES
     assert (terms.steps, terms.noise_multiplier, terms.privacy.clip_norm) == (4 * 24, 1.5, 0.3)
 
 
 def test_of_a_long_run_so_many_steps_are_audited_as_guesses_can_tell() -> None:
-    terms = planned_terms(plan(rounds=1000), 700)
+    terms = make_plan_terms(plan(rounds=1000), 700)
     assert 100 < terms.steps < 1000
     assert 2.5 < epsilon(terms.events, 1e-5, "rdp") <= 3.6
 
 
 def test_a_plan_without_dp_sgd_is_refused() -> None:
     with pytest.raises(ConfigError, match="no DP-SGD to audit"):
-        planned_terms(plan(privacy=None), 700)
+        make_plan_terms(plan(privacy=None), 700)

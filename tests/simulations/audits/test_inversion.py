@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from foedus.simulations.audits.inversion import PROTECTED, read_off, recovered
-from foedus.simulations.audits.server_view import Protection, clipped, raw
+from foedus.simulations.audits.inversion import PROTECTED, invert_linear_layer, recovery_rate
+from foedus.simulations.audits.server_view import ServerView, clipped_gradient, raw_gradient
 
 
-@pytest.mark.parametrize("bare", [raw, clipped])
-def test_a_bare_gradient_gives_every_picture_back_and_clipping_changes_nothing(bare: Protection) -> None:
-    assert recovered(read_off, bare) == 1
+@pytest.mark.parametrize("bare", [raw_gradient, clipped_gradient])
+def test_a_bare_gradient_gives_every_picture_back_and_clipping_changes_nothing(bare: ServerView) -> None:
+    assert recovery_rate(invert_linear_layer, bare) == 1
 
 
 @pytest.mark.parametrize("protection", PROTECTED)
 def test_noise_sums_and_masks_give_none(protection: str) -> None:
-    assert recovered(read_off, PROTECTED[protection]) == 0
+    assert recovery_rate(invert_linear_layer, PROTECTED[protection]) == 0

@@ -7,27 +7,33 @@ from __future__ import annotations
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.mechanism import Noise
+from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.privacy.accounting.accountant import epsilon
-from foedus.simulations.audits.membership import Told, by_loss, calibrated, told
-from foedus.simulations.audits.shadow_models import halves, plainly, private_terms, privately, records
+from foedus.simulations.audits.membership import RocSummary, run_calibrated_attack, run_loss_attack, summarise_roc
+from foedus.simulations.audits.shadow_models import (
+    make_records,
+    private_terms,
+    sample_members,
+    train_private_shadows,
+    train_shadows,
+)
 
 FEW = 4
 
 
 def test_plain_training_gives_members_away() -> None:
-    included_SN = halves(FEW, seed=0)
-    losses_SN = plainly(records(seed=0), included_SN)
-    assert by_loss(losses_SN, included_SN).area > 0.7
-    assert calibrated(losses_SN, included_SN).area > 0.7
-    assert calibrated(losses_SN, included_SN).surely > 0.08
+    included_SN = sample_members(FEW, seed=0)
+    losses_SN = train_shadows(make_records(seed=0), included_SN)
+    assert run_loss_attack(losses_SN, included_SN).area > 0.7
+    assert run_calibrated_attack(losses_SN, included_SN).area > 0.7
+    assert run_calibrated_attack(losses_SN, included_SN).surely > 0.08
 
 
 def test_dp_sgd_hides_them() -> None:
-    included_SN = halves(FEW, seed=0)
-    noises = (Noise(bytes([model]) * 32) for model in range(FEW))
-    losses_SN = privately(records(seed=0), included_SN, noises.__next__)
-    for attack in (by_loss, calibrated):
+    included_SN = sample_members(FEW, seed=0)
+    noises = (GaussianNoise(bytes([model]) * 32) for model in range(FEW))
+    losses_SN = train_private_shadows(make_records(seed=0), included_SN, noises.__next__)
+    for attack in (run_loss_attack, run_calibrated_attack):
         assert attack(losses_SN, included_SN).area < 0.6
         assert attack(losses_SN, included_SN).surely < 0.05
 
@@ -38,12 +44,12 @@ def test_the_noise_is_that_of_a_small_epsilon() -> None:
 
 def test_the_area_counts_pairs_in_the_right_order() -> None:
     scores_K, members_K = torch.tensor([3.0, 1.0, 2.0, 1.0]), torch.tensor([True, True, False, False])
-    assert told(scores_K, members_K) == Told(area=(1 + 1 + 0 + 0.5) / 4, surely=0.5)
+    assert summarise_roc(scores_K, members_K) == RocSummary(area=(1 + 1 + 0 + 0.5) / 4, surely=0.5)
 
 
 def test_a_record_is_judged_by_models_that_have_not_seen_it() -> None:
     """The hard one has a larger loss than the easy one even where it was learnt."""
     included_SN = torch.tensor([[True, False], [False, True], [False, False]])
     losses_SN = torch.tensor([[1.0, 0.1], [3.0, 0.01], [3.0, 0.1]])
-    assert by_loss(losses_SN, included_SN).area < 1
-    assert calibrated(losses_SN, included_SN).area == pytest.approx(1)
+    assert run_loss_attack(losses_SN, included_SN).area < 1
+    assert run_calibrated_attack(losses_SN, included_SN).area == pytest.approx(1)

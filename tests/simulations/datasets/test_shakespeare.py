@@ -11,7 +11,7 @@ import pytest
 from foedus.errors import ConfigError
 from foedus.examples.shakespeare.task import roles
 from foedus.simulations.datasets import shakespeare
-from foedus.simulations.datasets.shakespeare import speaking_roles, speeches
+from foedus.simulations.datasets.shakespeare import parse_speeches, speaking_roles
 
 PLAY = """THE PLAY
 
@@ -42,7 +42,7 @@ Long live the king!
 
 
 def test_speeches_are_told_apart_and_directions_left_out() -> None:
-    assert speeches(PLAY) == {
+    assert parse_speeches(PLAY) == {
         "first-ghost": "Who's there?\n Nobody.\n\nSo I say.\n\nLong live the king!\n\n",
         "hamlet": "Nay, answer me.\n\n",
     }

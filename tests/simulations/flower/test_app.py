@@ -15,7 +15,7 @@ pytest.importorskip("flwr", reason="make flower installs it beside")
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 from foedus.examples.flower import client_app, server_app
-from foedus.examples.heart.baseline import heart_plan, quality
+from foedus.examples.heart.baseline import evaluate_model, heart_plan
 from foedus.modelfile import ModelFile
 from foedus.simulations.flower import client_app as foedus_client_app
 from foedus.simulations.flower.grid import InProcessGrid
@@ -29,7 +29,7 @@ def accuracy_after(rounds: int, app: ClientApp, folder: Path) -> float:
     grid = InProcessGrid(app, 4)
     config = {"rounds": rounds, "model": str(folder / "heart.safetensors")}
     server_app.app(grid, Context(run_id=1, node_id=0, node_config={}, state=RecordDict(), run_config=config))
-    return quality(ModelFile.open(folder / "heart.safetensors").read(), 0).accuracy
+    return evaluate_model(ModelFile.open(folder / "heart.safetensors").read(), 0).accuracy
 
 
 def test_four_hospitals_learn(tmp_path: Path) -> None:
@@ -83,4 +83,4 @@ def test_flwr_run_trains_it_on_ray(flwr: Command, tmp_path: Path) -> None:
     path = tmp_path / "heart.safetensors"
     ran = flwr("run", str(APP), "here", "--stream", "--run-config", f'rounds=2 model="{path}"')
     assert path.exists(), ran.stdout + ran.stderr
-    assert quality(ModelFile.open(path).read(), 0).auc > 0.8
+    assert evaluate_model(ModelFile.open(path).read(), 0).auc > 0.8

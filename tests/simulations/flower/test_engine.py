@@ -11,7 +11,7 @@ pytest.importorskip("flwr", reason="make flower installs it beside")
 
 from foedus.simulations.scenarios.flower_engine import run_in_flower
 from foedus.simulations.scenarios.settings import Case
-from foedus.simulations.scenarios.sites import sites_of
+from foedus.simulations.scenarios.sites import build_sites
 from foedus.simulations.simulation import run
 
 PLAN = {
@@ -38,7 +38,7 @@ DEVICES = {"task": "foedus.simulations.datasets.synthetic:devices", "parameters"
 def test_engines_agree(data: dict[str, Any], on_ray: bool) -> None:
     attack = {"name": "ipm", "sites": 1, "parameters": {"epsilon": 0.5}}
     case = Case.model_validate({**data, "attack": attack, "plan": PLAN})
-    ours = run(case.plan, sites_of(case).tasks)
+    ours = run(case.plan, build_sites(case).tasks)
     theirs = run_in_flower(case, on_ray=on_ray)
     assert np.array_equal(theirs.model.trainable_D, ours.model.trainable_D)
     assert theirs.rounds == ours.rounds

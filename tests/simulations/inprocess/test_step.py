@@ -14,7 +14,7 @@ from foedus.errors import TooFewUpdates
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.modelfile import Model
 from foedus.server.optimizers import FedAvg, FedAvgM
-from foedus.simulations.inprocess.step import Rounds
+from foedus.simulations.inprocess.step import ModelUpdater
 
 LAYOUT = Layout((TensorSpec("w", (2,), "float32", Role.TRAINABLE),))
 
@@ -28,7 +28,7 @@ def results(**values: float) -> dict[str, LocalResult]:
 
 
 def test_momentum_survives_a_round_of_which_nothing_came() -> None:
-    rounds = Rounds(rule("mean"), FedAvgM(momentum=0.5))
+    rounds = ModelUpdater(rule("mean"), FedAvgM(momentum=0.5))
     assert rounds.step(model(0), results(a=1, b=3)).model.trainable_D.tolist() == [2, 2]
     with pytest.raises(TooFewUpdates, match="no site has sent an update that can be used"):
         rounds.step(model(2), results(a=np.nan))
@@ -36,7 +36,7 @@ def test_momentum_survives_a_round_of_which_nothing_came() -> None:
 
 
 def test_who_is_left_out_is_told_with_the_reason() -> None:
-    made = Rounds(rule("krum", f=2), FedAvg()).step(model(0), results(a=1, b=1, c=1, d=1, e=1, f=np.inf, g=9))
+    made = ModelUpdater(rule("krum", f=2), FedAvg()).step(model(0), results(a=1, b=1, c=1, d=1, e=1, f=np.inf, g=9))
     assert made.model.trainable_D.tolist() == [1, 1]
     assert "inf" in made.left_out["f"]
     assert made.left_out["g"] == "krum left it out"
@@ -44,12 +44,12 @@ def test_who_is_left_out_is_told_with_the_reason() -> None:
 
 def test_a_reference_that_is_missing_makes_no_model() -> None:
     with pytest.raises(TooFewUpdates, match="site z, by which the others are measured, has sent no update"):
-        Rounds(rule("fltrust"), FedAvg(), "z").step(model(0), results(a=1, b=1))
+        ModelUpdater(rule("fltrust"), FedAvg(), "z").step(model(0), results(a=1, b=1))
 
 
 def test_nothing_is_left_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    rounds = Rounds(rule("mean"), FedAvgM())
+    rounds = ModelUpdater(rule("mean"), FedAvgM())
     for _ in range(3):
         rounds.step(model(0), results(a=1))
     assert len([path for path in tmp_path.rglob("*") if path.is_file()]) == 1  # the momentum

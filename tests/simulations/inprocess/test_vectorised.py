@@ -11,7 +11,7 @@ import pytest
 import torch
 from foedus.client_sdk.task import TrainingJob
 from foedus.plan import ExamplePrivacy, LocalTraining
-from foedus.simulations.inprocess.vectorised import trained_together
+from foedus.simulations.inprocess.vectorised import train_vectorised
 from foedus.simulations.simulation import ONE_EPOCH
 from foedus.simulations.virtual.fleet import Fleet
 from torch import nn
@@ -73,7 +73,7 @@ def test_sites_come_to_the_same_together_and_alone(training: dict[str, Any]) -> 
     jobs = {
         name: TrainingJob(run="", round=1, site=name, training=plan, seed=number) for number, name in enumerate(tasks)
     }
-    together = trained_together(tasks, models, jobs)
+    together = train_vectorised(tasks, models, jobs)
     assert len(together) == (7 if plan.schedule == "cosine" else 8)
     for name, result in together.items():
         alone = tasks[name].train(models[name], jobs[name])
@@ -149,7 +149,7 @@ def test_what_cannot_be_vectorised_is_left(changes: dict[str, Any], job: dict[st
         jobs = {
             name: TrainingJob(**{"training": ONE_EPOCH, **job}, run="", round=1, site=name, seed=0) for name in "abc"
         }
-        return not trained_together(dict.fromkeys("abc", task), dict.fromkeys("abc", task.initial(0)), jobs)
+        return not train_vectorised(dict.fromkeys("abc", task), dict.fromkeys("abc", task.initial(0)), jobs)
 
     assert left(replace(site(12), **changes), **job)
     assert not left(site(12))

@@ -6,7 +6,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from foedus.simulations.scenarios.outcome import outcome_of
+from foedus.simulations.scenarios.outcome import run_case
 from foedus.simulations.scenarios.settings import read_scenario
 
 FILE = """
@@ -47,7 +47,7 @@ def test_every_coordinator_learns_on_one_fleet_and_says_what_that_took(tmp_path:
     (tmp_path / "fleet.toml").write_text(FILE)
     scenario = read_scenario(str(tmp_path / "fleet.toml"))
     for name in scenario.cases:
-        (history,) = outcome_of(scenario, name).histories
+        (history,) = run_case(scenario, name).histories
         first, *_, last = history.rounds
         assert last.metrics["accuracy"] > 0.7, name
         assert 0 < first.seconds < last.seconds, name

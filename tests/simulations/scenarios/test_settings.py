@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from foedus.errors import ConfigError
-from foedus.simulations.scenarios.settings import read_scenario, shipped
+from foedus.simulations.scenarios.settings import list_bundled, read_scenario
 
 FILE = """
 title = "Two ways"
@@ -81,6 +81,6 @@ def test_there_is_no_such_scenario() -> None:
         read_scenario("fed-heart", ["plan.rounds"])
 
 
-@pytest.mark.parametrize("name", shipped())
+@pytest.mark.parametrize("name", list_bundled())
 def test_what_is_shipped_is_valid(name: str) -> None:
     assert read_scenario(name).source

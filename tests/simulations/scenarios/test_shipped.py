@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from foedus.simulations.scenarios.outcome import outcome_of
-from foedus.simulations.scenarios.settings import read_scenario, shipped
+from foedus.simulations.scenarios.outcome import run_case
+from foedus.simulations.scenarios.settings import list_bundled, read_scenario
 
 pytestmark = pytest.mark.slow
 
@@ -14,7 +14,7 @@ DIGITS = 'parameters = { source = "digits", hidden = [32] }'
 def figures(name: str, cases: tuple[str, ...], *changes: str) -> list[float]:
     """What is measured of each case, infinite where the target was not reached."""
     scenario = read_scenario(name, ["repeats = 1", *changes], cases)
-    return [outcome_of(scenario, case, "vectorised").figures[0] or float("inf") for case in scenario.cases]
+    return [run_case(scenario, case, "vectorised").figures[0] or float("inf") for case in scenario.cases]
 
 
 def test_server_optimizers_get_further_with_few_rounds() -> None:
@@ -63,7 +63,7 @@ def test_nobody_waits_for_the_slow_in_an_asynchronous_run() -> None:
 
 @pytest.mark.quick
 def test_each_is_tried() -> None:
-    assert shipped() == [
+    assert list_bundled() == [
         "fed-heart",
         "fedavg-mnist",
         "fedbuff-time",

@@ -67,7 +67,7 @@ def test_sites_are_trained_together_by_an_engine_of_its_own(tmp_path: Path, monk
 def test_what_lacks_its_data_is_told_and_the_rest_simulated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "a.toml").write_text(FILE)
     (tmp_path / "b.toml").write_text(FILE.replace("digits", "mnist"))
-    monkeypatch.setattr(settings, "SHIPPED", tmp_path)
+    monkeypatch.setattr(settings, "BUNDLED_FOLDER", tmp_path)
     monkeypatch.chdir(tmp_path)
     ran = CliRunner().invoke(simulate, ["--all", "--set", "plan.rounds = 1", "--set", "repeats = 1"])
     assert ran.exit_code == 1, ran.output
@@ -118,7 +118,7 @@ def test_who_holds_what_is_shown(tmp_path: Path) -> None:
 def test_who_holds_what_is_shown_of_those_whose_data_are_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "a.toml").write_text(FILE.replace("digits", "mnist"))
     (tmp_path / "b.toml").write_text(FILE)
-    monkeypatch.setattr(settings, "SHIPPED", tmp_path)
+    monkeypatch.setattr(settings, "BUNDLED_FOLDER", tmp_path)
     monkeypatch.chdir(tmp_path)
     held = json.loads(CliRunner().invoke(simulate, ["--all", "--partition", "--json"]).stdout)["data"]
     assert list(held) == ["b, easy", "b, hopeless", "a"]

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.examples.heart.data import HOSPITALS, together
-from foedus.examples.heart.logistic import logistic_task, part_of
+from foedus.examples.heart.data import HOSPITALS, pool_patients
+from foedus.examples.heart.logistic import load_part, logistic_task
 from foedus.examples.heart.scaling import expected_scaling
 from foedus.plan import Buffer, Evaluation, FedAdam, LocalTraining, Plan
 from foedus.server.storage.records import RunState
@@ -33,9 +33,9 @@ def test_with_equal_delays_and_a_buffer_for_all_it_is_synchronous(size: int) -> 
 @pytest.mark.parametrize("slow", HOSPITALS)
 def test_one_slow_hospital_costs_little_time(slow: str) -> None:
     """Each model is measured on the test patients of all, and the first one has learnt nonsense."""
-    everyone = together([part_of(hospital, None, 0)[1] for hospital in HOSPITALS])
+    everyone = pool_patients([load_part(hospital, None, 0)[1] for hospital in HOSPITALS])
     tasks = {
-        hospital: logistic_task(part_of(hospital, None, 0)[0], everyone, expected_scaling()) for hospital in HOSPITALS
+        hospital: logistic_task(load_part(hospital, None, 0)[0], everyone, expected_scaling()) for hospital in HOSPITALS
     }
     fleet = Fleet(Machine(step_seconds=1.0), named={slow: Machine(step_seconds=10.0)})
 

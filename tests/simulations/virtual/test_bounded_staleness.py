@@ -69,7 +69,7 @@ def test_no_model_has_an_update_that_is_too_old_though_all_come_at_once(max_stal
             buffer = Buffer(size=1, max_staleness=max_staleness)
             run = await federation.run(pulling(12, evaluated=0, coordinator="asynchronous", buffer=buffer))
             assert federation.server is not None
-            asked = federation.server.fed.participations.asked_since(Work(run.run.id, 1, Phase.TRAIN))
+            asked = federation.server.fed.participations.list_since(Work(run.run.id, 1, Phase.TRAIN))
             return [part.combined_in - number for number, part in asked if part.combined_in]
 
     delays = run_virtually(main())

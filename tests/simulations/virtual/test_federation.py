@@ -17,7 +17,7 @@ from foedus.server.storage.records import RunState, Verdict
 from foedus.simulations.virtual.federation import VirtualFederation, run_in_time
 from foedus.simulations.virtual.fleet import CABLE, DSL, MOBILE, Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually
-from foedus.simulations.virtual.timed_run import num_bytes
+from foedus.simulations.virtual.timed_run import count_bytes
 from pulls import SIZE, pull, pulling, pulls
 
 MIXED = Fleet(Machine(step_seconds=1.0, drop_out=0.1), spread=1.0, lines=(CABLE, DSL, MOBILE))
@@ -39,7 +39,7 @@ def test_a_round_takes_as_long_as_its_slowest_site() -> None:
     assert history.seconds == pytest.approx(3 * alone)
     busy = {name: sum(s.seconds for s in history.stints if s.site == name) for name in ("site-001", "site-002")}
     assert busy == pytest.approx({"site-001": 3 * (alone - 2 * 6.0), "site-002": 3 * alone})
-    assert num_bytes(history.stints) == 3 * 4 * (update_bytes + model_bytes)
+    assert count_bytes(history.stints) == 3 * 4 * (update_bytes + model_bytes)
 
 
 def test_it_is_told_when_a_run_was_good_enough_and_what_that_took() -> None:
@@ -50,7 +50,7 @@ def test_it_is_told_when_a_run_was_good_enough_and_what_that_took() -> None:
     reached = history.reached(losses[2])
     assert reached is not None
     assert (reached.round, reached.seconds) == (3, pytest.approx(3 * (0.5 + 2 + 0.5 + 0.5 + 1)))
-    assert reached.num_bytes * 2 == num_bytes(history.stints)
+    assert reached.num_bytes * 2 == count_bytes(history.stints)
     assert history.reached(0.0) is None
 
 

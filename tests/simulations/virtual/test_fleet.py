@@ -8,7 +8,7 @@ import statistics
 
 import pytest
 from foedus.errors import ConfigError
-from foedus.simulations.virtual.fleet import CABLE, MOBILE, Fleet, Line, Machine, chance
+from foedus.simulations.virtual.fleet import CABLE, MOBILE, Fleet, Line, Machine, make_rng
 
 SITES = [f"site-{number}" for number in range(4000)]
 
@@ -47,11 +47,11 @@ def test_bytes_take_time_each_way() -> None:
 
 
 def test_a_site_comes_and_goes_with_the_means_of_its_machine() -> None:
-    periods = Machine(on_seconds=100.0, off_seconds=10.0).periods(chance(0, "site", "periods"))
+    periods = Machine(on_seconds=100.0, off_seconds=10.0).periods(make_rng(0, "site", "periods"))
     on, off = zip(*itertools.islice(periods, 4000), strict=True)
     assert statistics.mean(on) == pytest.approx(100, rel=0.06)
     assert statistics.mean(off) == pytest.approx(10, rel=0.06)
-    assert next(Machine().periods(chance(0, "site", "periods")), "never") == "never"
+    assert next(Machine().periods(make_rng(0, "site", "periods")), "never") == "never"
 
 
 @pytest.mark.parametrize("wrong", [{"drop_out": 1.5}, {"step_seconds": -1.0}, {"on_seconds": 0.0}])

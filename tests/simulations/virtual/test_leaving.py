@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from foedus import ArrayTask
-from foedus.aggregators.gossip.topology import visited
+from foedus.aggregators.gossip.topology import choose_cyclic_site
 from foedus.plan import Cohort, Gossip
 from foedus.server.storage.records import RunState
 from foedus.simulations.virtual.federation import VirtualFederation
@@ -75,7 +75,7 @@ def test_no_crash_of_the_server_doubles_or_loses_what_is_handed_on() -> None:
 
 
 def test_the_one_model_of_a_cycle_does_not_leave_with_a_site() -> None:
-    assert visited(SITES, seed=0, round=2) == "b"
+    assert choose_cyclic_site(SITES, seed=0, round=2) == "b"
     history, gone = left(1.7, site="b", topology="cyclic")  # while it trains the model
     assert (history.run.state, len(history.rounds)) == (RunState.FINISHED, 5)
     assert gone < 2

@@ -6,17 +6,17 @@ import asyncio
 
 import pytest
 from foedus.errors import AccessDenied, MessageTooLarge, StaleRound
-from foedus.privacy.peers.envelopes import Exchange
-from foedus.simulations.virtual.peer_transport import PostOffice
+from foedus.privacy.peers.envelopes import ExchangeId
+from foedus.simulations.virtual.peer_transport import PeerNetwork
 
-EXCHANGE = Exchange("run", 1)
+EXCHANGE = ExchangeId("run", 1)
 
 
 def members(office, *sites):
-    cards = {site: office.post(site).card for site in sites}
+    cards = {site: office.attach(site).record for site in sites}
     for site in sites:
-        office.post(site).expect(EXCHANGE, cards, 100)
-    return [office.post(site) for site in sites]
+        office.attach(site).expect(EXCHANGE, cards, 100)
+    return [office.attach(site) for site in sites]
 
 
 def written(folder, content):
@@ -26,7 +26,7 @@ def written(folder, content):
 
 
 async def test_what_is_sent_arrives_and_is_kept(tmp_path):
-    a, b, c = members(PostOffice(tmp_path / "post"), "a", "b", "c")
+    a, b, c = members(PeerNetwork(tmp_path / "post"), "a", "b", "c")
     following = aiter(b.arrivals(EXCHANGE))
     first = asyncio.ensure_future(anext(following))
     await a.send(EXCHANGE, "b", written(tmp_path, b"of a"))
@@ -41,7 +41,7 @@ async def test_what_is_sent_arrives_and_is_kept(tmp_path):
 
 
 async def test_a_forgotten_round_is_over(tmp_path):
-    a, b = members(PostOffice(tmp_path / "post"), "a", "b")
+    a, b = members(PeerNetwork(tmp_path / "post"), "a", "b")
     await a.send(EXCHANGE, "b", written(tmp_path, b"of a"))
     (arrival,) = b.arrived(EXCHANGE)
     following = asyncio.ensure_future(listed(b))
@@ -64,7 +64,7 @@ async def test_a_line_may_lose_parcels(tmp_path):
     async def lossy(sender, receiver, num_bytes):
         return sender != "a"
 
-    a, b = members(PostOffice(tmp_path / "post", lossy), "a", "b")
+    a, b = members(PeerNetwork(tmp_path / "post", lossy), "a", "b")
     await a.send(EXCHANGE, "b", written(tmp_path, b"of a"))
     await b.send(EXCHANGE, "a", written(tmp_path, b"of b"))
     assert b.arrived(EXCHANGE) == ()
@@ -72,7 +72,7 @@ async def test_a_line_may_lose_parcels(tmp_path):
 
 
 async def test_strangers_and_what_is_too_large_are_refused(tmp_path):
-    office = PostOffice(tmp_path / "post")
+    office = PeerNetwork(tmp_path / "post")
     a, _ = members(office, "a", "b")
     with pytest.raises(AccessDenied, match="'c' is in no exchange"):
         await a.send(EXCHANGE, "c", written(tmp_path, b"of a"))

@@ -11,11 +11,11 @@ import torch.distributed as dist
 from cluster_models import NUM_BLOCKS, ModelName, task
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.model.blocks import find_blocks
-from foedus.client_sdk.cluster.model.proxy import model_inputs
-from foedus.client_sdk.cluster.monitor.observe import Advice, StepReport, Unobserved
-from foedus.client_sdk.cluster.parallel.build import build
-from foedus.client_sdk.cluster.parallel.tensor_check import found_sharing
-from foedus.client_sdk.cluster.training.step import anchors
+from foedus.client_sdk.cluster.model.proxy import capture_inputs
+from foedus.client_sdk.cluster.monitor.observe import Advice, NullObserver, StepReport
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
+from foedus.client_sdk.cluster.parallel.tensor_check import find_tp_config
+from foedus.client_sdk.cluster.training.step import copy_anchors
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.task import TrainingJob
@@ -59,12 +59,12 @@ class Case:
 
 
 @dataclass(frozen=True)
-class Advising(Unobserved):
+class Advising(NullObserver):
     """Says the same after every step."""
 
     advice: Advice | None
 
-    def stepped(self, _report: StepReport) -> Advice | None:
+    def on_step_end(self, _report: StepReport) -> Advice | None:
         return self.advice
 
 
@@ -93,8 +93,8 @@ def trained_task(work: TorchTask, case: Case) -> Trained:
     mesh = make_mesh(case.layout, "cpu")
     examples = work.train_data()
     data = Batches(examples, case.training.batch_size, work.collate, CPU)
-    model = build(work, mesh, case.settings, case.training, CPU, data.batch(range(2)), case.costs)
-    received = anchors(model, case.training)
+    model = parallelize_model(work, mesh, case.settings, case.training, CPU, data.batch(range(2)), case.costs)
+    received = copy_anchors(model, case.training)
     size = case.settings.micro_batch_size
     assert size is not None
     progress = train(model, data, job(case.training), size, anchors=received, observer=Advising(case.advice))
@@ -130,8 +130,8 @@ def sharing(
     work = replace(task(name), tensor_parallel=tensor_parallel)
     mesh = make_mesh(ParallelLayout(tp=dist.get_world_size()), "cpu")
     sample = work.collate([work.train_data()[index] for index in range(2)])
-    blocks = find_blocks(work.fresh(), None, model_inputs(work.loss, sample))
-    found = found_sharing(work, blocks, sample, mesh.axis("tp"))
+    blocks = find_blocks(work.fresh(), None, capture_inputs(work.loss, sample))
+    found = find_tp_config(work, blocks, sample, mesh.axis("tp"))
     return dict(found.plan), found.spread_output, found.dims
 
 
@@ -182,9 +182,9 @@ def wrongly_trained(case: Case, how: str) -> Trained:
     sample = Batches(work.train_data(), 2, work.collate, CPU).batch(range(2))
     if how == "stage-local clipping":
         training = training.model_copy(update={"max_gradient_norm": None})
-    model = build(work, mesh, case.settings, training, CPU, sample, [1.0] * NUM_BLOCKS)
+    model = parallelize_model(work, mesh, case.settings, training, CPU, sample, [1.0] * NUM_BLOCKS)
     if how == "no gradient exchange":
-        model = replace(model, engine=replace(model.engine, exchange=None))
+        model = replace(model, engine=replace(model.engine, reducer=None))
     elif how == "pipeline without 1/m":
         model = replace(model, engine=_Unweighted(model.engine))
     elif how == "stage-local clipping":

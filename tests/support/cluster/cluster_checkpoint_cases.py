@@ -15,13 +15,13 @@ import torch
 import torch.distributed as dist
 from cluster_launching import group_of
 from cluster_parts import Spread, classifier, fill, spread
-from foedus.client_sdk.cluster.state.checkpoint import Checkpoints
-from foedus.client_sdk.cluster.state.shard_map import collect, survey
-from foedus.client_sdk.cluster.state.shards import piece_of
-from foedus.client_sdk.cluster.state.storage import storage_at
+from foedus.client_sdk.cluster.state.checkpoint import CheckpointManager
+from foedus.client_sdk.cluster.state.shard_map import build_shard_map, gather_tensors
+from foedus.client_sdk.cluster.state.shards import to_shard
+from foedus.client_sdk.cluster.state.storage import open_storage
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.training.checkpoint import Progress
-from foedus.client_sdk.training.conversion import layout_of_module
+from foedus.client_sdk.training.conversion import module_to_layout
 from foedus.errors import FoedusError
 from torch import nn
 from torch.optim import SGD, AdamW, Optimizer
@@ -52,7 +52,7 @@ class Trainee:
     steps to the bit."""
 
     def __init__(self, how: Spread, optimizer: str = "adamw", seed: int = 0) -> None:
-        self.layout = layout_of_module(classifier(0))
+        self.layout = module_to_layout(classifier(0))
         self.parts = spread(classifier(seed), how)
         self.optimizers = [_optimizer(optimizer, part) for part in self.parts]
         self.shared, self.own = Numbers(), Numbers()
@@ -80,14 +80,17 @@ class Trainee:
 
     def whole(self) -> dict[str, np.ndarray]:
         """Everything by key, whole, on rank 0: tensors, moments, rates, and what is beside."""
-        found = {tensor.name: value.clone().numpy() for tensor, value in collect(survey(self.parts, self.layout))}
+        found = {
+            tensor.name: value.clone().numpy()
+            for tensor, value in gather_tensors(build_shard_map(self.parts, self.layout))
+        }
         mine: list[Any] = []
         for part, optimizer in zip(self.parts, self.optimizers, strict=True):
             for name, parameter in part.named_parameters():
                 state = optimizer.state.get(parameter, {}) if optimizer else {}
                 for key, value in state.items():
-                    piece = piece_of(name, value)
-                    mine.append((f"{name}/{key}", piece.shape, piece.box.slices, piece.tensor.numpy()))
+                    piece = to_shard(name, value)
+                    mine.append((f"{name}/{key}", piece.shape, piece.region.slices, piece.tensor.numpy()))
         everyone: list[Any] = [None] * dist.get_world_size()
         dist.all_gather_object(everyone, mine)
         for key, shape, place, value in (row for rows in everyone for row in rows):
@@ -108,10 +111,10 @@ def _optimizer(name: str, part: nn.Module) -> Optimizer | None:
     return AdamW(parameters, lr=0.01) if name == "adamw" else SGD(parameters, lr=0.01, momentum=0.9)
 
 
-def opened(folder: str, how: str = "", *, job: str = JOB, keep: int = 2, key: bytes = KEY) -> Checkpoints:
+def opened(folder: str, how: str = "", *, job: str = JOB, keep: int = 2, key: bytes = KEY) -> CheckpointManager:
     """The checkpoints under a folder or URL."""
     arrangement = f"{how} x {dist.get_world_size()}"
-    return Checkpoints(storage_at(folder, "training"), job=job, arrangement=arrangement, key=key, keep=keep)
+    return CheckpointManager(open_storage(folder, "training"), job=job, arrangement=arrangement, key=key, keep=keep)
 
 
 def progress(step: int) -> Progress:
@@ -163,24 +166,24 @@ def goes_on(folder: str) -> dict[str, bool]:
     expected = trainee.whole()
     checkpoints = opened(folder)
     may_commit, was_under_way = threading.Event(), []
-    commit, wait = Checkpoints._commit, Checkpoints.wait
+    commit, wait = CheckpointManager._commit, CheckpointManager.wait
 
     def held(*arguments: Any) -> None:
         may_commit.wait(30)
         commit(*arguments)
 
-    def waiting(one: Checkpoints) -> None:
-        was_under_way.append(one.under_way)
+    def waiting(one: CheckpointManager) -> None:
+        was_under_way.append(one.is_saving)
         may_commit.set()
         wait(one)
 
-    with patch.object(Checkpoints, "_commit", held):
+    with patch.object(CheckpointManager, "_commit", held):
         checkpoints.save(trainee.state, progress(1))
         for number in range(1, 30):
             trainee.step(number)
         fresh = Trainee("shards", seed=1)
         # Asked for while the save is under way: it is waited for.
-        with patch.object(Checkpoints, "wait", waiting):
+        with patch.object(CheckpointManager, "wait", waiting):
             start = checkpoints.restore(fresh.state)
     got = fresh.whole()
     return {
@@ -263,7 +266,7 @@ def keys(folder: str) -> list[str]:
     checkpoints = opened(folder)
     checkpoints.save(trainee.state, progress(1))
     checkpoints.close()
-    storage = storage_at(folder, "training")
+    storage = open_storage(folder, "training")
     return sorted(storage.reader(storage.committed()[0]).read_metadata().state_dict_metadata)
 
 

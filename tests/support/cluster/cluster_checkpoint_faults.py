@@ -13,8 +13,8 @@ import numpy as np
 import torch.distributed as dist
 from cluster_checkpoint_cases import EVERY, JOB, KEY, LAST, Trainee, opened, progress, seed
 from cluster_parts import Spread
-from foedus.client_sdk.cluster.state.checkpoint import Checkpoints
-from foedus.client_sdk.cluster.state.storage import Storage, storage_at
+from foedus.client_sdk.cluster.state.checkpoint import CheckpointManager
+from foedus.client_sdk.cluster.state.storage import Storage, open_storage
 from foedus.errors import StoreError
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
@@ -73,12 +73,12 @@ def train_dying(folder: str, how: Spread, phase: str, victim: int) -> None:
     """As ``train``, but one rank dies in a phase of the second save."""
     seed()
     trainee = Trainee(how)
-    storage: Any = storage_at(folder, "training")
+    storage: Any = open_storage(folder, "training")
     if dist.get_rank() == victim:
         storage = Dying(storage, phase, 2 * EVERY)
     # One is kept: were it removed before the next has committed, nothing would be left to go on from.
     arrangement = f"{how} x {dist.get_world_size()}"
-    checkpoints = Checkpoints(storage, job=JOB, arrangement=arrangement, key=KEY, keep=1)
+    checkpoints = CheckpointManager(storage, job=JOB, arrangement=arrangement, key=KEY, keep=1)
     for number in range(LAST):
         trainee.step(number)
         if (number + 1) % EVERY == 0:
@@ -167,7 +167,7 @@ def failing(folder: str) -> dict[str, str]:
     """One rank cannot write: the save fails on both, and training may go on."""
     told: dict[str, str] = {}
     trainee = Trainee("shards")
-    storage: Any = storage_at(folder, "training")
+    storage: Any = open_storage(folder, "training")
 
     class Full:
         broken = True
@@ -185,7 +185,7 @@ def failing(folder: str) -> dict[str, str]:
             return Writer(storage.writer(name).path)
 
     full: Any = Full() if dist.get_rank() == 1 else storage
-    checkpoints = Checkpoints(full, job=JOB, arrangement="", key=KEY)
+    checkpoints = CheckpointManager(full, job=JOB, arrangement="", key=KEY)
     checkpoints.save(trainee.state, progress(1))
     for name, what in (
         ("the next save", lambda: checkpoints.save(trainee.state, progress(2))),

@@ -14,7 +14,7 @@ import cluster_faulty
 import numpy as np
 import numpy.typing as npt
 import psutil
-from foedus.client_sdk.config import SiteConfig, toml_value
+from foedus.client_sdk.config import SiteConfig, format_toml_value
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.rounds.job import Interrupted
 from foedus.client_sdk.task import TrainingJob
@@ -42,8 +42,8 @@ class Round:
         entry = f"{cluster_faulty.__file__}:task"
         self.home.joinpath("site.toml").write_text(
             'name = "st-anna"\nfederation = "test"\nserver = "localhost:1"\n'
-            f"cluster = {toml_value(cluster)}\n[tasks.faulty]\nentry = {toml_value(entry)}\n"
-            f"parameters = {toml_value(parameters)}\nlayout = {toml_value(self.layout)}\n"
+            f"cluster = {format_toml_value(cluster)}\n[tasks.faulty]\nentry = {format_toml_value(entry)}\n"
+            f"parameters = {format_toml_value(parameters)}\nlayout = {format_toml_value(self.layout)}\n"
         )
 
     def train(self) -> npt.NDArray[np.float32]:

@@ -15,14 +15,14 @@ from cluster_models import LAYERS, NUM_BLOCKS, task, token_loss
 from foedus.client_sdk.cluster.mesh import AXES, make_mesh
 from foedus.client_sdk.cluster.model.loss_scale import LossScale
 from foedus.client_sdk.cluster.parallel import pipeline
-from foedus.client_sdk.cluster.parallel.all_reduce import Exchange
-from foedus.client_sdk.cluster.parallel.build import build
-from foedus.client_sdk.cluster.parallel.fsdp import shard
+from foedus.client_sdk.cluster.parallel.all_reduce import GradientReducer
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
+from foedus.client_sdk.cluster.parallel.fsdp import apply_fsdp
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
-from foedus.client_sdk.cluster.parallel.tensor import share_layers
-from foedus.client_sdk.cluster.parallel.tensor_plan import usual_plans
+from foedus.client_sdk.cluster.parallel.tensor import apply_tensor_parallel
+from foedus.client_sdk.cluster.parallel.tensor_plan import infer_tp_plans
 from foedus.client_sdk.cluster.training.evaluation import evaluate
-from foedus.client_sdk.cluster.training.trainer import Unsaved, train
+from foedus.client_sdk.cluster.training.trainer import NullSaver, train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout, PipelineSchedule
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.checkpoint import Progress
@@ -38,7 +38,7 @@ ONE_STEP = TRAINING.model_copy(update={"steps": 1})
 
 
 @dataclass
-class Asking(Unsaved):
+class Asking(NullSaver):
     """Rank 1 alone wants its second step saved."""
 
     asked: int = 0
@@ -75,7 +75,7 @@ def made(work: TorchTask, layout: ParallelLayout, **options: Any) -> tuple[Shard
     data = Batches(work.train_data(), TRAINING.batch_size, work.collate, CPU)
     settings = ClusterSettings(micro_batch_size=2, **options)
     costs = [1.0] * NUM_BLOCKS if layout.pp > 1 else None
-    return build(work, make_mesh(layout, "cpu"), settings, TRAINING, CPU, data.batch(range(2)), costs), data
+    return parallelize_model(work, make_mesh(layout, "cpu"), settings, TRAINING, CPU, data.batch(range(2)), costs), data
 
 
 def ran(work: TorchTask, layout: ParallelLayout, **options: Any) -> Progress:
@@ -128,7 +128,7 @@ def engine_facts() -> dict[str, Any]:
 
 def _kept_schedules() -> int:
     """How many schedules a pipeline keeps of all that uneven examples have asked for, where it may keep two."""
-    with patch.object(pipeline, "KEPT_SCHEDULES", 2):
+    with patch.object(pipeline, "MAX_CACHED_SCHEDULES", 2):
         model, data = made(task("ragged"), LAYOUTS["pp"])
         train(model, data, job(), 2)
     assert isinstance(model.engine, pipeline.Pipeline)
@@ -138,18 +138,18 @@ def _kept_schedules() -> int:
 def _sent_while_running(schedule: PipelineSchedule) -> list[int]:
     """How many sums of gradients a pipeline has sent off in each step before it waits for them."""
     sent, counts = [0], []
-    all_reduce, finish = dist.all_reduce, Exchange.finish
+    all_reduce, finish = dist.all_reduce, GradientReducer.finish
 
     def sending(*args: Any, **options: Any) -> Any:
         sent[0] += bool(options.get("async_op"))
         return all_reduce(*args, **options)
 
-    def finishing(exchange: Exchange) -> None:
+    def finishing(exchange: GradientReducer) -> None:
         counts.append(sent[0])
         finish(exchange)
         sent[0] = 0
 
-    with patch.object(dist, "all_reduce", sending), patch.object(Exchange, "finish", finishing):
+    with patch.object(dist, "all_reduce", sending), patch.object(GradientReducer, "finish", finishing):
         ran(task("transformer"), L(pp=2, dp=2), schedule=schedule)
     return counts
 
@@ -256,9 +256,9 @@ def layer_shapes(layout: ParallelLayout, rank: int) -> dict[str, tuple[int, ...]
     """The shapes of what one rank of shared and sharded layers holds."""
     with one_of(layout.num_ranks, rank):
         mesh, model = make_mesh(layout, "cpu"), task("transformer").fresh()
-        plan = next(usual_plans(model, layout.tp))
-        share_layers(model, plan, {}, mesh.axis("tp"), spread_output=False)
-        shard(model, [model.get_submodule(f"layers.{number}") for number in range(LAYERS)], mesh)
+        plan = next(infer_tp_plans(model, layout.tp))
+        apply_tensor_parallel(model, plan, {}, mesh.axis("tp"), spread_output=False)
+        apply_fsdp(model, [model.get_submodule(f"layers.{number}") for number in range(LAYERS)], mesh)
         return {name: tuple(_here(parameter).shape) for name, parameter in model.named_parameters()}
 
 

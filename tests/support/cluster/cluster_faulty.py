@@ -32,7 +32,7 @@ def task(faults: list[list[Any]], notes: str) -> TorchTask:
     step = _dying(mine, "step", lambda: None)
     for place, method in (("write", "writer"), ("seal", "seal"), ("commit", "commit")):
         setattr(LocalFolder, method, _dying(mine, place, getattr(LocalFolder, method)))
-    gather = handover.collect
+    gather = handover.gather_tensors
 
     def gathered(*args: Any) -> Any:
         died = _dying(mine, "gather", lambda: None)
@@ -41,7 +41,7 @@ def task(faults: list[list[Any]], notes: str) -> TorchTask:
             yield item
         died()
 
-    handover.collect = gathered
+    handover.gather_tensors = gathered
     generator = torch.Generator().manual_seed(3)
     x = torch.randn(NUM_EXAMPLES, DIM, generator=generator, dtype=torch.float64)
     y = torch.randint(CLASSES, (NUM_EXAMPLES,), generator=generator)

@@ -22,11 +22,11 @@ from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.model import loss_scale
 from foedus.client_sdk.cluster.model.loss_scale import LossScale
 from foedus.client_sdk.cluster.monitor.observe import Advice, StepReport
-from foedus.client_sdk.cluster.parallel.build import build
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.state import checkpoint
 from foedus.client_sdk.cluster.state.train_state import TrainState
-from foedus.client_sdk.cluster.training.trainer import Unsaved, train
+from foedus.client_sdk.cluster.training.trainer import NullSaver, train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.checkpoint import Progress
@@ -59,15 +59,15 @@ class Noting:
     def __init__(self) -> None:
         self.norms: list[float | None] = []
 
-    def watching(self, _step: int) -> Any:
+    def observe_step(self, _step: int) -> Any:
         return nullcontext()
 
-    def stepped(self, report: StepReport) -> Advice | None:
+    def on_step_end(self, report: StepReport) -> Advice | None:
         self.norms.append(report.gradient_norm)
         return None
 
 
-class SavedOnce(Unsaved):
+class SavedOnce(NullSaver):
     """Saves one step."""
 
     def __init__(self, folder: Path, model: ShardedModel) -> None:
@@ -99,7 +99,7 @@ def made(
     data = Batches(work.train_data(), training.batch_size, work.collate, CPU)
     settings = ClusterSettings(micro_batch_size=2, **options)
     costs = [1.0] * NUM_BLOCKS if layout.pp > 1 else None
-    return build(work, make_mesh(layout, "cpu"), settings, training, CPU, data.batch(range(2)), costs), data
+    return parallelize_model(work, make_mesh(layout, "cpu"), settings, training, CPU, data.batch(range(2)), costs), data
 
 
 def sided(layout: ParallelLayout, batch_size: int) -> dict[str, np.ndarray]:

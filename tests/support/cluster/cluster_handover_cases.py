@@ -10,11 +10,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from cluster_parts import Classifier, Spread, classifier, fill, spread, stage, wanted
-from foedus.client_sdk.cluster.state.model_io import install, write_trained
+from foedus.client_sdk.cluster.state.model_io import load_into_shards, write_trained
 from foedus.client_sdk.cluster.state.result_file import read_trained
-from foedus.client_sdk.cluster.state.shard_map import survey
-from foedus.client_sdk.cluster.state.shards import piece_of
-from foedus.client_sdk.training.conversion import layout_of_module, load_model, model_of_module
+from foedus.client_sdk.cluster.state.shard_map import build_shard_map
+from foedus.client_sdk.cluster.state.shards import to_shard
+from foedus.client_sdk.training.conversion import load_model, module_to_layout, module_to_model
 from foedus.errors import FoedusError
 from foedus.layout import Layout, Role
 from foedus.modelfile import Model, ModelFile, write_model
@@ -30,8 +30,8 @@ WHOLE = ("replicas", "shards", "tensor", "shards-tensor", "replicas-tensor")
 
 def received_model(folder: Path, model: nn.Module) -> tuple[Layout, Model, ModelFile | None]:
     """The model as the federation has it; the file on rank 0 alone."""
-    layout = layout_of_module(model)
-    received = model_of_module(model, layout)
+    layout = module_to_layout(model)
+    received = module_to_model(model, layout)
     # Values that float16 cannot hold, as a server that averages in float32 sends them.
     received = replace(received, trainable_D=received.trainable_D * np.float32(1 / 3))
     return layout, received, write_model(folder / "received", received) if dist.get_rank() == 0 else None
@@ -45,8 +45,8 @@ def round_trip(folder: Path, how: Spread, dtype: torch.dtype) -> dict[str, bool]
         for name, buffer in part.named_buffers():
             if name.endswith("drift"):
                 buffer.fill_(5)
-    holdings = survey(parts, layout)
-    install(holdings, file)
+    holdings = build_shard_map(parts, layout)
+    load_into_shards(holdings, file)
     held: dict[str, bool] = {}
     if how in WHOLE:
         alone = classifier(2, dtype)
@@ -73,14 +73,14 @@ def round_trip(folder: Path, how: Spread, dtype: torch.dtype) -> dict[str, bool]
                 parameter.copy_(wanted(name, tuple(parameter.shape), 3))
         for name, buffer in alone.named_buffers():
             buffer.add_(1 if "drift" not in name else 0)
-    held["trained"] = _comes_back(folder, parts, layout, received, file, model_of_module(alone, layout, received))
+    held["trained"] = _comes_back(folder, parts, layout, received, file, module_to_model(alone, layout, received))
     return held
 
 
 def _comes_back(
     folder: Path, parts: list[nn.Module], layout: Layout, received: Model, file: ModelFile | None, expected: Model
 ) -> bool:
-    write_trained(folder / "trained", survey(parts, layout), file)
+    write_trained(folder / "trained", build_shard_map(parts, layout), file)
     if dist.get_rank():
         return True
     got = read_trained(folder / "trained", received)
@@ -112,28 +112,32 @@ def refusals(folder: Path) -> dict[str, str]:
             change(part)
         return [part]
 
-    ask("as it should be", lambda: survey(stages(), layout))
-    ask("a stage loses a layer", lambda: survey(stages(lambda part: delattr(part, "out")), layout))
-    ask("a stage has one more", lambda: survey(stages(lambda part: part.add_module("more", nn.Linear(1, 1))), layout))
-    ask("a stage has another dtype", lambda: survey(stages(lambda part: part.norm.double()), layout))
-    ask("a stage freezes", lambda: survey(stages(lambda part: part.out.requires_grad_(False)), layout))
+    ask("as it should be", lambda: build_shard_map(stages(), layout))
+    ask("a stage loses a layer", lambda: build_shard_map(stages(lambda part: delattr(part, "out")), layout))
     ask(
-        "a stage has another shape", lambda: survey(stages(lambda part: setattr(part, "out", nn.Linear(15, 4))), layout)
+        "a stage has one more",
+        lambda: build_shard_map(stages(lambda part: part.add_module("more", nn.Linear(1, 1))), layout),
     )
-    ask("names are lost to DDP over tensor parallelism", lambda: survey(_ddp_over_tp(), layout))
-    holdings = survey(stages(), layout)
-    other = layout_of_module(nn.Linear(2, 2))
-    foreign = write_model(folder / "other", model_of_module(nn.Linear(2, 2), other)) if rank == 0 else None
-    ask("another task's model", lambda: install(holdings, foreign))
+    ask("a stage has another dtype", lambda: build_shard_map(stages(lambda part: part.norm.double()), layout))
+    ask("a stage freezes", lambda: build_shard_map(stages(lambda part: part.out.requires_grad_(False)), layout))
+    ask(
+        "a stage has another shape",
+        lambda: build_shard_map(stages(lambda part: setattr(part, "out", nn.Linear(15, 4))), layout),
+    )
+    ask("names are lost to DDP over tensor parallelism", lambda: build_shard_map(_ddp_over_tp(), layout))
+    holdings = build_shard_map(stages(), layout)
+    other = module_to_layout(nn.Linear(2, 2))
+    foreign = write_model(folder / "other", module_to_model(nn.Linear(2, 2), other)) if rank == 0 else None
+    ask("another task's model", lambda: load_into_shards(holdings, foreign))
     ask("no folder to write to", lambda: write_trained(folder / "missing" / "trained", holdings, file))
     parts = stages()
     if rank == 1:
         parts[0].get_parameter("out.weight").data[1, 1] = float("nan")
-    ask("not finite", lambda: write_trained(folder / "bad", survey(parts, layout), file))
+    ask("not finite", lambda: write_trained(folder / "bad", build_shard_map(parts, layout), file))
     told["leaves a file"] = str((folder / "bad").exists())
     if file is not None:
         file.path.write_bytes(file.path.read_bytes()[:-100])
-    ask("cut off", lambda: install(holdings, file))
+    ask("cut off", lambda: load_into_shards(holdings, file))
     dist.barrier()  # nobody is left behind in a collective
     return told
 
@@ -163,8 +167,8 @@ def ties(folder: Path) -> dict[str, bool]:
     layout, received, file = received_model(folder, Tied())
     part = Tied()
     delattr(part, ("head", "embed")[dist.get_rank()])
-    holdings = survey([part], layout, {"head.weight": "embed.weight"})
-    install(holdings, file)
+    holdings = build_shard_map([part], layout, {"head.weight": "embed.weight"})
+    load_into_shards(holdings, file)
     mine = next(iter(part.parameters())).detach().numpy()
     held = {
         "one tensor": len(layout.tensors) == 1,
@@ -182,7 +186,7 @@ def half_computed(folder: Path) -> dict[str, bool]:
     model = nn.Sequential(nn.Embedding(67, 15), nn.Linear(15, 3))
     layout, received, file = received_model(folder, model)
     fully_shard(model, mesh=init_device_mesh("cpu", (2,)), mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16))
-    install(survey([model], layout), file)
+    load_into_shards(build_shard_map([model], layout), file)
     with torch.no_grad():
         model.eval()(torch.arange(67))
     return {
@@ -200,10 +204,10 @@ def peaks(folder: Path, how: Spread) -> dict[str, float]:
         for child in model:
             fully_shard(child, mesh=mesh)
         fully_shard(model, mesh=mesh)
-    holdings = survey([model], layout)
+    holdings = build_shard_map([model], layout)
     grown = {}
     for name, what in (
-        ("install", lambda: install(holdings, file)),
+        ("install", lambda: load_into_shards(holdings, file)),
         ("write", lambda: write_trained(folder / "trained", holdings, file)),
     ):
         dist.barrier()
@@ -229,12 +233,12 @@ def boxes(shapes: list[tuple[int, int]]) -> list[tuple[slice, ...]]:
         layer = nn.Linear(columns, rows, bias=False)
         parallelize_module(layer, mesh["tp"], ColwiseParallel())
         fully_shard(layer, mesh=mesh["shard"])
-        found.append(piece_of("weight", layer.weight).box.slices)
+        found.append(to_shard("weight", layer.weight).region.slices)
     return found
 
 
 def frozen_is_there(folder: Path) -> bool:
     """Whether the file that goes back holds a frozen tensor."""
     layout, _, file = received_model(folder, classifier(0))
-    write_trained(folder / "trained", survey([classifier(0)], layout), file)
+    write_trained(folder / "trained", build_shard_map([classifier(0)], layout), file)
     return bool(ModelFile.open(folder / "trained").layout.of(Role.FROZEN))

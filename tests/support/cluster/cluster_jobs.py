@@ -11,11 +11,11 @@ from typing import Any
 
 import cluster_toy_rank
 import psutil
-from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob, LocalJob, Result, job_folder
+from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob, JobResult, LocalJob, job_folder
 from foedus.client_sdk.cluster.elastic.launch import launch
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.task import never, no_report
+from foedus.client_sdk.task import never_stop, no_report
 
 TOY = (sys.executable, "-P", cluster_toy_rank.__file__)
 
@@ -43,7 +43,9 @@ class Toy:
         }
         return TaskEntry(entry="toy.py:task", parameters=parameters)
 
-    def run(self, report: Callable[[int], None] = no_report, should_stop: Callable[[], bool] = never) -> Result | None:
+    def run(
+        self, report: Callable[[int], None] = no_report, should_stop: Callable[[], bool] = never_stop
+    ) -> JobResult | None:
         job = ClusterJob(
             kind="train",
             task="toy",
@@ -77,10 +79,10 @@ class Toy:
         return [pid for pid in self.pids() if psutil.pid_exists(pid)]
 
 
-def result_of(steps: int) -> Result:
+def result_of(steps: int) -> JobResult:
     """What any job of so many steps comes to."""
     total = float(cluster_toy_rank.expected(steps))
-    return Result(num_examples=cluster_toy_rank.NUM_EXAMPLES, num_steps=steps, metrics={"total": total})
+    return JobResult(num_examples=cluster_toy_rank.NUM_EXAMPLES, num_steps=steps, metrics={"total": total})
 
 
 if __name__ == "__main__":

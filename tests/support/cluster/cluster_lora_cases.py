@@ -10,10 +10,10 @@ import torch.distributed as dist
 from cluster_cases import CPU, TRAINING, job
 from cluster_models import NUM_BLOCKS, task
 from foedus.client_sdk.cluster.mesh import make_mesh
-from foedus.client_sdk.cluster.parallel.build import build
-from foedus.client_sdk.cluster.state.model_io import install, write_trained
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
+from foedus.client_sdk.cluster.state.model_io import load_into_shards, write_trained
 from foedus.client_sdk.cluster.state.result_file import read_trained
-from foedus.client_sdk.cluster.state.shard_map import survey
+from foedus.client_sdk.cluster.state.shard_map import build_shard_map
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.training.trainer import Batches
@@ -43,9 +43,11 @@ def _handed_over(folder: Path, layout: ParallelLayout) -> HandedOver | None:
         folder.mkdir()
     file = write_model(folder / "received", received) if is_first else None
     costs = [1.0] * NUM_BLOCKS
-    model = build(work, make_mesh(layout, "cpu"), ClusterSettings(), TRAINING, CPU, data.batch(range(2)), costs)
-    holdings = survey(model.parts, work.layout(), model.aliases)
-    install(holdings, file)
+    model = parallelize_model(
+        work, make_mesh(layout, "cpu"), ClusterSettings(), TRAINING, CPU, data.batch(range(2)), costs
+    )
+    holdings = build_shard_map(model.parts, work.layout(), model.aliases)
+    load_into_shards(holdings, file)
     train(model, data, job(TRAINING.model_copy(update={"steps": 1})), 3)
     write_trained(folder / "trained", holdings, file)
     if file is None:

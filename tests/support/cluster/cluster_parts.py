@@ -10,7 +10,7 @@ from typing import Literal
 
 import torch
 import torch.distributed as dist
-from foedus.client_sdk.cluster.state.shards import held, piece_of
+from foedus.client_sdk.cluster.state.shards import iter_named_tensors, to_shard
 from foedus.layout import Role
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -80,12 +80,12 @@ def stage(model: Classifier, number: int, num_stages: int) -> Classifier:
 
 def fill(parts: Sequence[nn.Module], step: int, *, gradients: bool) -> None:
     """Give every trainable weight, or its gradient, values that are a function of its name, the step and the place."""
-    for one in held(parts, {}):
+    for one in iter_named_tensors(parts, {}):
         if one.role is not Role.TRAINABLE:
             continue
-        piece = piece_of(one.name, one.value)
+        piece = to_shard(one.name, one.value)
         target = torch.zeros_like(one.value.detach()) if gradients else one.value.detach()
-        piece_of(one.name, target).tensor.copy_(wanted(one.name, piece.shape, step)[piece.box.slices])
+        to_shard(one.name, target).tensor.copy_(wanted(one.name, piece.shape, step)[piece.region.slices])
         if gradients:
             one.value.grad = target
 

@@ -13,17 +13,17 @@ import torch.distributed as dist
 from cluster_cases import BY_SEQUENCE, CPU, TRAINING, job, whole_state
 from cluster_models import ModelName, task
 from foedus.client_sdk.cluster.mesh import make_mesh
-from foedus.client_sdk.cluster.parallel.build import build
-from foedus.client_sdk.cluster.parallel.dp_clipping import PartClipper, SharedLayers
-from foedus.client_sdk.cluster.parallel.gradient_norm import local
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
+from foedus.client_sdk.cluster.parallel.dp_clipping import ShardedClipper, TensorParallelView
+from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
-from foedus.client_sdk.cluster.state.shards import piece_of
+from foedus.client_sdk.cluster.state.shards import to_shard
 from foedus.client_sdk.cluster.training import dpsgd as private
-from foedus.client_sdk.cluster.training.dpsgd import PrivateDescent
+from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
-from foedus.client_sdk.dpsgd.clipper import trainable
-from foedus.client_sdk.task import Terms
+from foedus.client_sdk.dpsgd.clipper import trainable_parameters
+from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
@@ -81,16 +81,16 @@ class Group:
         work = replace(work, example_losses=example_losses) if case.batched else work
         data = Batches(work.train_data(), EXPECTED, work.collate, CPU)
         settings, mesh = ClusterSettings(micro_batch_size=AT_ONCE), make_mesh(case.layout, "cpu")
-        return Group(work, build(work, mesh, settings, TRAINING, CPU, data.batch(range(2))), data)
+        return Group(work, parallelize_model(work, mesh, settings, TRAINING, CPU, data.batch(range(2))), data)
 
-    def dp_sgd(self, noise_multiplier: float, clipping: Clipping, expected: int = EXPECTED) -> PrivateDescent:
+    def dp_sgd(self, noise_multiplier: float, clipping: Clipping, expected: int = EXPECTED) -> ClusterDPSGD:
         privacy = ExamplePrivacy(noise_multiplier=noise_multiplier, clip_norm=CLIP_NORM, clipping=clipping)
-        terms = Terms(privacy, len(self.data.examples), expected, 10, noise_multiplier)
-        return PrivateDescent(self.model, self.work, self.data, 3, terms, AT_ONCE)
+        terms = DpSgdParameters(privacy, len(self.data.examples), expected, 10, noise_multiplier)
+        return ClusterDPSGD(self.model, self.work, self.data, 3, terms, AT_ONCE)
 
     @property
     def parameters(self) -> dict[str, torch.nn.Parameter]:
-        return trainable(self.model.parts[0])
+        return trainable_parameters(self.model.parts[0])
 
 
 def example_losses(model, batch):
@@ -113,7 +113,7 @@ def _found(case: Case) -> Found:
         steps = []
         for step in range(1 if case.mistake else NOISY_STEPS):
             much.differentiate(step, np.array([], dtype=np.int64), 1.0)
-            steps.append({_place(name, p): local(p.grad).flatten() for name, p in group.parameters.items()})
+            steps.append({_place(name, p): to_local(p.grad).flatten() for name, p in group.parameters.items()})
     noise = {place: EXPECTED * torch.stack([step[place] for step in steps]).numpy() for place in steps[0]}
     return Found(case, sums, noise)
 
@@ -134,13 +134,13 @@ def trained_on_few(layouts: list[ParallelLayout]) -> list[dict[str, np.ndarray]]
 def one_at_a_time(name: ModelName, clipping: Clipping) -> list[dict[str, np.ndarray]]:
     """The sums in one process, by autograd."""
     work = task(name)
-    examples, parameters = work.train_data(), trainable(work.fresh())
+    examples, parameters = work.train_data(), trainable_parameters(work.fresh())
     sums = []
     for sample in SAMPLES:
         total = {key: np.zeros(tuple(p.shape)) for key, p in parameters.items()}
         for index in sample:
             model = work.fresh().train(name != "cnn")  # BatchNorm uses its running statistics
-            parameters = trainable(model)
+            parameters = trainable_parameters(model)
             grads = torch.autograd.grad(work.loss(model, work.collate([examples[index]])), list(parameters.values()))
             norms = np.array([float(grad.norm()) for grad in grads])
             limits = CLIP_NORM / (len(norms) ** 0.5 * norms if clipping == "per-layer" else np.linalg.norm(norms))
@@ -150,7 +150,7 @@ def one_at_a_time(name: ModelName, clipping: Clipping) -> list[dict[str, np.ndar
     return sums
 
 
-def _sums(group: Group, method: PrivateDescent, step: int, sample: list[int]) -> dict[str, np.ndarray]:
+def _sums(group: Group, method: ClusterDPSGD, step: int, sample: list[int]) -> dict[str, np.ndarray]:
     method.differentiate(step, np.array(sample, dtype=np.int64), 1.0)
     return {name: EXPECTED * _whole(p.grad) for name, p in group.parameters.items()}
 
@@ -160,21 +160,21 @@ def _whole(tensor: Any) -> np.ndarray:
 
 
 def _place(name: str, parameter: torch.Tensor) -> tuple[str, tuple[int, ...]]:
-    return name, piece_of(name, parameter).box.offsets
+    return name, to_shard(name, parameter).region.offsets
 
 
 def _mistaken(mistake: Mistake | None) -> AbstractContextManager[Any]:
-    part, shared = PartClipper._part, SharedLayers.gradient
+    part, shared = ShardedClipper._part, TensorParallelView.gradient
     match mistake:
         case "replicas of a weight counted twice":
-            return patch.object(PartClipper, "_part", lambda *args: replace(part(*args), is_counted=True))
+            return patch.object(ShardedClipper, "_part", lambda *args: replace(part(*args), is_counted=True))
         case "a shard ignored":
-            return patch.object(PartClipper, "_total", lambda _self, squared: squared)
+            return patch.object(ShardedClipper, "_total", lambda _self, squared: squared)
         case "parts not added":
-            return patch.object(SharedLayers, "gradient", lambda *args: shared(*args[:-1], local(args[-1])))
+            return patch.object(TensorParallelView, "gradient", lambda *args: shared(*args[:-1], to_local(args[-1])))
         case "norms over all ranks":
-            return patch.object(PartClipper, "_total", lambda _self, squared: dist.all_reduce(squared) or squared)
+            return patch.object(ShardedClipper, "_total", lambda _self, squared: dist.all_reduce(squared) or squared)
         case "noise by rank":
-            return patch.object(private, "from_rank_0", lambda draw, _doing: draw())
+            return patch.object(private, "run_on_rank_0", lambda draw, _doing: draw())
         case None:
             return nullcontext()

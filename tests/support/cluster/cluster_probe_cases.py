@@ -10,9 +10,9 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 from cluster_cases import TRAINING
-from foedus.client_sdk.cluster.collective_errors import CalledOff, go_on
-from foedus.client_sdk.cluster.jobs.probe_blocks import Measured, Walk, measure
-from foedus.client_sdk.cluster.jobs.probe_overheads import sharing_seconds, update_seconds
+from foedus.client_sdk.cluster.collective_errors import JobCancelled, check_cancelled
+from foedus.client_sdk.cluster.jobs.probe_blocks import BlockProfiler, ModelProfile, profile_model
+from foedus.client_sdk.cluster.jobs.probe_overheads import time_dtensor_overhead, time_optimizer
 from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.errors import ConfigError
 from torch import nn
@@ -37,7 +37,7 @@ class Narrow(nn.Linear):
 
 def in_little_room(
     room: float, largest: int, names: tuple[str, ...] | None = NAMES, memory: float = math.inf
-) -> tuple[Measured | str, list[str]]:
+) -> tuple[ModelProfile | str, list[str]]:
     """Measure three blocks; what was found or why nothing was, and which modules were on the device together."""
     model = nn.Sequential(nn.Linear(3, 4), Narrow(room), nn.BatchNorm1d(4))
     called = {id(module): name or "all" for name, module in model.named_modules()}
@@ -52,7 +52,7 @@ def in_little_room(
 
     with patch.object(nn.Module, "to", moving):
         try:
-            found: Measured | str = _measured(model, names, lambda: None, largest, memory)
+            found: ModelProfile | str = _measured(model, names, lambda: None, largest, memory)
         except ConfigError as error:
             found = str(error)
     assert all(parameter.grad is None for parameter in model.parameters())
@@ -67,11 +67,11 @@ def called_off() -> tuple[bool, int]:
     def tell() -> None:
         nonlocal passed
         passed += 1
-        go_on(dist.get_rank() == 1 and passed == 2)
+        check_cancelled(dist.get_rank() == 1 and passed == 2)
 
     try:
         _measured(model, NAMES, tell, 8, math.inf)
-    except CalledOff:
+    except JobCancelled:
         return True, passed
     return False, passed
 
@@ -94,15 +94,15 @@ def half_speedups() -> tuple[float, ...]:
 
 def overheads() -> tuple[tuple[float, float], float, float]:
     """What the optimizer takes, and what layers cost that two ranks share, or one has alone."""
-    update = update_seconds(TRAINING, torch.float32, torch.device("cpu"))
-    return update, *(sharing_seconds(torch.device("cpu"), ranks, (1e12, 0.0)) for ranks in (2, 1))
+    update = time_optimizer(TRAINING, torch.float32, torch.device("cpu"))
+    return update, *(time_dtensor_overhead(torch.device("cpu"), ranks, (1e12, 0.0)) for ranks in (2, 1))
 
 
 def _measured(
     model: nn.Module, names: tuple[str, ...] | None, tell: Callable[[], None], largest: int, memory: float
-) -> Measured:
+) -> ModelProfile:
     def loss(model: Any, batch: Any) -> torch.Tensor:
         return model(batch).square().mean()
 
-    walk = Walk(model=model, names=names, loss=loss, settings=ClusterSettings(), device=DEVICE, passed=tell)
-    return measure(walk, lambda size: torch.ones(size, 3), largest, memory)
+    walk = BlockProfiler(model=model, names=names, loss=loss, settings=ClusterSettings(), device=DEVICE, passed=tell)
+    return profile_model(walk, lambda size: torch.ones(size, 3), largest, memory)

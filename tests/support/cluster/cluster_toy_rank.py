@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from foedus.client_sdk.cluster.elastic.job_folder import Result
-from foedus.client_sdk.cluster.elastic.rank import Rank
+from foedus.client_sdk.cluster.elastic.job_folder import JobResult
+from foedus.client_sdk.cluster.elastic.rank import RankContext
 from foedus.client_sdk.cluster.jobs.rank import run_rank
 from foedus.core.files import write
 from foedus.errors import InvalidUpdate
@@ -30,9 +30,9 @@ def expected(steps: int) -> int:
     return sum((step + 1) * (example + 3) for step in range(steps) for example in range(NUM_EXAMPLES))
 
 
-def perform(rank: Rank) -> None:
+def perform(rank: RankContext) -> None:
     told = rank.local.entry.parameters
-    notes, place = Path(told["folder"]), rank.place
+    notes, place = Path(told["folder"]), rank.env
     saved = notes / "saved.json"
     step, total = json.loads(saved.read_text()) if saved.exists() else (0, 0)
     note = {"pid": os.getpid(), "world": place.world_size, "from": step, "environment": sorted(os.environ)}
@@ -41,21 +41,21 @@ def perform(rank: Rank) -> None:
     while step < told["steps"] and order is None:
         misbehave(told.get("faults", []), place.generation, place.rank, step)
         mine = sum((step + 1) * (e + 3) for e in range(NUM_EXAMPLES) if e % place.world_size == place.rank)
-        both = torch.tensor([mine, int(rank.lifeline.should_stop())])
+        both = torch.tensor([mine, int(rank.heartbeat.should_stop())])
         dist.all_reduce(both)
         total, step = total + int(both[0]), step + 1
-        rank.lifeline.report(step)
+        rank.heartbeat.report(step)
         if int(both[1]):
             heard: list[Any] = [None] * place.world_size
-            dist.all_gather_object(heard, rank.lifeline.order)
+            dist.all_gather_object(heard, rank.heartbeat.stop_mode)
             order = "save" if "save" in heard else "finish"
         if place.rank == 0 and (step % told["save_every"] == 0 or order == "save"):
             write(saved, json.dumps([step, total]))
         time.sleep(told["pause"])
-    rank.lifeline.report(None)
+    rank.heartbeat.report(None)
     misbehave(told.get("faults", []), place.generation, place.rank, -1)
     if place.rank == 0 and order != "save":
-        rank.folder.commit(Result(num_examples=NUM_EXAMPLES, num_steps=step, metrics={"total": float(total)}))
+        rank.folder.commit(JobResult(num_examples=NUM_EXAMPLES, num_steps=step, metrics={"total": float(total)}))
 
 
 def misbehave(faults: list[list[Any]], generation: int, rank: int, step: int) -> None:

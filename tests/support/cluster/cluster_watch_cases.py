@@ -11,15 +11,15 @@ import torch
 import torch.distributed as dist
 from cluster_cases import CPU, TRAINING, job, whole_state
 from cluster_models import ModelName, task, token_loss
-from foedus.client_sdk.cluster.collective_errors import CalledOff
+from foedus.client_sdk.cluster.collective_errors import JobCancelled
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.model.blocks import find_blocks
-from foedus.client_sdk.cluster.model.proxy import model_inputs
-from foedus.client_sdk.cluster.monitor.breakdown import profiled
+from foedus.client_sdk.cluster.model.proxy import capture_inputs
+from foedus.client_sdk.cluster.monitor.breakdown import profile_step
 from foedus.client_sdk.cluster.monitor.sinks import Observation
-from foedus.client_sdk.cluster.monitor.watch import Watch, Watched
-from foedus.client_sdk.cluster.parallel.build import build
-from foedus.client_sdk.cluster.parallel.tensor_check import divisible
+from foedus.client_sdk.cluster.monitor.watch import TrainingMonitor, Workload
+from foedus.client_sdk.cluster.parallel.build import parallelize_model
+from foedus.client_sdk.cluster.parallel.tensor_check import probe_tp_degrees
 from foedus.client_sdk.cluster.training.evaluation import evaluate
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ObserveSettings, ParallelLayout
@@ -63,10 +63,10 @@ def watched(layout: ParallelLayout, slow_rank: int | None, observe: ObserveSetti
     work = replace(work, loss=loss)
     training = TRAINING.model_copy(update={"batch_size": 8})
     data = Batches(Subset(work.train_data(), range(16)), 8, work.collate, CPU)
-    model = build(work, make_mesh(layout, "cpu"), settings, training, CPU, data.batch(range(2)))
+    model = parallelize_model(work, make_mesh(layout, "cpu"), settings, training, CPU, data.batch(range(2)))
     memory = Memory()
-    watch = Watch(
-        Watched(
+    watch = TrainingMonitor(
+        Workload(
             layout=layout, device=CPU, micro_batch_size=1, gradient_bytes=1e3, flops_per_example=1e6, peak_flops=1e12
         ),
         observe,
@@ -91,10 +91,10 @@ def evaluation_called_off(layout: ParallelLayout) -> tuple[bool, int]:
     examples = work.test_data()
     assert examples is not None
     sample = work.collate([examples[0], examples[1]])
-    model = build(work, make_mesh(layout, "cpu"), ClusterSettings(), TRAINING, CPU, sample)
+    model = parallelize_model(work, make_mesh(layout, "cpu"), ClusterSettings(), TRAINING, CPU, sample)
     try:
         evaluate(model, replace(work, loss=loss), examples, lambda: dist.get_rank() == 1 and calls > 0)
-    except CalledOff:
+    except JobCancelled:
         return True, calls
     return False, calls
 
@@ -103,10 +103,10 @@ def late_for_a_collective() -> tuple[float, float]:
     """Rank 1 comes late. What each rank waited, and the whole."""
     tensor = torch.ones(1000)
     dist.all_reduce(tensor)
-    with profiled(CPU):  # the first start of the profiler takes long, and not equally long on all ranks
+    with profile_step(CPU):  # the first start of the profiler takes long, and not equally long on all ranks
         pass
     dist.barrier()
-    with profiled(CPU) as found:
+    with profile_step(CPU) as found:
         if dist.get_rank() == 1:
             time.sleep(10 * SLOW_SECONDS)
         dist.all_reduce(tensor)
@@ -119,6 +119,6 @@ def what_is_divided(name: ModelName) -> Any:
     work = task(name)
     data = work.train_data()
     sample = work.collate([data[0], data[1]])
-    names = find_blocks(work.fresh(), work.blocks, model_inputs(work.loss, sample))
-    degrees, parts = divisible(work, names, sample, dist.get_world_size())
+    names = find_blocks(work.fresh(), work.blocks, capture_inputs(work.loss, sample))
+    degrees, parts = probe_tp_degrees(work, names, sample, dist.get_world_size())
     return degrees, [(part.share, part.exchanges) for part in parts]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import numpy as np
 import numpy.typing as npt
-from foedus.aggregators.gossip.state import State
+from foedus.aggregators.gossip.state import GossipState
 from foedus.aggregators.gossip.topology import Graph
 
 
@@ -14,11 +14,11 @@ def names(count: int) -> list[str]:
     return [f"site-{place:03d}" for place in range(count)]
 
 
-def states_of(models_ND: npt.NDArray[np.floating]) -> dict[str, State]:
-    return {name: State(model_D) for name, model_D in zip(names(len(models_ND)), models_ND, strict=True)}
+def states_of(models_ND: npt.NDArray[np.floating]) -> dict[str, GossipState]:
+    return {name: GossipState(model_D) for name, model_D in zip(names(len(models_ND)), models_ND, strict=True)}
 
 
-def models_of(states: Mapping[str, State]) -> npt.NDArray[np.floating]:
+def models_of(states: Mapping[str, GossipState]) -> npt.NDArray[np.floating]:
     return np.array([states[name].values_D for name in sorted(states)])
 
 

@@ -40,7 +40,7 @@ async def gossiping(local, steps, listening=()):
     sign_roster(local, operator)
     sites = {name: asyncio.create_task(Site.from_home(home.path).serve()) for name, home in homes.items()}
     while len(local.fed.sessions) < len(sites):
-        await local.fed.sessions.change()
+        await local.fed.sessions.wait_for_change()
     try:
         yield homes, sites
     finally:

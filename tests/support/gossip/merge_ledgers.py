@@ -5,9 +5,9 @@ from __future__ import annotations
 from hashlib import sha256
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.client_sdk.gossip.merge_ledger import merge_ledger
+from foedus.client_sdk.gossip.merge_ledger import open_merge_ledger
 from foedus.core.clock import ManualClock
-from foedus.privacy.merges.entries import Input
+from foedus.privacy.merges.entries import MergeInput
 
 SITES = ("berlin", "cologne", "munich")
 
@@ -21,18 +21,20 @@ def key_of(site):
 
 
 def ledger_of(folder, site, run="run", key=None):
-    return merge_ledger(folder / site, "hearts", run, site, key or key_of(site), ManualClock())
+    return open_merge_ledger(folder / site, "hearts", run, site, key or key_of(site), ManualClock())
 
 
 def gossip(ledgers, round):
     """Everybody sends to everybody, with his ledger's head, and mixes."""
     heads = {site: ledger.head() for site, ledger in ledgers.items()}
     for site, ledger in ledgers.items():
-        ledger.handed(round, {other: digest(site, round) for other in ledgers if other != site})
+        ledger.record_sent(round, {other: digest(site, round) for other in ledgers if other != site})
     for site, ledger in ledgers.items():
-        inputs = [Input(site=other, sha256=digest(other, round), weight=0.25) for other in ledgers if other != site]
+        inputs = [
+            MergeInput(site=other, sha256=digest(other, round), weight=0.25) for other in ledgers if other != site
+        ]
         sent = {other: head for other, head in heads.items() if other != site}
-        ledger.merged(round, "gossip", "average", inputs, digest(site, round + 1), sent)
+        ledger.record_merge(round, "gossip", "average", inputs, digest(site, round + 1), sent)
 
 
 def through_leader(ledgers, leader, round, attempt=1, output=None, adopting=SITES):
@@ -41,9 +43,9 @@ def through_leader(ledgers, leader, round, attempt=1, output=None, adopting=SITE
     heads = {site: ledger.head() for site, ledger in ledgers.items() if site != leader}
     for site, ledger in ledgers.items():
         if site != leader:
-            ledger.handed(round, {leader: digest(site, round)}, attempt)
-    inputs = [Input(site=site, sha256=digest(site, round), weight=1.0) for site in ledgers]
-    entry = ledgers[leader].merged(round, "leader", "mean", inputs, output, heads, attempt)
+            ledger.record_sent(round, {leader: digest(site, round)}, attempt)
+    inputs = [MergeInput(site=site, sha256=digest(site, round), weight=1.0) for site in ledgers]
+    entry = ledgers[leader].record_merge(round, "leader", "mean", inputs, output, heads, attempt)
     public = ledgers[leader].key.public_key().public_bytes_raw()
     for site in set(adopting) & set(ledgers) - {leader}:
         ledgers[site].adopt(entry.receipt(site), leader, public, output)

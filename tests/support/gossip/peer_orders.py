@@ -7,21 +7,21 @@ from collections.abc import Iterable
 from foedus.modelfile import Model
 from foedus.plan import Gossip, LocalTraining
 from foedus.protos.messages import Assignment, Peers, Work
-from foedus.simulations.virtual.peer_transport import PostOffice
+from foedus.simulations.virtual.peer_transport import PeerNetwork
 
 
 def order_among(
     sites: Iterable[str],
     work: Work,
     gossip: Gossip,
-    office: PostOffice,
+    office: PeerNetwork,
     initial: Model,
     *,
     ready: Iterable[str] = (),
     attempt: int = 1,
 ) -> Assignment:
     """The work of any of these sites in a run that began with that model."""
-    cards = tuple(office.post(site).card.to_bytes() for site in sites)
+    cards = tuple(office.attach(site).record.to_bytes() for site in sites)
     return Assignment(
         work=work,
         run_name="run",

@@ -13,15 +13,15 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.loading import load_tasks
-from foedus.client_sdk.rounds.budget import Accounts, ledger_of
-from foedus.client_sdk.secagg.store import SumStore
-from foedus.client_sdk.session import Line
+from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.secagg.store import SecAggStore
+from foedus.client_sdk.session import ServerConnection
 from foedus.client_sdk.storage.outbox import Outbox
 from foedus.core.clock import SystemClock
 from foedus.core.configuration import load
-from foedus.layout import layout_of
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
-from foedus.privacy.peers.envelopes import Exchange
+from foedus.privacy.peers.envelopes import ExchangeId
 from loopback import Loopback, loopback, plan
 from secure_federation import enrolled, sign_roster
 
@@ -32,13 +32,13 @@ ARRAYS = {"w": np.zeros(1 << 19, np.float32)}  # the relay takes parcels of twic
 
 
 @asynccontextmanager
-async def connected(home: SiteHome) -> AsyncIterator[Line]:
+async def connected(home: SiteHome) -> AsyncIterator[ServerConnection]:
     """The site of a home, with its session open."""
     config = load(SiteConfig, home.config)
-    outbox, sums = Outbox.open(home.outbox, SystemClock()), SumStore.open(home.sums)
-    accounts = Accounts(home, config.federation, ledger_of(home, config.ledger))
+    outbox, sums = Outbox.open(home.outbox, SystemClock()), SecAggStore.open(home.sums)
+    accounts = PrivacyBudgets(home, config.federation, open_ledger(home, config.ledger))
     tasks = load_tasks(config.tasks, home.path)
-    line = Line(config.name, config.server, home, tasks, outbox, sums, accounts, peers=config.peers)
+    line = ServerConnection(config.name, config.server, home, tasks, outbox, sums, accounts, peers=config.peers)
     serving = asyncio.create_task(line.serve())
     try:
         welcome = asyncio.create_task(line.connected.wait())
@@ -72,20 +72,20 @@ class PeerTrial:
                 file.write(LISTENS)
         return home
 
-    async def exchange(self, *lines: Line) -> Exchange:
+    async def exchange(self, *lines: ServerConnection) -> ExchangeId:
         """A round in which these sites are, and all expect parcels of each other."""
-        model = Model.of(layout_of(ARRAYS), ARRAYS)
+        model = Model.of(infer_layout(ARRAYS), ARRAYS)
         cohort = {"count": len(lines), "quorum": len(lines), "deadline_seconds": 60}
         run = await self.local.submit(plan(cohort=cohort), model)
         while self.local.fed.rounds.last(run) is None:
             await asyncio.sleep(0.01)
-        exchange = Exchange(run, 1)
+        exchange = ExchangeId(run, 1)
         for line in lines:
             self.expect(exchange, line, lines)
         return exchange
 
-    def expect(self, exchange: Exchange, line: Line, lines: tuple[Line, ...]) -> None:
-        line.post.expect(exchange, {other.site: other.post.card for other in lines}, MAX_BYTES)
+    def expect(self, exchange: ExchangeId, line: ServerConnection, lines: tuple[ServerConnection, ...]) -> None:
+        line.peer_transport.expect(exchange, {other.site: other.peer_transport.record for other in lines}, MAX_BYTES)
 
 
 @asynccontextmanager

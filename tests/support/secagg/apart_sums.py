@@ -12,22 +12,22 @@ from typing import BinaryIO, cast
 import numpy as np
 import pytest
 from foedus.aggregators.rules.krum import MultiKrum
-from foedus.privacy.secagg.client.masking import plain_words
+from foedus.privacy.secagg.client.masking import encode_input
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, boxes_wanted, files_needed
+from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, list_expected_shares, list_needed_files
 from foedus.privacy.secagg.client.share_update import share_update
-from foedus.privacy.secagg.client.state import Stage, stored
+from foedus.privacy.secagg.client.state import Stage, serialise_state
 from foedus.privacy.secagg.crypto import stream_encryption as sealed
-from foedus.privacy.secagg.crypto.signing import Signed
+from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol import dealing
 from foedus.privacy.secagg.protocol import share_sizes as share_terms
-from foedus.privacy.secagg.protocol.share_messages import box_offset
-from foedus.privacy.secagg.server.share_files import DealSeen, read_deal
-from foedus.privacy.secagg.server.share_phases import Choice, SharingCollection
+from foedus.privacy.secagg.protocol.share_messages import share_offset
+from foedus.privacy.secagg.server.share_files import DealInfo, read_deal
+from foedus.privacy.secagg.server.share_phases import SelectionRule, SharingServer
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import from_bytes
-from foedus.privacy.sharing.sums import columns_of
+from foedus.privacy.sharing.sums import make_column_reader
 from secure_sums import Federation, Site
 from shared_sums import POLICY, ShareServer
 from sketched_sums import SECRET, benign, choosing
@@ -67,12 +67,12 @@ class ApartServer(ShareServer):
     """An honest server that keeps the files with deals and sums beside the session."""
 
     deals: dict[bytes, bytes] = field(default_factory=dict)
-    seen: dict[bytes, DealSeen] = field(default_factory=dict)
+    seen: dict[bytes, DealInfo] = field(default_factory=dict)
 
     def take(self, reply: bytes | None) -> None:
         if reply is None:
             return
-        signed = Signed.from_bytes(reply) if Phase(reply[0]) is Phase.SUMS else None
+        signed = SignedMessage.from_bytes(reply) if Phase(reply[0]) is Phase.SUMS else None
         if signed is None:
             super().take(reply)
             return
@@ -82,7 +82,7 @@ class ApartServer(ShareServer):
             reply,
             words_digest=hashlib.sha256(sums).digest(),
             num_bytes=len(sums),
-            sums=columns_of(from_bytes(sums, len(sums) // 8)),
+            sums=make_column_reader(from_bytes(sums, len(sums) // 8)),
         )
         if refusal:
             self.refusals.append(refusal)
@@ -96,12 +96,12 @@ class ApartServer(ShareServer):
     def box_at(self, dealer: bytes, place: int) -> tuple[int, int]:
         """Where in a dealer's file one of its boxes begins, and how long it is."""
         count = self.collection.dealing.num_elements(dealer)
-        return box_offset(len(self.collection.survivors), count, place), sealed.sealed_bytes(8 * count)
+        return share_offset(len(self.collection.survivors), count, place), sealed.ciphertext_size(8 * count)
 
     def deal(self, absent: Collection[bytes] = ()) -> None:
         for site in self.sites.values():
             if site.id not in absent and site.stored is not None and site.state.stage is Stage.SETTLED:
-                words_D = plain_words(self.described, self.updates[site.id], site.state.rounding)
+                words_D = encode_input(self.described, self.updates[site.id], site.state.rounding)
                 self.plain[site.id] = words_D.view("<i4").astype(np.int64)
                 deal_apart(site, self.updates[site.id])
                 data = files_of(site).held[self.described.sid, DEAL]
@@ -116,11 +116,11 @@ class ApartServer(ShareServer):
                 if self.collection.phase is Phase.PRODUCTS:
                     self.fetch(self.sites[site])
                 self.take(self.sites[site].receive(message))
-                files_of(self.sites[site]).keep_only(files_needed(self.sites[site].state))
+                files_of(self.sites[site]).keep_only(list_needed_files(self.sites[site].state))
 
     def fetch(self, site: Site) -> None:
-        for sha256, num_bytes in boxes_wanted(site.state).values():
-            place = self.collection.box_for(site.id, sha256)
+        for sha256, num_bytes in list_expected_shares(site.state).values():
+            place = self.collection.locate_share(site.id, sha256)
             assert place is not None
             box = self.deals[place.dealer][place.offset :][: place.num_bytes]
             assert (len(box), hashlib.sha256(box).digest()) == (num_bytes, sha256)
@@ -135,20 +135,20 @@ def files_of(site: Site) -> MemoryFiles:
 def deal_apart(site: Site, update_D: np.ndarray) -> bytes | None:
     """A site's deal into its file; its Masked message names that very one."""
     step = share_update(site.state, update_D, site.member)
-    site.stored, site.refusal = stored(step.state), step.refusal
+    site.stored, site.refusal = serialise_state(step.state), step.refusal
     if step.reply is None:
         return None
     data = files_of(site).held[site.state.descriptor.sid, DEAL]
     assert step.words is None
-    assert Signed.from_bytes(step.reply).body == hashlib.sha256(data).digest()
+    assert SignedMessage.from_bytes(step.reply).body == hashlib.sha256(data).digest()
     return step.reply
 
 
 def apart_server(
-    made: Federation, described: SessionDescriptor, *, choose: Choice | None = None, policy: SumPolicy = POLICY
+    made: Federation, described: SessionDescriptor, *, choose: SelectionRule | None = None, policy: SumPolicy = POLICY
 ) -> ApartServer:
     f = described.byzantine
-    collection = SharingCollection(described, made.roster, SECRET, choose or choosing(MultiKrum(f), f))
+    collection = SharingServer(described, made.roster, SECRET, choose or choosing(MultiKrum(f), f))
     people = {}
     for site in made.sites(policy):
         site.member = replace(site.member, files=MemoryFiles())

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from foedus.client_sdk.home import SiteHome
 from foedus.layout import Layout
-from foedus.privacy.secagg.client.member import Local, Member
+from foedus.privacy.secagg.client.member import LocalContext, Member
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.protocol.messages import unframe
@@ -47,7 +47,7 @@ class RawMember:
             return self.site.receive(body)
         if self.site.stored and self.site.state.descriptor.run != self.order.work.run:
             self.site.stored = None  # one session is enough here
-        local = Local(
+        local = LocalContext(
             num_coordinates=self.layout.num_trainable,
             layout_digest=bytes.fromhex(self.order.layout_sha256),
             model_digest=bytes.fromhex(self.order.model_sha256),

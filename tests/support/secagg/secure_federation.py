@@ -9,7 +9,7 @@ from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.core.clock import SystemClock
-from foedus.privacy.secagg.crypto.roster import signed_roster
+from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.protos.v1 import operations_pb2
 
 # Each site adds its own value to its coordinates, and has as many examples.
@@ -60,5 +60,5 @@ def sign_roster(local, operator: Ed25519PrivateKey) -> None:
     """List every active site's key."""
     latest = local.fed.rosters.latest()
     keys = tuple(local.fed.registry.signing_keys().values())
-    roster = signed_roster(operator, local.fed.config.federation, latest.version + 1 if latest else 1, keys)
+    roster = create_roster(operator, local.fed.config.federation, latest.version + 1 if latest else 1, keys)
     local.fed.rosters.publish(roster.to_bytes())

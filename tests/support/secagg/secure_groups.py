@@ -9,15 +9,15 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from foedus.privacy.secagg.abort import Refusal
+from foedus.privacy.secagg.abort import Rejection
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Words
 from foedus.privacy.secagg.crypto.quantise import quantise
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.groups import group_sizes, group_threshold
-from foedus.privacy.secagg.server.groups import GroupCollection, add_up_groups, open_groups
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
-from foedus.privacy.secagg.server.unmasking import SecureSum
+from foedus.privacy.secagg.server.groups import GroupServer, recover_group_masks, unmask_groups
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from secure_sums import Federation, Site, Talk, session, updates
 
 
@@ -63,15 +63,15 @@ class Groups(Talk):
 
     described: SessionDescriptor
     sites: dict[bytes, Site]
-    collection: GroupCollection
+    collection: GroupServer
     updates: Mapping[bytes, npt.NDArray[np.float32]]
     rows: dict[bytes, Words] = field(default_factory=dict)
     plain: dict[bytes, Words] = field(default_factory=dict)
-    refusals: list[Refusal] = field(default_factory=list)
+    refusals: list[Rejection] = field(default_factory=list)
     lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
-    def group(self, site: bytes) -> SumCollection:
+    def group(self, site: bytes) -> MaskingServer:
         """The collection of the group that a site is in."""
         return next(group for group in self.collection.groups if site in group.descriptor.participants)
 
@@ -120,10 +120,10 @@ class Groups(Talk):
         if until >= Phase.UNMASK:
             self.send(gone(Phase.UNMASK))
 
-    def result(self) -> dict[int, SecureSum]:
-        return dict(add_up_groups(self.collection, open_groups(self.collection), lambda site: self.rows[site]))
+    def result(self) -> dict[int, UnmaskedSum]:
+        return dict(unmask_groups(self.collection, recover_group_masks(self.collection), lambda site: self.rows[site]))
 
-    def require_exact(self) -> dict[int, SecureSum]:
+    def require_exact(self) -> dict[int, UnmaskedSum]:
         """Each sum is the plain sum of what the group's survivors quantised, in Python's integers."""
         found = self.result()
         for place, one in found.items():
@@ -145,5 +145,5 @@ def groups(
     seed: int = 0,
 ) -> Groups:
     people = sites if sites is not None else made.sites(allowed or policy())
-    collection = GroupCollection(described, made.roster)
+    collection = GroupServer(described, made.roster)
     return Groups(described, {site.id: site for site in people}, collection, updates(described, seed))

@@ -10,20 +10,20 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.privacy.secagg.abort import Refusal
+from foedus.privacy.secagg.abort import Rejection
 from foedus.privacy.secagg.client.join import join
-from foedus.privacy.secagg.client.masking import mask, plain_words
-from foedus.privacy.secagg.client.member import Local, Member
+from foedus.privacy.secagg.client.masking import encode_input, mask
+from foedus.privacy.secagg.client.member import LocalContext, Member
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.client.state import SiteState, Step, restored, stored
+from foedus.privacy.secagg.client.state import SiteState, Step, deserialise_state, serialise_state
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.crypto.prg import Ring, Suite, Words
-from foedus.privacy.secagg.crypto.roster import Roster, signed_roster
-from foedus.privacy.secagg.crypto.signing import Signed, sign, site_id
+from foedus.privacy.secagg.crypto.roster import Roster, create_roster
+from foedus.privacy.secagg.crypto.signing import SignedMessage, sign, site_id
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
-from foedus.privacy.secagg.server.unmasking import SecureSum, add_up, open_sum
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
 
 LAYOUT, MODEL, CONFIG = (hashlib.sha256(word).digest() for word in (b"layout", b"model", b"config"))
 FEDERATION = "hearts"
@@ -58,7 +58,7 @@ def federation(num_sites: int, seed: int = 0) -> Federation:
 
     keys = sorted((key(1, number) for number in range(num_sites)), key=lambda one: site_id(public(one)))
     operator = key(0)
-    roster = signed_roster(operator, FEDERATION, 1, tuple(public(one) for one in keys))
+    roster = create_roster(operator, FEDERATION, 1, tuple(public(one) for one in keys))
     return Federation(operator, tuple(keys), roster)
 
 
@@ -105,8 +105,8 @@ def next_attempt(described: SessionDescriptor, without: Collection[bytes]) -> Se
     return replace(again, participants=left, threshold=again.share_threshold(len(left)))
 
 
-def local(described: SessionDescriptor, **changes: Any) -> Local:
-    known = Local(
+def local(described: SessionDescriptor, **changes: Any) -> LocalContext:
+    known = LocalContext(
         num_coordinates=described.num_coordinates, layout_digest=LAYOUT, model_digest=MODEL, config_digest=CONFIG
     )
     return replace(known, **changes)
@@ -118,7 +118,7 @@ class Site:
 
     member: Member
     stored: Any = None
-    refusal: Refusal | None = None
+    refusal: Rejection | None = None
     sent: list[bytes] = field(default_factory=list)
     words: Words | None = None
 
@@ -128,18 +128,18 @@ class Site:
 
     @property
     def state(self) -> SiteState:
-        return restored(self.stored)
+        return deserialise_state(self.stored)
 
     def _keep(self, step: Step) -> bytes | None:
-        self.stored = stored(step.state)
+        self.stored = serialise_state(step.state)
         self.refusal = step.refusal
         if step.reply is not None:
             self.sent.append(step.reply)
         return step.reply
 
-    def join(self, message: bytes, known: Local) -> bytes | None:
+    def join(self, message: bytes, known: LocalContext) -> bytes | None:
         found = join(message, self.member, known, self.state if self.stored else None)
-        if isinstance(found, Refusal):
+        if isinstance(found, Rejection):
             self.refusal = found
             return None
         return self._keep(found)
@@ -164,7 +164,7 @@ class Talk:
     described: SessionDescriptor
     sites: dict[bytes, Site]
     collection: Any
-    refusals: list[Refusal]
+    refusals: list[Rejection]
     lied: dict[tuple[bytes, Phase], bytes]
     outbox: Mapping[bytes, bytes]
 
@@ -172,7 +172,7 @@ class Talk:
         if reply is not None and (refusal := self.collection.receive(reply)):
             self.refusals.append(refusal)
 
-    def offer(self, absent: Collection[bytes] = (), known: Local | None = None) -> None:
+    def offer(self, absent: Collection[bytes] = (), known: LocalContext | None = None) -> None:
         for site in self.sites.values():
             if site.id not in absent and site.id in self.described.participants:
                 self.take(site.join(self.collection.offer(), known or local(self.described)))
@@ -190,7 +190,7 @@ class Talk:
         for site, message in self.outbox.items():
             reply = self.sites[site].receive(message)
             if site in changes and reply is not None:
-                honest = Signed.from_bytes(reply)
+                honest = SignedMessage.from_bytes(reply)
                 body = changes[site](honest.body)
                 reply = sign(self.sites[site].member.key, honest.kind, honest.sid, body).to_bytes()
                 self.lied[site, Phase(honest.kind)] = reply
@@ -203,12 +203,12 @@ class Server(Talk):
 
     described: SessionDescriptor
     sites: dict[bytes, Site]
-    collection: SumCollection
+    collection: MaskingServer
     updates: Mapping[bytes, npt.NDArray[np.float32]]
     weights: Mapping[bytes, int] | None = None
     rows: dict[bytes, Words] = field(default_factory=dict)
     plain: dict[bytes, Words] = field(default_factory=dict)
-    refusals: list[Refusal] = field(default_factory=list)
+    refusals: list[Rejection] = field(default_factory=list)
     received: list[tuple[bytes, bytes, int]] = field(default_factory=list)
     lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
@@ -232,7 +232,7 @@ class Server(Talk):
             return
         self.rows[site.id] = site.words
         discount = self.described.discount(site.id)
-        self.plain[site.id] = plain_words(self.described, self.updates[site.id], rounding, weight, discount)
+        self.plain[site.id] = encode_input(self.described, self.updates[site.id], rounding, weight, discount)
 
     def run(self, leaves: Mapping[bytes, Phase] | None = None) -> None:
         """A whole session; ``leaves`` names the phase whose message a site no longer sends."""
@@ -248,16 +248,16 @@ class Server(Talk):
         self.send(gone(Phase.ACKS))
         self.send(gone(Phase.UNMASK))
 
-    def result(self) -> SecureSum:
-        opening = open_sum(self.collection)
-        return add_up(self.described, opening, ((site, self.rows[site]) for site in self.collection.masked))
+    def result(self) -> UnmaskedSum:
+        opening = recover_masks(self.collection)
+        return unmask_sum(self.described, opening, ((site, self.rows[site]) for site in self.collection.masked))
 
     def expected(self) -> npt.NDArray[np.signedinteger[Any]]:
         """The plain sum of what the survivors quantised, in Python's integers."""
         rows = [self.plain[site].view(self.described.ring.signed).astype(object) for site in self.collection.masked]
         return np.array(sum(rows), dtype=np.int64)
 
-    def require_exact(self) -> SecureSum:
+    def require_exact(self) -> UnmaskedSum:
         found, expected = self.result(), self.expected()
         d = self.described.num_coordinates
         assert np.array_equal(found.sum_D.astype(np.int64), expected[:d])
@@ -279,7 +279,7 @@ def server(
     seed: int = 0,
 ) -> Server:
     people = sites if sites is not None else made.sites(policy or SumPolicy())
-    collection = SumCollection(described, made.roster)
+    collection = MaskingServer(described, made.roster)
     return Server(described, {site.id: site for site in people}, collection, updates(described, seed), weights)
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.secagg.store import SumStore
-from foedus.layout import layout_of
+from foedus.client_sdk.secagg.store import SecAggStore
+from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.plan import Plan
 from foedus.privacy.secagg.client.state import SiteState
@@ -23,7 +23,7 @@ from secure_federation import enrolled, sign_roster
 
 VALUES = (0.5, -1.0, 2.0, 0.25, 1.0)
 ARRAYS = {"w": np.zeros(3, np.float32)}
-LAYOUT = layout_of(ARRAYS)
+LAYOUT = infer_layout(ARRAYS)
 
 
 def secure_plan(num_sites: int = 5, **changes: object) -> Plan:
@@ -98,7 +98,7 @@ class SecureTrial:
 
     def phase(self, run: str, round: int = 1):
         """Which messages the secure sum collects; None where there is none."""
-        session = self.local.fed.sums.find(Work(run, round, Phase.TRAIN))
+        session = self.local.fed.secagg.find(Work(run, round, Phase.TRAIN))
         return session.state.phase if session else None
 
     async def until(self, condition, what: str, seconds: float = 60.0) -> None:
@@ -135,7 +135,7 @@ async def secure_trial(folder: Path, **settings: object) -> AsyncIterator[Secure
 
 def kept(home: SiteHome, run: str, round: int = 1) -> SiteState | None:
     """What a site that is not running has kept of a session."""
-    store = SumStore.open(home.sums)
+    store = SecAggStore.open(home.sums)
     try:
         return store.find(run, round)
     finally:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from foedus.privacy.secagg.protocol.dealing import Dealing
+from foedus.privacy.secagg.protocol.dealing import SharingScheme
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import Elements
 from secure_sums import federation
@@ -14,7 +14,7 @@ from shared_sums import ShareServer, next_session, share_server, shared
 TEN = federation(10)
 LIAR, OTHER, THIRD = TEN.ids[3], TEN.ids[7], TEN.ids[8]
 COLLUDERS, HONEST = TEN.ids[:2], TEN.ids[2:]
-Tamper = Callable[[Dealing, Elements], None]
+Tamper = Callable[[SharingScheme, Elements], None]
 
 
 def at(phase: Phase, **changes: Any) -> ShareServer:

@@ -12,19 +12,19 @@ import numpy as np
 import numpy.typing as npt
 from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.aggregators.rules.krum import MultiKrum
-from foedus.privacy.secagg.abort import Refusal
+from foedus.privacy.secagg.abort import Rejection
 from foedus.privacy.secagg.client import share_update as sharing_updates
-from foedus.privacy.secagg.client.masking import plain_words
+from foedus.privacy.secagg.client.masking import encode_input
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.share_update import share_update
-from foedus.privacy.secagg.client.state import Stage, stored
-from foedus.privacy.secagg.crypto.signing import Signed
+from foedus.privacy.secagg.client.state import Stage, serialise_state
+from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from foedus.privacy.secagg.parameters.share_thresholds import Reserves, widest_packing
-from foedus.privacy.secagg.server.share_phases import Choice, SharingCollection
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.parameters.share_thresholds import Tolerances, max_packing
+from foedus.privacy.secagg.server.share_phases import SelectionRule, SharingServer
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.secagg.server.unmasking import SecureSum
+from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.privacy.sharing.field import Integers
 from secure_sums import Federation, Site, Talk, session
 from sketched_sums import SECRET, benign, choosing
@@ -52,11 +52,11 @@ PHASES = (
 def shared(made: Federation, **changes: Any) -> SessionDescriptor:
     """A session of everybody, with the usual reserves, and all attackers and blocks that they leave room for."""
     n = len(made.keys)
-    reserves = Reserves(-(-n // 5), -(-n // 20), max(changes.get("byzantine", 0), n // 10))
+    reserves = Tolerances(-(-n // 5), -(-n // 20), max(changes.get("byzantine", 0), n // 10))
     fields: dict[str, Any] = {
         "mode": Mode.SHARES,
         "rule": "multi-krum",
-        "packing": widest_packing(n, reserves),
+        "packing": max_packing(n, reserves),
         "privacy_threshold": reserves.privacy_threshold,
         "wrong_holders": reserves.wrong_holders,
         "dropouts": reserves.dropouts,
@@ -81,10 +81,10 @@ class ShareServer(Talk):
 
     described: SessionDescriptor
     sites: dict[bytes, Site]
-    collection: SharingCollection
+    collection: SharingServer
     updates: dict[bytes, npt.NDArray[np.float32]]
     plain: dict[bytes, Integers] = field(default_factory=dict)
-    refusals: list[Refusal] = field(default_factory=list)
+    refusals: list[Rejection] = field(default_factory=list)
     lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
@@ -92,7 +92,7 @@ class ShareServer(Talk):
         """Whoever knows the members shares its update."""
         for site in self.sites.values():
             if site.id not in absent and site.stored is not None and site.state.stage is Stage.SETTLED:
-                words_D = plain_words(self.described, self.updates[site.id], site.state.rounding)
+                words_D = encode_input(self.described, self.updates[site.id], site.state.rounding)
                 self.plain[site.id] = words_D.view("<i4").astype(np.int64)
                 self.take(deal(site, self.updates[site.id]))
 
@@ -100,7 +100,7 @@ class ShareServer(Talk):
         """An attacker shares whatever it likes; zeros where that is not all."""
         integers_D = np.pad(integers_D, (0, self.described.num_words - len(integers_D)))
         self.plain[site.id] = integers_D
-        with patch.object(sharing_updates, "plain_words", lambda *_: _Words(integers_D)):
+        with patch.object(sharing_updates, "encode_input", lambda *_: _Words(integers_D)):
             self.take(deal(site, self.updates[site.id]))
 
     def to(self, phase: Phase, leaves: Mapping[bytes, Phase] | None = None) -> None:
@@ -128,9 +128,9 @@ class ShareServer(Talk):
         rows_ND = np.array([self.plain[site] for site in sites])
         return np.asarray(rows_ND @ rows_ND.T)
 
-    def require_exact(self) -> SecureSum:
+    def require_exact(self) -> UnmaskedSum:
         """The sum is the weighted one of the sites' whole numbers, bit for bit."""
-        (found,), weights = add_up_shares(self.collection), self.collection.weights
+        (found,), weights = reconstruct_sums(self.collection), self.collection.weights
         expected_D = sum(weight * self.plain[site].astype(object) for site, weight in weights.items())
         assert np.array_equal(found.sum_D.astype(object), expected_D[: self.described.num_coordinates])
         assert found.survivors == tuple(sorted(weights))
@@ -151,11 +151,11 @@ class _Words:
 def deal(site: Site, update_D: npt.NDArray[np.float32]) -> bytes | None:
     """A site's Deal message; its Masked message names that very one."""
     step = share_update(site.state, update_D, site.member)
-    site.stored, site.refusal = stored(step.state), step.refusal
+    site.stored, site.refusal = serialise_state(step.state), step.refusal
     if step.reply is None or step.words is None:
         return None
     sent = step.words.tobytes()
-    assert Signed.from_bytes(step.reply).body == hashlib.sha256(sent).digest()
+    assert SignedMessage.from_bytes(step.reply).body == hashlib.sha256(sent).digest()
     site.sent.append(sent)
     return sent
 
@@ -164,13 +164,13 @@ def share_server(
     made: Federation,
     described: SessionDescriptor,
     *,
-    choose: Choice | None = None,
+    choose: SelectionRule | None = None,
     policy: SumPolicy = POLICY,
     sites: list[Site] | None = None,
     updates: dict[bytes, npt.NDArray[np.float32]] | None = None,
 ) -> ShareServer:
     f = described.byzantine
-    collection = SharingCollection(described, made.roster, SECRET, choose or choosing(MultiKrum(f), f))
+    collection = SharingServer(described, made.roster, SECRET, choose or choosing(MultiKrum(f), f))
     people = {site.id: site for site in (sites or made.sites(policy))}
     return ShareServer(described, people, collection, updates or benign(described))
 

@@ -9,12 +9,19 @@ from dataclasses import dataclass, field
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-from foedus.privacy.sharing.dealer_checks import mask_answers
+from foedus.privacy.sharing.dealer_checks import compute_mask_checks
 from foedus.privacy.sharing.field import Elements, Stream, from_integers
 from foedus.privacy.sharing.gram import pair_count
-from foedus.privacy.sharing.norm_proof import bits_of, projections, shortness_answers
-from foedus.privacy.sharing.packing import Packing, deal, degree_masks, hidden, vanishing_masks, zero_sum_masks
-from foedus.privacy.sharing.sums import sum_answers
+from foedus.privacy.sharing.norm_proof import compute_norm_checks, decompose_bits, project_rows
+from foedus.privacy.sharing.packing import (
+    Packing,
+    append_random_rows,
+    deal,
+    deal_degree_masks,
+    deal_vanishing_masks,
+    deal_zero_sum_masks,
+)
+from foedus.privacy.sharing.sums import sum_shares
 from hypothesis import strategies as st
 from whole_vectors import degree_answers, hidden_blocks, product_answers
 
@@ -58,13 +65,13 @@ class Dealt:
         """Deal the bits of every dealer's projections."""
         self.width = width
         for dealer, blocks in enumerate(self.blocks):
-            own = projections(blocks[: self.packing.blocks], stream(self.challenge))
-            self.share_bits(dealer, bits_of(own, width))
+            own = project_rows(blocks[: self.packing.blocks], stream(self.challenge))
+            self.share_bits(dealer, decompose_bits(own, width))
 
     def share_bits(self, dealer: int, bits_KB: Elements) -> None:
         if not self.bits_NHB.size:
             self.bits_NHB = np.zeros((self.dealers, self.packing.holders, bits_KB.shape[1]), np.uint64)
-        self.bits_NHB[dealer] = deal(self.packing, hidden(self.packing, bits_KB, os.urandom))
+        self.bits_NHB[dealer] = deal(self.packing, append_random_rows(self.packing, bits_KB, os.urandom))
 
     def products(self, holders: Iterable[int]) -> Elements:
         return self._answers(
@@ -79,20 +86,21 @@ class Dealt:
 
     def masks(self, holders: Iterable[int]) -> Elements:
         return self._answers(
-            [mask_answers(self.masks_ZHA[:, j], self.hiding_ZH[:, j], stream("rho")) for j in holders], list(holders)
+            [compute_mask_checks(self.masks_ZHA[:, j], self.hiding_ZH[:, j], stream("rho")) for j in holders],
+            list(holders),
         )
 
     def shortness(self, holders: Iterable[int]) -> Elements:
         answers = []
         for j in holders:
-            projected = projections(self.shares_NHL[:, j], stream(self.challenge))
+            projected = project_rows(self.shares_NHL[:, j], stream(self.challenge))
             answers.append(
-                shortness_answers(projected, self.bits_NHB[:, j], self.vanishing_NH[:, j], self.width, stream("rho"))
+                compute_norm_checks(projected, self.bits_NHB[:, j], self.vanishing_NH[:, j], self.width, stream("rho"))
             )
         return self._answers(answers, list(holders))
 
     def sums(self, holders: Iterable[int], weights: Sequence[int]) -> Elements:
-        return self._answers([sum_answers(self.shares_NHL[:, j], np.array(weights)) for j in holders], list(holders))
+        return self._answers([sum_shares(self.shares_NHL[:, j], np.array(weights)) for j in holders], list(holders))
 
     def _answers(self, honest: list[Elements], holders: list[int]) -> Elements:
         lies = np.array([self.lies.get(holder, 0) for holder in holders], np.uint64)
@@ -109,9 +117,9 @@ def dealt(packing: Packing, updates: np.ndarray | list[Elements]) -> Dealt:
         packing,
         blocks,
         np.array([deal(packing, rows) for rows in blocks]),
-        degree_masks(packing, n, os.urandom).T.copy(),
-        vanishing_masks(packing, n, os.urandom).T.copy(),
-        np.array([zero_sum_masks(packing, pairs, os.urandom) for _ in makers]),
-        zero_sum_masks(packing, len(makers), os.urandom).T.copy(),
+        deal_degree_masks(packing, n, os.urandom).T.copy(),
+        deal_vanishing_masks(packing, n, os.urandom).T.copy(),
+        np.array([deal_zero_sum_masks(packing, pairs, os.urandom) for _ in makers]),
+        deal_zero_sum_masks(packing, len(makers), os.urandom).T.copy(),
         np.zeros((n, packing.holders, 0), np.uint64),
     )

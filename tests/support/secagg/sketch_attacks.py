@@ -10,11 +10,11 @@ import pytest
 from by_definition import geometry
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client import sketching
-from foedus.privacy.secagg.parameters.sketch import shift_of, sketch_of
-from foedus.privacy.secagg.protocol.dealing import Dealing, dealt
+from foedus.privacy.secagg.parameters.sketch import sketch_shift, sketch_update
+from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_shares
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import Elements, Integers, Stream
-from foedus.privacy.sharing.sketches import coarse, unit_of
+from foedus.privacy.sharing.sketches import round_sketch, squared_unit
 from secure_sums import Federation
 from sketched_sums import SketchServer, sketch_server, sketched
 
@@ -28,34 +28,34 @@ def fails(act: Callable[[], Any], code: str) -> tuple[bytes, ...]:
 
 def estimates(run: SketchServer) -> np.ndarray:
     """The squared distances between the sketches of what the sites judged have masked."""
-    judged, described = run.collection.judged, run.described
+    judged, described = run.collection.candidates, run.described
     assert judged is not None
     sketches_NS = np.array(
         [
-            coarse(sketch_of(described, run.collection.view, run.plain[site]), shift_of(described))
+            round_sketch(sketch_update(described, run.collection.view, run.plain[site]), sketch_shift(described))
             for site in judged.sites
         ]
     )
-    return np.asarray(geometry(sketches_NS).squared_PP * unit_of(shift_of(described)))
+    return np.asarray(geometry(sketches_NS).squared_PP * squared_unit(sketch_shift(described)))
 
 
 def require_estimates(run: SketchServer) -> None:
-    assert run.collection.judged is not None
-    np.testing.assert_allclose(run.collection.judged.squared_PP, estimates(run), rtol=1e-12)
+    assert run.collection.candidates is not None
+    np.testing.assert_allclose(run.collection.candidates.squared_PP, estimates(run), rtol=1e-12)
 
 
 def dealing_badly(
-    monkeypatch: pytest.MonkeyPatch, liars: Iterable[bytes], tamper: Callable[[Dealing, Elements], None]
+    monkeypatch: pytest.MonkeyPatch, liars: Iterable[bytes], tamper: Callable[[SharingScheme, Elements], None]
 ) -> None:
     who = set(liars)
 
-    def deals(dealing: Dealing, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
-        rows = dealt(dealing, dealer, vector_L, draw)
+    def deals(dealing: SharingScheme, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
+        rows = deal_shares(dealing, dealer, vector_L, draw)
         if dealer in who:
             tamper(dealing, rows)
         return rows
 
-    monkeypatch.setattr(sketching, "dealt", deals)
+    monkeypatch.setattr(sketching, "deal_shares", deals)
 
 
 def masking_and_not(run: SketchServer) -> tuple[bytes, bytes]:

@@ -14,20 +14,20 @@ from by_definition import uniform
 from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.protocols import DistanceRule
 from foedus.aggregators.rules.krum import MultiKrum
-from foedus.privacy.secagg.abort import Refusal
+from foedus.privacy.secagg.abort import Rejection
 from foedus.privacy.secagg.client import masking, sketching
-from foedus.privacy.secagg.client.masking import plain_words
+from foedus.privacy.secagg.client.masking import encode_input
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.sketching import share_sketch
-from foedus.privacy.secagg.client.state import Stage, stored
+from foedus.privacy.secagg.client.state import Stage, serialise_state
 from foedus.privacy.secagg.crypto.prg import Words
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from foedus.privacy.secagg.parameters.share_thresholds import Reserves, answers_needed
-from foedus.privacy.secagg.server.share_phases import Choice, SharingCollection
-from foedus.privacy.secagg.server.share_reconstruction import add_up_selected, open_selected
-from foedus.privacy.secagg.server.share_verification import Judged
+from foedus.privacy.secagg.parameters.share_thresholds import Tolerances, answers_needed
+from foedus.privacy.secagg.server.share_phases import SelectionRule, SharingServer
+from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks, unmask_selected
+from foedus.privacy.secagg.server.share_verification import Candidates
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.secagg.server.unmasking import SecureSum
+from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.privacy.secrets import Secret
 from secure_sums import Federation, Site, Talk, session
 
@@ -43,14 +43,14 @@ PHASES = (
 PROVED_PHASES = (*PHASES[:5], Phase.CONFIRMATIONS, *PHASES[5:])
 
 
-def usual_reserves(num_sites: int) -> Reserves:
+def usual_reserves(num_sites: int) -> Tolerances:
     """For tests: a fifth may collude, up to a fourth may lie, and what is left may vanish, one site at least.
 
     (T, D, E) is (2, 1, 2) for 10 sites, (4, 1, 5) for 20 and (10, 5, 12) for 50.
     """
     colluding = max(1, -(-num_sites // 5))
     lying = max(0, min(num_sites // 4, (num_sites - 2 * colluding - 2) // 2))
-    return Reserves(colluding, max(0, num_sites - answers_needed(colluding, lying)), lying)
+    return Tolerances(colluding, max(0, num_sites - answers_needed(colluding, lying)), lying)
 
 
 def sketched(made: Federation, **changes: Any) -> SessionDescriptor:
@@ -71,11 +71,11 @@ def sketched(made: Federation, **changes: Any) -> SessionDescriptor:
     return session(made, **(fields | changes))
 
 
-def choosing(rule: DistanceRule, f: int) -> Choice:
+def choosing(rule: DistanceRule, f: int) -> SelectionRule:
     """What a rule selects; it expects as many fewer liars as are found already."""
 
-    def choose(judged: Judged) -> list[bytes]:
-        able = replace(rule, f=max(0, f - judged.num_liars))  # type: ignore[type-var]
+    def choose(judged: Candidates) -> list[bytes]:
+        able = replace(rule, f=max(0, f - judged.num_faulty))  # type: ignore[type-var]
         selected = able.judge(Geometry(judged.squared_PP), uniform(len(judged.sites))).selected
         return [judged.sites[place] for place in selected]
 
@@ -95,7 +95,7 @@ def benign(described: SessionDescriptor, seed: int = 0) -> dict[bytes, npt.NDArr
 
 def sketch(site: Site, update_D: npt.NDArray[np.float32]) -> bytes | None:
     step = share_sketch(site.state, update_D, site.member)
-    site.stored, site.refusal = stored(step.state), step.refusal
+    site.stored, site.refusal = serialise_state(step.state), step.refusal
     if step.reply is not None:
         site.sent.append(step.reply)
     return step.reply
@@ -107,11 +107,11 @@ class SketchServer(Talk):
 
     described: SessionDescriptor
     sites: dict[bytes, Site]
-    collection: SharingCollection
+    collection: SharingServer
     updates: dict[bytes, npt.NDArray[np.float32]]
     rows: dict[bytes, Words] = field(default_factory=dict)
     plain: dict[bytes, Words] = field(default_factory=dict)
-    refusals: list[Refusal] = field(default_factory=list)
+    refusals: list[Rejection] = field(default_factory=list)
     lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
@@ -129,7 +129,7 @@ class SketchServer(Talk):
         refusal = self.collection.receive(reply, words_digest=digest, num_bytes=site.words.nbytes)
         assert refusal is None
         self.rows[site.id] = site.words
-        self.plain[site.id] = plain_words(self.described, self.updates[site.id], rounding)
+        self.plain[site.id] = encode_input(self.described, self.updates[site.id], rounding)
 
     def deal(self, absent: Collection[bytes] = ()) -> None:
         """Whoever knows the survivors shares its sketch."""
@@ -139,15 +139,15 @@ class SketchServer(Talk):
 
     def upload_words(self, site: Site, words_D: Words) -> None:
         """An attacker masks whatever it likes."""
-        with patch.object(masking, "plain_words", lambda *_: words_D.copy()):
+        with patch.object(masking, "encode_input", lambda *_: words_D.copy()):
             self.upload(site)
         self.plain[site.id] = words_D
 
     def deal_words(self, site: Site, words_D: Words) -> None:
         """An attacker shares the sketch of whatever it likes."""
-        sharing = replace(site.state.sharing, update_digest=masking.update_digest(words_D))
-        site.stored = stored(replace(site.state, sharing=sharing))
-        with patch.object(sketching, "plain_words", lambda *_: words_D.copy()):
+        sharing = replace(site.state.sharing, update_digest=masking.hash_input(words_D))
+        site.stored = serialise_state(replace(site.state, sharing=sharing))
+        with patch.object(sketching, "encode_input", lambda *_: words_D.copy()):
             self.take(sketch(site, self.updates[site.id]))
 
     def attack(self, masked: Mapping[bytes, Words], shared: Mapping[bytes, Words] | None = None) -> None:
@@ -188,12 +188,12 @@ class SketchServer(Talk):
         """A whole session."""
         self.to(Phase.SUMS, leaves)
 
-    def result(self) -> SecureSum:
+    def result(self) -> UnmaskedSum:
         collection = self.collection
         rows = ((site, self.rows[site]) for site in collection.selected)
-        return add_up_selected(collection, open_selected(collection), rows)
+        return unmask_selected(collection, recover_selected_masks(collection), rows)
 
-    def require_exact(self) -> SecureSum:
+    def require_exact(self) -> UnmaskedSum:
         """The sum of the selected is that of their whole numbers, bit for bit."""
         found, selected = self.result(), self.collection.selected
         expected = sum(self.plain[site].view("<i4").astype(object) for site in selected)
@@ -207,12 +207,12 @@ def sketch_server(
     made: Federation,
     described: SessionDescriptor,
     *,
-    choose: Choice | None = None,
+    choose: SelectionRule | None = None,
     policy: SumPolicy = POLICY,
     sites: list[Site] | None = None,
     updates: dict[bytes, npt.NDArray[np.float32]] | None = None,
 ) -> SketchServer:
     f = described.byzantine
-    collection = SharingCollection(described, made.roster, SECRET, choose or choosing(MultiKrum(f), f))
+    collection = SharingServer(described, made.roster, SECRET, choose or choosing(MultiKrum(f), f))
     people = {site.id: site for site in (sites or made.sites(policy))}
     return SketchServer(described, people, collection, updates or benign(described))

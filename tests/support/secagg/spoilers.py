@@ -10,9 +10,9 @@ import pytest
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.secagg import steps as sum_steps
 from foedus.privacy.secagg.client import sketching
-from foedus.privacy.secagg.client.masking import plain_words, update_digest
+from foedus.privacy.secagg.client.masking import encode_input, hash_input
 from foedus.privacy.secagg.client.state import SiteState, Stage
-from foedus.privacy.secagg.crypto.keys import fresh_secret
+from foedus.privacy.secagg.crypto.keys import generate_secret
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.privacy.sharing.field import add
 from foedus.privacy.sharing.sketches import ROWS
@@ -43,7 +43,7 @@ def masks_another_update_than_it_sketches(
 
     def sketches(state, update_D, member):
         if member.site == eve and when(state):
-            honest = update_digest(plain_words(state.descriptor, update_D, state.rounding))
+            honest = hash_input(encode_input(state.descriptor, update_D, state.rounding))
             state = replace(state, sharing=replace(state.sharing, update_digest=honest))
         return share_sketch(state, update_D, member)
 
@@ -61,7 +61,7 @@ def deals_shares_of_another_seed(
     def receives(state, message, member):
         if member.site != eve or state.stage is not Stage.KEYS_SENT or not when(state):
             return receive(state, message, member)
-        step = receive(replace(state, seed=fresh_secret()), message, member)
+        step = receive(replace(state, seed=generate_secret()), message, member)
         return replace(step, state=replace(step.state, seed=state.seed))
 
     monkeypatch.setattr(sum_steps, "receive", receives)
@@ -70,7 +70,7 @@ def deals_shares_of_another_seed(
 def mask_dealers_spoil_the_first_attempt(monkeypatch: pytest.MonkeyPatch, count: int) -> set[bytes]:
     """So many sites deal masks of products that do not add up; who it is shows once they have."""
     spoilers: set[bytes] = set()
-    deal = sketching.dealt
+    deal = sketching.deal_shares
 
     def deals(dealing, dealer, vector_L, draw):
         rows = deal(dealing, dealer, vector_L, draw)
@@ -80,5 +80,5 @@ def mask_dealers_spoil_the_first_attempt(monkeypatch: pytest.MonkeyPatch, count:
             rows[:, ROWS + 1] = add(rows[:, ROWS + 1], np.ones(len(rows), np.uint64))
         return rows
 
-    monkeypatch.setattr(sketching, "dealt", deals)
+    monkeypatch.setattr(sketching, "deal_shares", deals)
     return spoilers

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
-from foedus.privacy.sharing.dealer_checks import combined
+from foedus.privacy.sharing.dealer_checks import combine_randomly
 from foedus.privacy.sharing.field import Elements, Stream, add, inner_products
-from foedus.privacy.sharing.gram import masked_products
-from foedus.privacy.sharing.packing import Packing, hidden
-from foedus.privacy.sharing.sums import WeightedSums, columns_of, summed_read
+from foedus.privacy.sharing.gram import mask_products
+from foedus.privacy.sharing.packing import Packing, append_random_rows
+from foedus.privacy.sharing.sums import WeightedSums, decode_sums, make_column_reader
 
 
 def hidden_blocks(packing: Packing, vector: Elements, stream: Stream) -> Elements:
@@ -22,7 +22,7 @@ def hidden_blocks(packing: Packing, vector: Elements, stream: Stream) -> Element
     """
     blocks = np.zeros((packing.blocks, packing.columns(vector.size)), np.uint64)
     blocks.reshape(-1)[: vector.size] = vector
-    return hidden(packing, blocks, stream)
+    return append_random_rows(packing, blocks, stream)
 
 
 def degree_answers(shares_NL: Elements, bits_NB: Elements, masks_N: Elements, stream: Stream) -> Elements:
@@ -32,16 +32,18 @@ def degree_answers(shares_NL: Elements, bits_NB: Elements, masks_N: Elements, st
         bits_NB: shares of bits, with no column where none were dealt.
         masks_N: the holder's shares of ``degree_masks``, one from each dealer.
     """
-    return add(add(combined(shares_NL, stream), combined(bits_NB, stream)), masks_N)
+    return add(add(combine_randomly(shares_NL, stream), combine_randomly(bits_NB, stream)), masks_N)
 
 
 def product_answers(shares_NL: Elements, masks_ZA: Elements) -> Elements:
     """What a holder answers: the masked products of its shares of each two vectors, ordered as ``np.triu_indices``."""
-    return masked_products(inner_products(shares_NL, shares_NL), masks_ZA)
+    return mask_products(inner_products(shares_NL, shares_NL), masks_ZA)
 
 
 def summed(
     packing: Packing, length: int, bounds: Sequence[int], holders: Sequence[int], answers_HA: Elements, stream: Stream
 ) -> WeightedSums | None:
     """The sums of vectors of this length, from the answers of H holders in memory; as ``summed_read``."""
-    return summed_read(packing, length, bounds, holders, [columns_of(answer_A) for answer_A in answers_HA], stream)
+    return decode_sums(
+        packing, length, bounds, holders, [make_column_reader(answer_A) for answer_A in answers_HA], stream
+    )

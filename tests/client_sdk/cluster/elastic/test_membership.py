@@ -1,7 +1,7 @@
 """Which layout some machines can hold: tp and pp stay, dp is what they allow."""
 
 import pytest
-from foedus.client_sdk.cluster.elastic.membership import Generation, Machine, Share, fit
+from foedus.client_sdk.cluster.elastic.membership import Generation, Machine, MachineRanks, fit_layout
 from foedus.client_sdk.cluster_settings import ParallelLayout
 from hypothesis import given
 from hypothesis import strategies as st
@@ -28,7 +28,7 @@ def machines(*processes: int) -> list[Machine]:
 def test_known_answers(
     asked: dict[str, int], processes: tuple[int, ...], dp: int | None, shares: tuple[int, ...]
 ) -> None:
-    found = fit(ParallelLayout(**asked), machines(*processes))
+    found = fit_layout(ParallelLayout(**asked), machines(*processes))
     if found is None:
         assert dp is None
         return
@@ -39,11 +39,11 @@ def test_known_answers(
 
 def test_shared_weights_are_never_put_on_a_single_replica() -> None:
     layout = ParallelLayout(dp=4, tp=2, shard=True)
-    found = fit(layout, machines(4, 1))
+    found = fit_layout(layout, machines(4, 1))
     assert found is not None
     assert found[0] == layout.model_copy(update={"dp": 2})
-    assert fit(layout, machines(2, 1)) is None
-    assert fit(layout, machines(3, 1)) is not None, "rather apart than not at all"
+    assert fit_layout(layout, machines(2, 1)) is None
+    assert fit_layout(layout, machines(3, 1)) is not None, "rather apart than not at all"
 
 
 @given(
@@ -54,7 +54,7 @@ def test_shared_weights_are_never_put_on_a_single_replica() -> None:
 )
 def test_no_machine_is_overfull_and_no_replica_more_would_fit(dp: int, tp: int, pp: int, processes: list[int]) -> None:
     asked = ParallelLayout(dp=dp, tp=tp, pp=pp)
-    found = fit(asked, machines(*processes))
+    found = fit_layout(asked, machines(*processes))
     whole = sum(count // tp * tp for count in processes)
     room = whole if whole >= tp * pp else sum(processes)
     assert (found[0].dp if found else 0) == min(dp, room // (tp * pp))
@@ -62,13 +62,13 @@ def test_no_machine_is_overfull_and_no_replica_more_would_fit(dp: int, tp: int, 
         return
     layout, shares = found
     generation = Generation(number=1, layout=layout, shares=shares)
-    ranks = [rank for share in shares for rank in generation.ranks_of(share.machine)]
+    ranks = [rank for share in shares for rank in generation.find_ranks(share.machine)]
     assert ranks == list(range(layout.num_ranks))
     for share in shares:
         assert 0 < share.ranks <= processes[int(share.machine[1:])]
-        assert all(generation.machine_of(rank) == share.machine for rank in generation.ranks_of(share.machine))
+        assert all(generation.find_machine(rank) == share.machine for rank in generation.find_ranks(share.machine))
 
 
 def test_a_machine_without_a_share_has_no_ranks() -> None:
-    generation = Generation(number=1, layout=ParallelLayout(), shares=(Share(machine="m0", ranks=1),))
-    assert list(generation.ranks_of("m1")) == []
+    generation = Generation(number=1, layout=ParallelLayout(), shares=(MachineRanks(machine="m0", ranks=1),))
+    assert list(generation.find_ranks("m1")) == []

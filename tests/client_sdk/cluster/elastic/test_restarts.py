@@ -1,20 +1,28 @@
 """Who is to blame for the end of a generation, and what follows."""
 
 import pytest
-from foedus.client_sdk.cluster.elastic.control import Ended, Failure
-from foedus.client_sdk.cluster.elastic.membership import Generation, Machine, Share
-from foedus.client_sdk.cluster.elastic.restarts import Cause, Pace, Restarts, cause_of, failure_of
+from foedus.client_sdk.cluster.elastic.control import ExitCodes, RankFailure
+from foedus.client_sdk.cluster.elastic.membership import Generation, Machine, MachineRanks
+from foedus.client_sdk.cluster.elastic.restarts import (
+    FailureCause,
+    RestartBudget,
+    StallDetector,
+    classify_failure,
+    find_root_cause,
+)
 from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.errors import InvalidUpdate, StoreError, TaskFailed
 
 GENERATION = Generation(
-    number=1, layout=ParallelLayout(dp=4), shares=(Share(machine="a", ranks=1), Share(machine="b", ranks=3))
+    number=1,
+    layout=ParallelLayout(dp=4),
+    shares=(MachineRanks(machine="a", ranks=1), MachineRanks(machine="b", ranks=3)),
 )
-MISSED = Failure(rank=0, code="RuntimeError", peer=True)
+MISSED = RankFailure(rank=0, code="RuntimeError", peer=True)
 
 
-def of(failures: list[Failure], **ended: tuple[int | None, ...]) -> Cause | None:
-    return cause_of(GENERATION, failures, {machine: Ended(codes=codes) for machine, codes in ended.items()})
+def of(failures: list[RankFailure], **ended: tuple[int | None, ...]) -> FailureCause | None:
+    return find_root_cause(GENERATION, failures, {machine: ExitCodes(codes=codes) for machine, codes in ended.items()})
 
 
 def test_a_rank_that_only_misses_another_is_not_the_cause() -> None:
@@ -26,21 +34,21 @@ def test_a_rank_that_only_misses_another_is_not_the_cause() -> None:
 
 def test_a_rank_that_is_gone_without_a_word_is_the_cause() -> None:
     cause = of([MISSED], b=(None, -9, None))
-    assert cause == Cause("rank 2 was ended by SIGKILL", ("b", 1))
+    assert cause == FailureCause("rank 2 was ended by SIGKILL", ("b", 1))
     cause = of([MISSED], b=(None, None, 3))
-    assert cause == Cause("rank 3 exited with status 3", ("b", 2))
+    assert cause == FailureCause("rank 3 exited with status 3", ("b", 2))
 
 
 def test_what_a_rank_raised_itself_is_the_cause_whoever_spoke_first() -> None:
-    mine = Failure(rank=3, code="ValueError", frames=("task.py:3 main", "task.py:9 loss"))
+    mine = RankFailure(rank=3, code="ValueError", frames=("task.py:3 main", "task.py:9 loss"))
     cause = of([MISSED, mine], a=(-9,))
-    assert cause == Cause(
+    assert cause == FailureCause(
         "rank 3 raised ValueError at task.py:9 loss", ("b", 2), same_as=("ValueError", "task.py:9 loss")
     )
 
 
 def test_waiting_in_vain_is_a_cause_only_if_nobody_is_gone() -> None:
-    late = Failure(rank=1, code="RuntimeError", timed_out=True)
+    late = RankFailure(rank=1, code="RuntimeError", timed_out=True)
     hung = of([late])
     assert hung is not None
     assert hung.hung
@@ -50,7 +58,7 @@ def test_waiting_in_vain_is_a_cause_only_if_nobody_is_gone() -> None:
 
 
 def test_our_own_errors_come_back_as_they_were_raised() -> None:
-    failure = failure_of(InvalidUpdate("the training loss is nan", hint="lower the rate"), 2, ["a.py:1 f"])
+    failure = classify_failure(InvalidUpdate("the training loss is nan", hint="lower the rate"), 2, ["a.py:1 f"])
     with pytest.raises(InvalidUpdate, match="the training loss is nan") as raised:
         of([MISSED, failure], a=(-9,))
     assert raised.value.hint == "lower the rate"
@@ -66,24 +74,24 @@ def test_our_own_errors_come_back_as_they_were_raised() -> None:
     ],
 )
 def test_another_error_tells_its_kind_and_place_but_not_its_text(error: Exception, peer: bool, timed_out: bool) -> None:
-    failure = failure_of(error, 1, ["task.py:9 loss"])
+    failure = classify_failure(error, 1, ["task.py:9 loss"])
     assert (failure.peer, failure.timed_out, failure.message) == (peer, timed_out, "")
     assert str(error) not in failure.model_dump_json()
     assert failure.frames == ("task.py:9 loss",)
 
 
 def test_restarts_are_counted() -> None:
-    restarts = Restarts(2)
+    restarts = RestartBudget(2)
     for rank in (1, 2):
-        restarts.charge("heart", Cause(f"rank {rank} was ended by SIGKILL", ("a", rank)))
+        restarts.charge("heart", FailureCause(f"rank {rank} was ended by SIGKILL", ("a", rank)))
     with pytest.raises(TaskFailed, match="'heart' cannot go on: rank 3 was ended by SIGKILL, and 2 restarts"):
-        restarts.charge("heart", Cause("rank 3 was ended by SIGKILL", ("a", 3)))
+        restarts.charge("heart", FailureCause("rank 3 was ended by SIGKILL", ("a", 3)))
 
 
 def test_the_same_error_of_the_tasks_code_twice_in_a_row_ends_it() -> None:
-    restarts = Restarts(5)
-    bug = Cause("rank 0 raised KeyError at task.py:9 loss", ("a", 0), same_as=("KeyError", "task.py:9 loss"))
-    killed = Cause("rank 0 was ended by SIGKILL", ("a", 0))
+    restarts = RestartBudget(5)
+    bug = FailureCause("rank 0 raised KeyError at task.py:9 loss", ("a", 0), same_as=("KeyError", "task.py:9 loss"))
+    killed = FailureCause("rank 0 was ended by SIGKILL", ("a", 0))
     for cause in (bug, killed, killed, bug):
         restarts.charge("heart", cause)
     with pytest.raises(TaskFailed, match="twice in a row"):
@@ -91,17 +99,17 @@ def test_the_same_error_of_the_tasks_code_twice_in_a_row_ends_it() -> None:
 
 
 def test_a_place_whose_rank_is_lost_twice_in_a_row_is_broken_but_one_place_stays() -> None:
-    machine, restarts = Machine(id="a", host="here", processes=2), Restarts(9)
+    machine, restarts = Machine(id="a", host="here", processes=2), RestartBudget(9)
     rooms = []
     for rank in (1, 0, 1, 1, 0, 0):
-        restarts.charge("heart", Cause(f"rank {rank} was ended by SIGKILL", ("a", rank)))
-        rooms.append(restarts.room_on(machine).processes)
+        restarts.charge("heart", FailureCause(f"rank {rank} was ended by SIGKILL", ("a", rank)))
+        rooms.append(restarts.exclude_broken_slots(machine).processes)
     assert rooms == [2, 2, 2, 1, 1, 1]
-    assert restarts.room_on(Machine(id="b", host="there", processes=2)).processes == 2
+    assert restarts.exclude_broken_slots(Machine(id="b", host="there", processes=2)).processes == 2
 
 
 def test_ranks_are_stuck_after_ten_slowest_steps_and_the_timeout() -> None:
-    pace = Pace(timeout_seconds=30.0, moved=0.0)
+    pace = StallDetector(timeout_seconds=30.0, moved=0.0)
     assert not pace.is_stuck(None, 10_000.0)  # they start as long as they like
     assert not pace.is_stuck(0, 10_000.0)
     assert not pace.is_stuck(4, 10_008.0)  # 2 seconds a step
@@ -112,7 +120,7 @@ def test_ranks_are_stuck_after_ten_slowest_steps_and_the_timeout() -> None:
 
 
 def test_a_first_step_that_takes_long_makes_the_second_one_no_hang() -> None:
-    pace = Pace(timeout_seconds=120.0, moved=0.0)
+    pace = StallDetector(timeout_seconds=120.0, moved=0.0)
     assert not pace.is_stuck(1, 200.0)
     assert not pace.is_stuck(1, 520.0)
     assert pace.is_stuck(1, 200.0 + 120.0 + 10 * 200.0 + 1.0)

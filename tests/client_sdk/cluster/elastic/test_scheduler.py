@@ -1,7 +1,12 @@
 """What Slurm, Kubernetes and Ray say, read from the environments that they document."""
 
 import pytest
-from foedus.client_sdk.cluster.elastic.scheduler import Allocation, allocation, first_host, settings_here
+from foedus.client_sdk.cluster.elastic.scheduler import (
+    Allocation,
+    apply_allocation,
+    detect_allocation,
+    parse_first_host,
+)
 from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.errors import ConfigError
 
@@ -47,7 +52,7 @@ SLURM = {
     ],
 )
 def test_the_environment_says_which_machine_this_is(environment: dict[str, str], found: Allocation | None) -> None:
-    assert allocation(environment) == found
+    assert detect_allocation(environment) == found
 
 
 @pytest.mark.parametrize(
@@ -61,20 +66,20 @@ def test_the_environment_says_which_machine_this_is(environment: dict[str, str],
     ],
 )
 def test_the_first_host_of_a_compressed_list(nodes: str, first: str) -> None:
-    assert first_host(nodes) == first
+    assert parse_first_host(nodes) == first
 
 
 @pytest.mark.parametrize("broken", [{"SLURM_NNODES": "many"}, {"SLURM_JOB_NODELIST": ""}])
 def test_a_variable_that_makes_no_sense_is_named(broken: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match=next(iter(broken))):
-        allocation(SLURM | broken)
+        detect_allocation(SLURM | broken)
 
 
 def test_what_site_toml_says_comes_first() -> None:
-    found = allocation(SLURM)
-    assert settings_here(ClusterSettings(), found) == ClusterSettings(
+    found = detect_allocation(SLURM)
+    assert apply_allocation(ClusterSettings(), found) == ClusterSettings(
         machines=4, address="gpu03:24567", processes_per_machine=8
     )
     mine = ClusterSettings(machines=2, address="head:1234", processes_per_machine=1)
-    assert settings_here(mine, found) == mine
-    assert settings_here(ClusterSettings(), None) == ClusterSettings()
+    assert apply_allocation(mine, found) == mine
+    assert apply_allocation(ClusterSettings(), None) == ClusterSettings()

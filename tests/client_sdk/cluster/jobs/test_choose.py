@@ -11,10 +11,10 @@ from click.testing import CliRunner
 from cluster_launching import launch
 from cluster_models import DIM, LAYERS
 from cluster_watch_cases import what_is_divided
-from foedus.client_sdk.cluster.jobs.auto_layout import expected, plan_for
+from foedus.client_sdk.cluster.jobs.auto_layout import estimate_layout, plan_layout
 from foedus.client_sdk.cluster.jobs.probe_result import ProbedBlock, ProbedSite, read_probe, write_probe
 from foedus.client_sdk.cluster.jobs.site_task import SiteTask
-from foedus.client_sdk.cluster.jobs.timeline import merge
+from foedus.client_sdk.cluster.jobs.timeline import merge_traces
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.commands.site import site
 from foedus.client_sdk.config import TaskEntry
@@ -60,7 +60,7 @@ def measured(**changes: Any) -> ProbedSite:
 
 
 def test_a_measured_model_that_fits_is_replicated() -> None:
-    chosen = plan_for(measured(), ClusterSettings(), TRAINING).chosen
+    chosen = plan_layout(measured(), ClusterSettings(), TRAINING).chosen
     assert (chosen.candidate.dp, chosen.candidate.tp, chosen.candidate.pp) == (4, 1, 1)
     assert chosen.compute == pytest.approx(16 / 4 * 4 * 0.01)
 
@@ -68,43 +68,43 @@ def test_a_measured_model_that_fits_is_replicated() -> None:
 def test_weights_that_do_not_fit_are_sharded_or_cut() -> None:
     state = 4 * 1000 * 16
     settings = ClusterSettings(micro_batch_size=1)
-    plan = plan_for(measured(memory_bytes=0.8 * state), settings, TRAINING)
+    plan = plan_layout(measured(memory_bytes=0.8 * state), settings, TRAINING)
     assert plan.alone.memory_bytes > 0.8 * state
     chosen = plan.chosen.candidate
     assert chosen.shard or chosen.pp > 1
 
 
 def test_slow_links_keep_one_process() -> None:
-    plan = plan_for(measured(inside=(1e3, 1.0)), ClusterSettings(), TRAINING)
+    plan = plan_layout(measured(inside=(1e3, 1.0)), ClusterSettings(), TRAINING)
     assert plan.chosen.candidate.num_ranks == 1
 
 
 def test_processes_that_share_a_core_gain_nothing() -> None:
-    plan = plan_for(measured(cores=1.0), ClusterSettings(), TRAINING)
+    plan = plan_layout(measured(cores=1.0), ClusterSettings(), TRAINING)
     assert plan.chosen.candidate.num_ranks == 1
-    alone = expected(measured(cores=1.0), ParallelLayout(), ClusterSettings(), TRAINING)
-    crowded = expected(measured(cores=1.0), ParallelLayout(dp=4), ClusterSettings(), TRAINING)
+    alone = estimate_layout(measured(cores=1.0), ParallelLayout(), ClusterSettings(), TRAINING)
+    crowded = estimate_layout(measured(cores=1.0), ParallelLayout(dp=4), ClusterSettings(), TRAINING)
     assert crowded.compute == pytest.approx(alone.compute)
-    assert expected(measured(), ParallelLayout(dp=4), ClusterSettings(), TRAINING).compute == pytest.approx(
+    assert estimate_layout(measured(), ParallelLayout(dp=4), ClusterSettings(), TRAINING).compute == pytest.approx(
         alone.compute / 4
     )
 
 
 def test_what_the_settings_say_stays() -> None:
     settings = ClusterSettings(micro_batch_size=2, recompute=True, schedule="interleaved-1f1b")
-    plan = plan_for(measured(), settings, TRAINING)
+    plan = plan_layout(measured(), settings, TRAINING)
     assert {(e.candidate.micro, e.candidate.recompute) for e in plan.considered} == {(2, True)}
     assert {e.candidate.virtual for e in plan.considered if e.candidate.pp > 1} == {2}
 
 
 def test_a_model_that_is_no_sequence_has_no_pipeline() -> None:
     only = measured().blocks[0].model_copy(update={"name": ""})
-    plan = plan_for(measured(blocks=(only,)), ClusterSettings(), TRAINING)
+    plan = plan_layout(measured(blocks=(only,)), ClusterSettings(), TRAINING)
     assert {e.candidate.pp for e in plan.considered} == {1}
 
 
 def test_pipelines_may_be_ruled_out() -> None:
-    plans = [plan_for(measured(), ClusterSettings(), TRAINING, pipelines=allowed) for allowed in (True, False)]
+    plans = [plan_layout(measured(), ClusterSettings(), TRAINING, pipelines=allowed) for allowed in (True, False)]
     assert [max(e.candidate.pp for e in plan.considered) for plan in plans] == [4, 1]
 
 
@@ -172,7 +172,7 @@ def test_timelines_are_merged_on_one_clock(tmp_path: Path) -> None:
             "traceEvents": [{"name": "op", "ph": "X", "pid": 77, "tid": 1, "ts": 5.0, "dur": 1.0}],
         }
         (tmp_path / f"{rank}.json").write_text(json.dumps(trace))
-    merge([tmp_path / "0.json", tmp_path / "1.json"], tmp_path / "all.json")
+    merge_traces([tmp_path / "0.json", tmp_path / "1.json"], tmp_path / "all.json")
     events = json.loads((tmp_path / "all.json").read_text())["traceEvents"]
     assert [(e["pid"], e["ts"]) for e in events if e["name"] == "op"] == [(0, 1005.0), (1, 3005.0)]
 

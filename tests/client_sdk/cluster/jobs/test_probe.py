@@ -8,7 +8,7 @@ import pytest
 from cluster_client import Round
 from cluster_launching import launch
 from cluster_probe_cases import NAMES, called_off, half_speedups, in_little_room, overheads
-from foedus.client_sdk.cluster.jobs.probe_blocks import Measured
+from foedus.client_sdk.cluster.jobs.probe_blocks import ModelProfile
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.rounds.job import Interrupted
@@ -19,7 +19,7 @@ from foedus.plan import LocalTraining
 
 def test_one_block_is_on_the_device_and_micro_batches_grow_while_all_ranks_have_room() -> None:
     for found, together in launch(in_little_room, 2, 4, 16):
-        assert isinstance(found, Measured)
+        assert isinstance(found, ModelProfile)
         assert found.size == 4, "rank 1 has no room for eight"
         assert set(together) == {*NAMES, ""}, "never two, nor the whole model"
         assert found.costs[0].kept_bytes == 4 * 3 * 4, "the inputs, for the weights' gradient"
@@ -27,11 +27,11 @@ def test_one_block_is_on_the_device_and_micro_batches_grow_while_all_ranks_have_
 
 def test_a_micro_batch_is_no_larger_than_the_batch_or_what_memory_holds() -> None:
     (whole, _), _ = launch(in_little_room, 2, 100, 5)
-    assert isinstance(whole, Measured)
+    assert isinstance(whole, ModelProfile)
     assert whole.size == 5
     kept = max(cost.kept_bytes for cost in whole.costs) / 5
     (less, _), _ = launch(in_little_room, 2, 100, 16, NAMES, 7 * kept)
-    assert isinstance(less, Measured)
+    assert isinstance(less, ModelProfile)
     assert less.size == 4, "eight would not fit"
 
 

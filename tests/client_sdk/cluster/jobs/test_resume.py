@@ -4,8 +4,8 @@ from typing import Any, cast
 
 import pytest
 from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob
-from foedus.client_sdk.cluster.jobs.resume import MOST_FAILED, Resume, identity
-from foedus.client_sdk.cluster.state.checkpoint import Checkpoints
+from foedus.client_sdk.cluster.jobs.resume import MAX_FAILED_SAVES, JobCheckpointer, hash_job
+from foedus.client_sdk.cluster.state.checkpoint import CheckpointManager
 from foedus.client_sdk.cluster.state.train_state import TrainState
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.training.checkpoint import Progress
@@ -37,7 +37,7 @@ class Kept:
     def restore(self, _state: TrainState) -> Progress | None:
         return Progress(num_steps=self.found) if self.found else None
 
-    under_way = False
+    is_saving = False
 
     def wait(self) -> None:
         if self.failing:
@@ -51,9 +51,9 @@ class Kept:
         self.saved.append(progress.num_steps)
 
 
-def resume(found: int = 0, every_seconds: float = 0.0) -> tuple[Resume, Kept]:
+def resume(found: int = 0, every_seconds: float = 0.0) -> tuple[JobCheckpointer, Kept]:
     kept = Kept(found)
-    return Resume(cast("Checkpoints", kept), TrainState(parts=(), optimizers=()), every_seconds), kept
+    return JobCheckpointer(cast("CheckpointManager", kept), TrainState(parts=(), optimizers=()), every_seconds), kept
 
 
 def test_the_same_step_is_not_saved_twice() -> None:
@@ -72,11 +72,11 @@ def test_a_save_is_due_after_so_many_seconds(every_seconds: float, due: bool) ->
 
 def test_training_goes_on_after_a_save_that_failed(caplog: pytest.LogCaptureFixture) -> None:
     saving, kept = resume()
-    for steps, failing in enumerate((0, MOST_FAILED - 1, 0, 0, MOST_FAILED - 1, 0), 1):
+    for steps, failing in enumerate((0, MAX_FAILED_SAVES - 1, 0, 0, MAX_FAILED_SAVES - 1, 0), 1):
         kept.failing = kept.failing or failing
         saving.save(Progress(num_steps=steps))
     assert kept.saved == [1, 2, 3, 4, 5, 6]
-    assert caplog.text.count("checkpoint_failed") == 2 * (MOST_FAILED - 1)
+    assert caplog.text.count("checkpoint_failed") == 2 * (MAX_FAILED_SAVES - 1)
     kept.failing = 1
     saving.discard()
     assert not kept.saved
@@ -84,11 +84,11 @@ def test_training_goes_on_after_a_save_that_failed(caplog: pytest.LogCaptureFixt
 
 def test_a_round_whose_saves_all_fail_ends() -> None:
     saving, kept = resume()
-    kept.failing = MOST_FAILED
-    for steps in range(1, MOST_FAILED):
+    kept.failing = MAX_FAILED_SAVES
+    for steps in range(1, MAX_FAILED_SAVES):
         saving.save(Progress(num_steps=steps))
     with pytest.raises(StoreError, match="no space is left"):
-        saving.save(Progress(num_steps=MOST_FAILED))
+        saving.save(Progress(num_steps=MAX_FAILED_SAVES))
 
 
 def test_no_save_is_due_while_one_is_under_way() -> None:
@@ -98,7 +98,7 @@ def test_no_save_is_due_while_one_is_under_way() -> None:
 
 
 def test_without_a_place_nothing_is_saved() -> None:
-    nothing = Resume(None, TrainState(parts=(), optimizers=()), 0.0)
+    nothing = JobCheckpointer(None, TrainState(parts=(), optimizers=()), 0.0)
     assert nothing.restore() is None
     assert not nothing.due()
     nothing.save(Progress(num_steps=1))
@@ -120,10 +120,10 @@ def test_without_a_place_nothing_is_saved() -> None:
     ],
 )
 def test_what_changes_the_numbers_makes_another_job(change: dict[str, Any]) -> None:
-    assert identity(JOB.model_copy(update=change), 40) != identity(JOB, 40)
+    assert hash_job(JOB.model_copy(update=change), 40) != hash_job(JOB, 40)
 
 
 def test_more_data_make_another_job_other_ranks_do_not() -> None:
-    assert identity(JOB, 41) != identity(JOB, 40)
+    assert hash_job(JOB, 41) != hash_job(JOB, 40)
     wider = JOB.model_copy(update={"layout": ParallelLayout(dp=4, tp=2)})
-    assert identity(wider, 40) == identity(JOB, 40)
+    assert hash_job(wider, 40) == hash_job(JOB, 40)

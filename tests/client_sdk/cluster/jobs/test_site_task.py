@@ -8,8 +8,8 @@ from typing import Any, cast
 
 import pytest
 import torch
-from foedus.client_sdk.cluster.elastic.rank import Rank
-from foedus.client_sdk.cluster.jobs.site_task import first_batch, task_of
+from foedus.client_sdk.cluster.elastic.rank import RankContext
+from foedus.client_sdk.cluster.jobs.site_task import load_rank_task, load_sample_batch
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.task_source import code_sha256
 from foedus.client_sdk.tasks.torch_task import TorchTask
@@ -37,10 +37,10 @@ def test_ranks_try_a_model_on_the_same_batch_though_the_site_draws_where_it_load
     torch.manual_seed(1)
     expected = torch.rand(1)
     torch.manual_seed(1)
-    one = first_batch(task, task.train_data(), 2)
+    one = load_sample_batch(task, task.train_data(), 2)
     assert torch.equal(torch.rand(1), expected)
-    assert torch.equal(first_batch(task, task.train_data(), 2), one)
-    assert len(first_batch(task, task.train_data(), 5)) == 2
+    assert torch.equal(load_sample_batch(task, task.train_data(), 2), one)
+    assert len(load_sample_batch(task, task.train_data(), 5)) == 2
 
 
 @pytest.mark.parametrize("local_rank", [0, 1, 2])
@@ -51,12 +51,12 @@ def test_a_rank_without_a_gpu_of_its_own_says_so(
     entry = TaskEntry(entry="code.py:task")
     job = SimpleNamespace(code_sha256=code_sha256(entry.entry, tmp_path))
     rank: Any = SimpleNamespace(
-        local=SimpleNamespace(entry=entry, base_folder=tmp_path, job=job), place=SimpleNamespace(local_rank=local_rank)
+        local=SimpleNamespace(entry=entry, base_folder=tmp_path, job=job), env=SimpleNamespace(local_rank=local_rank)
     )
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     if local_rank < 2:
-        assert task_of(cast("Rank", rank))[1] == torch.device("cuda", local_rank)
+        assert load_rank_task(cast("RankContext", rank))[1] == torch.device("cuda", local_rank)
     else:
         with pytest.raises(ConfigError, match="this machine has 2 GPUs, task 'gpu' was to train on number 2"):
-            task_of(cast("Rank", rank))
+            load_rank_task(cast("RankContext", rank))

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 import torch
 from cluster_models import LAYERS, Transformer, task, token_loss, tokens
-from foedus.client_sdk.cluster.model.blocks import aliases, find_blocks
+from foedus.client_sdk.cluster.model.blocks import find_blocks, find_tied_aliases
 from foedus.client_sdk.cluster.model.loss_scale import GROWTH_STEPS, LossScale
-from foedus.client_sdk.cluster.model.proxy import Inputs, loss_of_output, model_inputs
+from foedus.client_sdk.cluster.model.proxy import ModelInputs, capture_inputs, loss_from_output
 from foedus.client_sdk.cluster.model.randomness import BlockRandomness, block_seed, micro_seed
 from foedus.errors import ConfigError
 from torch import Tensor, nn
 
 BATCH = (torch.stack([tokens()[0][0], tokens()[1][0]]), torch.stack([tokens()[0][1], tokens()[1][1]]))
-INPUTS = Inputs((BATCH[0],), {})
+INPUTS = ModelInputs((BATCH[0],), {})
 
 
 class Glued(Transformer):
@@ -52,7 +52,7 @@ def test_a_model_that_only_wraps_another_one_has_the_inner_ones_blocks() -> None
     inner = find_blocks(Transformer(), None, INPUTS) or ()
     assert find_blocks(Wrapped(Wrapped(Transformer())), None, INPUTS) == tuple(f"inner.inner.{name}" for name in inner)
     assert find_blocks(Wrapped(Glued()), None, INPUTS) is None
-    assert find_blocks(Wrapped(nn.Linear(3, 3)), None, Inputs((torch.ones(3),), {})) == ("inner",)
+    assert find_blocks(Wrapped(nn.Linear(3, 3)), None, ModelInputs((torch.ones(3),), {})) == ("inner",)
 
 
 def test_what_is_more_than_its_children_is_no_sequence() -> None:
@@ -68,21 +68,21 @@ def test_blocks_that_are_not_the_model_are_refused() -> None:
 
 def test_the_loss_tells_what_goes_into_the_model_and_what_its_output_is_worth() -> None:
     model = task("transformer").fresh()
-    inputs = model_inputs(token_loss, BATCH)
+    inputs = capture_inputs(token_loss, BATCH)
     assert torch.equal(inputs.args[0], BATCH[0])
-    assert torch.equal(loss_of_output(token_loss, model(BATCH[0]), BATCH), token_loss(model, BATCH))
+    assert torch.equal(loss_from_output(token_loss, model(BATCH[0]), BATCH), token_loss(model, BATCH))
 
 
 def test_a_loss_that_does_more_than_call_the_model_is_refused() -> None:
     with pytest.raises(ConfigError, match="calls the model more than once"):
-        loss_of_output(lambda model, batch: model(batch) + model(batch), torch.zeros(1), BATCH)
+        loss_from_output(lambda model, batch: model(batch) + model(batch), torch.zeros(1), BATCH)
     with pytest.raises(ConfigError, match="does not call the model"):
-        model_inputs(lambda _model, _batch: torch.zeros(1), BATCH)
+        capture_inputs(lambda _model, _batch: torch.zeros(1), BATCH)
 
 
 def test_tied_weights_have_one_name_and_aliases() -> None:
-    assert aliases(Transformer(tied=True)) == {"head.weight": "embed.token.weight"}
-    assert aliases(Transformer()) == {}
+    assert find_tied_aliases(Transformer(tied=True)) == {"head.weight": "embed.token.weight"}
+    assert find_tied_aliases(Transformer()) == {}
 
 
 def test_a_block_draws_the_same_whoever_ran_the_block_before() -> None:
@@ -107,11 +107,11 @@ def test_every_micro_batch_and_block_has_a_seed_of_its_own() -> None:
 
 def test_the_loss_scale_halves_at_once_and_doubles_after_many_good_steps() -> None:
     scale = LossScale(8.0)
-    scale.stepped(finite=False)
+    scale.update(finite=False)
     assert scale.scale == 4.0
     for _ in range(GROWTH_STEPS - 1):
-        scale.stepped(finite=True)
+        scale.update(finite=True)
     again = LossScale()
     again.load_state_dict(scale.state_dict())
-    again.stepped(finite=True)
+    again.update(finite=True)
     assert again.scale == 8.0

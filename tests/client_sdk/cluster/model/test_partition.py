@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from foedus.client_sdk.cluster.model.partition import balance
+from foedus.client_sdk.cluster.model.partition import balance_stages
 from foedus.errors import ConfigError
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,7 +17,7 @@ COST = st.sampled_from([0.0, 0.04173330152158953, 0.1, 0.2, 0.3]) | st.floats(0,
 @given(costs=st.lists(COST, min_size=1, max_size=9), data=st.data())
 def test_no_way_to_cut_has_a_smaller_largest_stage(costs: list[float], data: st.DataObject) -> None:
     num_stages = data.draw(st.integers(1, len(costs)))
-    stages = balance(costs, num_stages)
+    stages = balance_stages(costs, num_stages)
     assert [block for stage in stages for block in stage] == list(range(len(costs)))
     assert len(stages) == num_stages
     assert all(stages)
@@ -27,11 +27,11 @@ def test_no_way_to_cut_has_a_smaller_largest_stage(costs: list[float], data: st.
 
 
 def test_many_equal_layers_are_spread_evenly() -> None:
-    stages = balance([0.0, *[0.04173330152158953] * 105, 0.00855190604950605], 35)
+    stages = balance_stages([0.0, *[0.04173330152158953] * 105, 0.00855190604950605], 35)
     assert [len(stage) for stage in stages] == [4, *[3] * 33, 4]
 
 
 @pytest.mark.parametrize("num_stages", [0, 3])
 def test_there_are_as_many_blocks_as_stages(num_stages: int) -> None:
     with pytest.raises(ConfigError, match=f"2 blocks cannot be cut into {num_stages} pipeline stages"):
-        balance([1.0, 1.0], num_stages)
+        balance_stages([1.0, 1.0], num_stages)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from foedus.client_sdk.cluster.monitor.breakdown import BLOCK, sorted_out, uncovered
+from foedus.client_sdk.cluster.monitor.breakdown import STEP_LABEL, classify_events, split_by_overlap
 
 
 @dataclass(frozen=True)
@@ -35,11 +35,11 @@ class Seen:
 
 # The names and kinds are those that torch 2.13 gives on a GPU; a range shows up there a second time.
 ON_GPU = [
-    Seen(BLOCK, "gpu_user_annotation", 140, 950),
+    Seen(STEP_LABEL, "gpu_user_annotation", 140, 950),
     Seen("FSDP::all_gather", "gpu_user_annotation", 140, 600),
     Seen("nccl:all_reduce", "gpu_user_annotation", 300, 900),
     Seen("my own range", "gpu_user_annotation", 150, 940),
-    Seen(BLOCK, "user_annotation", 100, 1100),
+    Seen(STEP_LABEL, "user_annotation", 100, 1100),
     Seen("aten::mm", "cpu_op", 100, 130),
     Seen("cudaLaunchKernel", "cuda_runtime", 120, 130),
     Seen("Context Sync", "cuda_sync", 130, 1000),
@@ -50,7 +50,7 @@ ON_GPU = [
     Seen("of the step before", "kernel", 0, 100),
 ]
 ON_CPU = [
-    Seen(BLOCK, "user_annotation", 0, 100),
+    Seen(STEP_LABEL, "user_annotation", 0, 100),
     Seen("mine::range", "user_annotation", 0, 90),
     Seen("aten::mm", "cpu_op", 10, 30),
     Seen("c10d::allreduce_", "cpu_op", 30, 80),
@@ -60,16 +60,16 @@ ON_CPU = [
 
 
 def test_ranges_that_a_gpu_shows_again_are_no_kernels() -> None:
-    whole, computing, communicating = sorted_out(ON_GPU, on_gpu=True)
+    whole, computing, communicating = classify_events(ON_GPU, on_gpu=True)
     assert whole == 1e-6
     assert computing == [(150, 350), (350, 400), (1000, 1100)]
     assert communicating == [(300, 800)]
-    assert uncovered(communicating, computing) == (400, 100)
+    assert split_by_overlap(communicating, computing) == (400, 100)
 
 
 def test_ranges_on_a_cpu_compute_nothing_themselves() -> None:
-    whole, computing, communicating = sorted_out(ON_CPU, on_gpu=False)
+    whole, computing, communicating = classify_events(ON_CPU, on_gpu=False)
     assert whole == 1e-7
     assert computing == [(10, 30)]
     assert communicating == [(20, 80)]
-    assert uncovered(communicating, computing) == (50, 10)
+    assert split_by_overlap(communicating, computing) == (50, 10)

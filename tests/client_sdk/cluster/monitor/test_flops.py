@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 from cluster_models import DIM, LAYERS, SEQUENCE, VOCABULARY, task
-from foedus.client_sdk.cluster.monitor.flops import step_flops, tokens_of
+from foedus.client_sdk.cluster.monitor.flops import count_tokens, step_flops
 
 
 def test_a_transformer_needs_what_its_products_need() -> None:
@@ -18,7 +18,7 @@ def test_a_transformer_needs_what_its_products_need() -> None:
     for size in (1, 4):
         batch = work.collate([data[index] for index in range(size)])
         assert step_flops(work, batch, size) == pytest.approx(3 * forward)
-        assert tokens_of(batch) == SEQUENCE
+        assert count_tokens(batch) == SEQUENCE
 
 
 def test_normalization_and_convolutions_are_counted_and_frozen_weights_need_less() -> None:
@@ -30,7 +30,7 @@ def test_normalization_and_convolutions_are_counted_and_frozen_weights_need_less
         assert found > 0
     assert found < 0.8 * (step_flops(task("transformer"), work.collate([data[0]]), 1) or 0)
     cnn = task("cnn")
-    assert tokens_of(cnn.collate([cnn.train_data()[0]])) is None
+    assert count_tokens(cnn.collate([cnn.train_data()[0]])) is None
 
 
 def test_a_loss_that_looks_at_values_is_not_counted() -> None:
@@ -41,5 +41,5 @@ def test_a_loss_that_looks_at_values_is_not_counted() -> None:
 
 
 def test_tokens_are_found_in_dictionaries_too() -> None:
-    assert tokens_of({"input_ids": torch.zeros(2, 7, dtype=torch.int64)}) == 7
-    assert tokens_of({}) is None
+    assert count_tokens({"input_ids": torch.zeros(2, 7, dtype=torch.int64)}) == 7
+    assert count_tokens({}) is None

@@ -15,7 +15,7 @@ from foedus.errors import ConfigError, StoreError
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import ValidationError
 
-RANK = RankStep.of([1.0, 2.0, 0.5, 0.1, 0.0, 3e9, 4e9, -1.0])
+RANK = RankStep.from_numbers([1.0, 2.0, 0.5, 0.1, 0.0, 3e9, 4e9, -1.0])
 
 
 def seen(step: int, *ranks: RankStep) -> Observation:
@@ -103,7 +103,7 @@ def test_tensorboard_gets_every_number_by_step_and_rank() -> None:
 @pytest.mark.skipif(importlib.util.find_spec("tensorboard") is not None, reason="tensorboard is installed")
 def test_without_tensorboard_the_site_hears_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="tensorboard is not installed here") as raised:
-        TensorBoard.of(tmp_path)
+        TensorBoard.open(tmp_path)
     assert raised.value.hint == "pip install tensorboard, or remove the key from site.toml"
 
 

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 from cluster_launching import launch
-from foedus.client_sdk.cluster.state.result_file import moving, read_trained
-from foedus.client_sdk.training.conversion import layout_of_module, model_of_module
+from foedus.client_sdk.cluster.state.result_file import drop_frozen, read_trained
+from foedus.client_sdk.training.conversion import module_to_layout, module_to_model
 from foedus.errors import ConfigError, LayoutMismatch
 from foedus.modelfile import ModelFile, write_model
 from torch import nn
@@ -105,8 +105,8 @@ def test_frozen_tensors_do_not_travel_back(tmp_path: Path) -> None:
 
 def test_the_trained_model_is_mapped_and_its_layout_checked(tmp_path: Path) -> None:
     module = nn.BatchNorm1d(5)
-    layout = layout_of_module(module)
-    model = model_of_module(module, layout)
+    layout = module_to_layout(module)
+    model = module_to_model(module, layout)
     file = write_model(tmp_path / "trained", model)
     got = read_trained(tmp_path / "trained", model)
     assert isinstance(got.trainable_D, np.memmap)
@@ -115,12 +115,12 @@ def test_the_trained_model_is_mapped_and_its_layout_checked(tmp_path: Path) -> N
     got.trainable_D[0] = 9  # memory alone
     assert ModelFile.open(file.path).digest() == file.digest()
     with pytest.raises(LayoutMismatch, match="'weight'"):
-        read_trained(tmp_path / "trained", model_of_module(nn.BatchNorm1d(6), layout_of_module(nn.BatchNorm1d(6))))
+        read_trained(tmp_path / "trained", module_to_model(nn.BatchNorm1d(6), module_to_layout(nn.BatchNorm1d(6))))
     file.path.write_bytes(file.path.read_bytes()[:-1])
     with pytest.raises(ConfigError, match="truncated"):
         read_trained(tmp_path / "trained", model)
 
 
 def test_what_does_not_move_is_left_out_of_the_layout() -> None:
-    layout = layout_of_module(nn.Sequential(nn.Linear(2, 3).requires_grad_(False), nn.Linear(3, 1)))
-    assert [tensor.name for tensor in moving(layout).tensors] == ["1.weight", "1.bias"]
+    layout = module_to_layout(nn.Sequential(nn.Linear(2, 3).requires_grad_(False), nn.Linear(3, 1)))
+    assert [tensor.name for tensor in drop_frozen(layout).tensors] == ["1.weight", "1.bias"]

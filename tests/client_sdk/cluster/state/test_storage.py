@@ -7,20 +7,20 @@ import stat
 from pathlib import Path
 
 import pytest
-from foedus.client_sdk.cluster.state.manifest import KEY_BYTES, Manifest, StoredFile, opened, signed
-from foedus.client_sdk.cluster.state.storage import Storage, storage_at
+from foedus.client_sdk.cluster.state.manifest import KEY_BYTES, Manifest, StoredFile, sign_manifest, verify_manifest
+from foedus.client_sdk.cluster.state.storage import Storage, open_storage
 from foedus.errors import ConfigError, Corrupt, NotFound, StoreError
 
 KEY = bytes(range(KEY_BYTES))
 CONTENT = b"values" * 1000
-STORED = StoredFile.of(io.BytesIO(CONTENT))
+STORED = StoredFile.from_file(io.BytesIO(CONTENT))
 
 
 @pytest.fixture(params=["folder", "file://", "memory://"])
 def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
     if request.param == "folder":
-        return storage_at(str(tmp_path), "job")
-    return storage_at(f"{request.param}{tmp_path}", "job")
+        return open_storage(str(tmp_path), "job")
+    return open_storage(f"{request.param}{tmp_path}", "job")
 
 
 def put(storage: Storage, name: str, **files: bytes) -> None:
@@ -37,7 +37,7 @@ def test_a_folder_counts_once_it_is_committed(storage: Storage) -> None:
     put(storage, "step-1", a_1=b"y")
     assert storage.committed() == []
     assert storage.unfinished() == ["step-1", "step-2"]
-    assert storage.seal("step-2", "a_") == {"a_1": STORED, "a_2": StoredFile.of(io.BytesIO())}
+    assert storage.seal("step-2", "a_") == {"a_1": STORED, "a_2": StoredFile.from_file(io.BytesIO())}
     storage.commit("step-2", b"manifest")
     assert storage.committed() == ["step-2"]
     assert storage.unfinished() == ["step-1"]
@@ -68,7 +68,7 @@ def test_what_is_removed_is_gone_committed_or_not(storage: Storage) -> None:
 
 
 def test_a_folder_is_its_owners_alone(tmp_path: Path) -> None:
-    storage = storage_at(str(tmp_path), "job")
+    storage = open_storage(str(tmp_path), "job")
     put(storage, "step-1", a=CONTENT)
     storage.commit("step-1", b"manifest")
     for path in (tmp_path / "job", tmp_path / "job" / "step-1"):
@@ -81,7 +81,7 @@ def test_a_link_is_not_followed_and_not_emptied(tmp_path: Path) -> None:
     outside.mkdir()
     (outside / "a").write_bytes(CONTENT)
     (outside / "manifest").write_bytes(b"manifest")
-    storage = storage_at(str(tmp_path), "job")
+    storage = open_storage(str(tmp_path), "job")
     (tmp_path / "job" / "step-1").symlink_to(outside)
     with pytest.raises(NotFound):
         storage.manifest("step-1")
@@ -94,14 +94,14 @@ def test_a_link_is_not_followed_and_not_emptied(tmp_path: Path) -> None:
 
 def test_an_unknown_kind_of_url_is_refused() -> None:
     with pytest.raises(ConfigError, match="checkpoints cannot be kept at 'nosuch://x/job'"):
-        storage_at("nosuch://x", "job")
+        open_storage("nosuch://x", "job")
 
 
 def test_a_place_that_cannot_be_is_a_store_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for place in (f"{tmp_path}/file", f"file://{tmp_path}/file"):
         with pytest.raises(StoreError):
-            storage_at(place, "job")
+            open_storage(place, "job")
 
 
 MANIFEST = Manifest(
@@ -117,22 +117,22 @@ MANIFEST = Manifest(
 
 
 def test_a_manifest_comes_back_as_it_was() -> None:
-    assert opened(signed(MANIFEST, KEY), KEY) == MANIFEST
+    assert verify_manifest(sign_manifest(MANIFEST, KEY), KEY) == MANIFEST
 
 
 @pytest.mark.adversarial
 def test_a_manifest_that_was_changed_or_signed_by_another_is_refused() -> None:
-    raw = signed(MANIFEST, KEY)
+    raw = sign_manifest(MANIFEST, KEY)
     for at in range(0, len(raw), 7):
         changed = bytearray(raw)
         changed[at] ^= 1
         with pytest.raises(Corrupt):
-            opened(bytes(changed), KEY)
+            verify_manifest(bytes(changed), KEY)
     for other in (raw[:-1], raw + b" ", b"", b"\n", raw.partition(b"\n")[2]):
         with pytest.raises(Corrupt):
-            opened(other, KEY)
+            verify_manifest(other, KEY)
     with pytest.raises(Corrupt):
-        opened(raw, bytes(KEY_BYTES))
+        verify_manifest(raw, bytes(KEY_BYTES))
 
 
 @pytest.mark.adversarial
@@ -140,4 +140,4 @@ def test_a_manifest_that_was_changed_or_signed_by_another_is_refused() -> None:
 def test_a_manifest_names_only_files_of_its_own_folder(name: str) -> None:
     manifest = MANIFEST.model_copy(update={"files": {name: STORED}})
     with pytest.raises(Corrupt, match="names a file"):
-        opened(signed(manifest, KEY), KEY)
+        verify_manifest(sign_manifest(manifest, KEY), KEY)

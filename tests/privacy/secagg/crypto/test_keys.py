@@ -10,17 +10,17 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.crypto.keys import (
     agree,
-    commitment,
+    commit_to_seed,
+    decrypt,
     derive,
-    fresh_secret,
-    loaded,
-    pair_mask,
+    derive_pairwise_seed,
+    derive_self_seed,
+    encrypt,
+    generate_secret,
+    load_private_key,
     public_key,
-    seal,
-    self_mask,
-    unseal,
 )
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign, site_id, verify
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign, site_id, verify
 from foedus.privacy.secrets import Secret
 
 SID, ONE, TWO = b"s" * 32, b"1" * 16, b"2" * 16
@@ -51,8 +51,8 @@ def test_agreement_is_that_of_rfc_7748() -> None:
     alice = Secret(bytes.fromhex(RFC_7748["alice"]))
     bob = Secret(bytes.fromhex(RFC_7748["bob"]))
     assert public_key(alice).hex() == RFC_7748["alice_public"]
-    shared = agree(loaded(alice), public_key(bob))
-    assert shared == agree(loaded(bob), public_key(alice)) == Secret(bytes.fromhex(RFC_7748["shared"]))
+    shared = agree(load_private_key(alice), public_key(bob))
+    assert shared == agree(load_private_key(bob), public_key(alice)) == Secret(bytes.fromhex(RFC_7748["shared"]))
 
 
 def test_each_label_derives_its_own_key() -> None:
@@ -62,42 +62,42 @@ def test_each_label_derives_its_own_key() -> None:
         expected = hkdf_by_hand(SID, b"i" * 32, b"fl-sa/v1/" + label.encode() + ONE + TWO)
         assert key == Secret(expected)
     assert len({key.reveal_bytes() for key in keys}) == 3
-    assert self_mask(SID, ikm, ONE) == Secret(hkdf_by_hand(SID, b"i" * 32, b"fl-sa/v1/self" + ONE))
-    assert commitment(SID, ONE, ikm) == hashlib.sha256(b"fl-sa/v1/com" + SID + ONE + b"i" * 32).digest()
+    assert derive_self_seed(SID, ikm, ONE) == Secret(hkdf_by_hand(SID, b"i" * 32, b"fl-sa/v1/self" + ONE))
+    assert commit_to_seed(SID, ONE, ikm) == hashlib.sha256(b"fl-sa/v1/com" + SID + ONE + b"i" * 32).digest()
 
 
 def test_a_pair_has_one_mask_and_every_pair_another() -> None:
     """No shared secret is used for two pairs, as happened where one secret served all."""
-    privates = {bytes([number]) * 16: fresh_secret() for number in range(5)}
+    privates = {bytes([number]) * 16: generate_secret() for number in range(5)}
     seeds = {}
     for one, mine in privates.items():
         for other, theirs in privates.items():
             if one < other:
-                seed = pair_mask(SID, loaded(mine), public_key(theirs), one, other)
-                assert seed == pair_mask(SID, loaded(theirs), public_key(mine), other, one)
+                seed = derive_pairwise_seed(SID, load_private_key(mine), public_key(theirs), one, other)
+                assert seed == derive_pairwise_seed(SID, load_private_key(theirs), public_key(mine), other, one)
                 seeds[one, other] = seed.reveal_bytes()
     assert len(set(seeds.values())) == 10
     mine, theirs = privates[b"\0" * 16], privates[b"\1" * 16]
-    again = pair_mask(b"t" * 32, loaded(mine), public_key(theirs), b"\0" * 16, b"\1" * 16)
+    again = derive_pairwise_seed(b"t" * 32, load_private_key(mine), public_key(theirs), b"\0" * 16, b"\1" * 16)
     assert again.reveal_bytes() not in seeds.values()  # another session, another mask
 
 
 @pytest.mark.parametrize("point", LOW_ORDER)
 def test_points_of_low_order_are_refused(point: bytes) -> None:
     with pytest.raises(SecureSumFailed, match="low order") as caught:
-        agree(loaded(fresh_secret()), point)
+        agree(load_private_key(generate_secret()), point)
     assert caught.value.reason == "bad-key"
 
 
 def test_a_sealed_share_opens_only_where_it_belongs() -> None:
-    key = fresh_secret()
+    key = generate_secret()
     whole = {"sid": SID, "kind": "shares", "sender": ONE, "receiver": TWO}
-    sealed = seal(key, b"share", **whole)
-    assert unseal(key, sealed, **whole) == Secret(b"share")
-    assert unseal(fresh_secret(), sealed, **whole) is None
-    assert unseal(key, sealed[:-1] + bytes([sealed[-1] ^ 1]), **whole) is None
+    sealed = encrypt(key, b"share", **whole)
+    assert decrypt(key, sealed, **whole) == Secret(b"share")
+    assert decrypt(generate_secret(), sealed, **whole) is None
+    assert decrypt(key, sealed[:-1] + bytes([sealed[-1] ^ 1]), **whole) is None
     for field, other in {"sid": b"t" * 32, "kind": "bits", "sender": TWO, "receiver": ONE}.items():
-        assert unseal(key, sealed, **(whole | {field: other})) is None
+        assert decrypt(key, sealed, **(whole | {field: other})) is None
 
 
 def test_a_signature_holds_for_one_message_only() -> None:
@@ -109,10 +109,10 @@ def test_a_signature_holds_for_one_message_only() -> None:
     by_hand = b"fl-sa/v1/sig/ack\0" + SID + message.sender + hashlib.sha256(b"body").digest()
     key.public_key().verify(message.signature, by_hand)
     for changed in (
-        Signed(Kind.MASKED, SID, message.sender, b"body", message.signature),
-        Signed(Kind.ACK, b"t" * 32, message.sender, b"body", message.signature),
-        Signed(Kind.ACK, SID, ONE, b"body", message.signature),
-        Signed(Kind.ACK, SID, message.sender, b"Body", message.signature),
+        SignedMessage(Kind.MASKED, SID, message.sender, b"body", message.signature),
+        SignedMessage(Kind.ACK, b"t" * 32, message.sender, b"body", message.signature),
+        SignedMessage(Kind.ACK, SID, ONE, b"body", message.signature),
+        SignedMessage(Kind.ACK, SID, message.sender, b"Body", message.signature),
     ):
         with pytest.raises(SecureSumFailed, match="signature") as caught:
             verify(changed, public)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from foedus.privacy.secagg.crypto import prg
-from foedus.privacy.secagg.crypto.prg import PIECE_BYTES, Keystream, Ring, Suite, fold, piece_buffer
+from foedus.privacy.secagg.crypto.prg import KEYSTREAM_BYTES, Keystream, Ring, Suite, apply_masks, make_keystream_buffer
 from foedus.privacy.secrets import Secret
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -21,8 +21,8 @@ PACKAGE = Path(prg.__file__).resolve().parents[1]
 
 
 def start(suite: Suite, size: int) -> bytes:
-    buffer = piece_buffer()
-    Keystream(ZERO, suite).into(buffer, size)
+    buffer = make_keystream_buffer()
+    Keystream(ZERO, suite).read_into(buffer, size)
     return buffer[:size].tobytes()
 
 
@@ -39,7 +39,7 @@ def test_chacha_is_the_one_of_rfc_8439() -> None:
 def test_a_million_words_are_the_cipher_s_block_by_block(ring: Ring) -> None:
     seed = Secret(bytes(range(32)))
     words_D = np.zeros(1_000_000, ring.unsigned)
-    fold(words_D, add=[seed])
+    apply_masks(words_D, add=[seed])
     block = Cipher(algorithms.AES256(seed.reveal_bytes()), modes.ECB()).encryptor()  # noqa: S305 (counters by hand)
     num_blocks = -(-words_D.nbytes // 16)
     counters = b"".join(struct.pack(">QQ", 0, counter) for counter in range(num_blocks))
@@ -51,12 +51,12 @@ def test_a_million_words_are_the_cipher_s_block_by_block(ring: Ring) -> None:
 def test_seeds_one_bit_apart_give_unrelated_masks() -> None:
     seed = bytearray(b"s" * 32)
     first, second = np.zeros(100_000, "<u4"), np.zeros(100_000, "<u4")
-    fold(first, add=[Secret(bytes(seed))])
+    apply_masks(first, add=[Secret(bytes(seed))])
     for byte in range(32):  # every part of the seed counts, not 32 bits of it
         changed = bytearray(seed)
         changed[byte] ^= 1
         second[:] = 0
-        fold(second, add=[Secret(bytes(changed))])
+        apply_masks(second, add=[Secret(bytes(changed))])
         differing_bits = np.unpackbits((first ^ second).view(np.uint8)).mean()
         assert abs(differing_bits - 0.5) < 0.005
         assert np.count_nonzero(first == second) < 5
@@ -64,7 +64,7 @@ def test_seeds_one_bit_apart_give_unrelated_masks() -> None:
 
 def test_a_mask_is_no_scalar() -> None:
     words = np.zeros(10_000, "<u4")
-    fold(words, add=[Secret(b"m" * 32)])
+    apply_masks(words, add=[Secret(b"m" * 32)])
     assert len(np.unique(words)) > 9_990
     assert len(np.unique(np.diff(words))) > 9_990
 
@@ -73,28 +73,28 @@ def test_a_mask_is_no_scalar() -> None:
 @given(
     ring=st.sampled_from(list(Ring)),
     suite=st.sampled_from(list(Suite)),
-    size=st.sampled_from([1, 3, 1000, PIECE_BYTES // 8 + 5, PIECE_BYTES // 2 + 1, PIECE_BYTES + 3]),
+    size=st.sampled_from([1, 3, 1000, KEYSTREAM_BYTES // 8 + 5, KEYSTREAM_BYTES // 2 + 1, KEYSTREAM_BYTES + 3]),
     seeds=st.lists(st.binary(min_size=32, max_size=32), max_size=5),
 )
 def test_what_is_added_can_be_subtracted(ring: Ring, suite: Suite, size: int, seeds: list[bytes]) -> None:
     before = np.arange(size).astype(ring.unsigned)
     words = before.copy()
     secrets = [Secret(seed) for seed in seeds]
-    fold(words, add=secrets, suite=suite)
+    apply_masks(words, add=secrets, suite=suite)
     apart = before.copy()
     for secret in secrets:
-        fold(apart, add=[secret], suite=suite)
+        apply_masks(apart, add=[secret], suite=suite)
     assert np.array_equal(words, apart)
-    fold(words, subtract=secrets, suite=suite)
+    apply_masks(words, subtract=secrets, suite=suite)
     assert np.array_equal(words, before)
 
 
 def test_more_masks_than_streams_are_opened_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds = [Secret(bytes([number]) * 32) for number in range(7)]
     words, few = np.zeros(100, "<u4"), np.zeros(100, "<u4")
-    fold(words, add=seeds[:5], subtract=seeds[5:])
+    apply_masks(words, add=seeds[:5], subtract=seeds[5:])
     monkeypatch.setattr(prg, "MAX_OPEN_STREAMS", 2)
-    fold(few, add=seeds[:5], subtract=seeds[5:])
+    apply_masks(few, add=seeds[:5], subtract=seeds[5:])
     assert np.array_equal(words, few)
 
 

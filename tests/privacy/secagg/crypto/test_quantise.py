@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 from foedus.errors import InvalidUpdate
 from foedus.privacy.secagg.crypto import quantise as module
-from foedus.privacy.secagg.crypto.prg import Keystream, Ring, piece_buffer
+from foedus.privacy.secagg.crypto.prg import Keystream, Ring, make_keystream_buffer
 from foedus.privacy.secagg.crypto.quantise import (
     MAX_WEIGHT,
-    fits,
+    choose_ring,
+    fits_ring,
     largest_coordinate,
     norm_bound,
     quantise,
-    smallest_ring,
 )
 from foedus.privacy.secrets import Secret
 from hypothesis import given, settings
@@ -29,8 +29,8 @@ SETTINGS = {"scale": 100.0, "clip_norm": 2.0, "ring": Ring.W32, "seed": SEED}
 def test_words_are_those_of_the_definition() -> None:
     """⌊s v + u⌋ with u the next words of the keystream over 2^32, in Python's own numbers."""
     update_D = np.array([0.5, -0.25, 1e-4, 0.0, -1.0], np.float32)
-    buffer = piece_buffer()
-    Keystream(SEED).into(buffer, 20)
+    buffer = make_keystream_buffer()
+    Keystream(SEED).read_into(buffer, 20)
     dither = [word / 2**32 for word in buffer[:20].view("<u4").tolist()]
     expected = [math.floor(100.0 * float(v) + u) for v, u in zip(update_D, dither, strict=True)]
     assert quantise(update_D, **SETTINGS).view("<i4").tolist() == expected
@@ -144,11 +144,11 @@ def test_sums_at_the_edge_of_the_ring_do_not_wrap(num_sites: int, weighted: bool
         scale = 1.0
         steps = ring.largest // (num_sites * (MAX_WEIGHT if weighted else 1)) - 1
         if steps < 1 or steps > 2**50:
-            assert steps > 2**50 or not fits(ring, num_sites, scale, 1.0, weighted=weighted)
+            assert steps > 2**50 or not fits_ring(ring, num_sites, scale, 1.0, weighted=weighted)
             continue
-        assert fits(ring, num_sites, scale, float(steps), weighted=weighted)
-        assert not fits(ring, num_sites, scale, float(steps) + 1, weighted=weighted)
-        assert smallest_ring(num_sites, scale, float(steps), weighted=weighted) <= ring
+        assert fits_ring(ring, num_sites, scale, float(steps), weighted=weighted)
+        assert not fits_ring(ring, num_sites, scale, float(steps) + 1, weighted=weighted)
+        assert choose_ring(num_sites, scale, float(steps), weighted=weighted) <= ring
         weight = MAX_WEIGHT if weighted else None
         update_D = np.array([-np.float32(steps)], np.float32)
         total = np.zeros(1 + weighted, ring.unsigned)
@@ -169,7 +169,7 @@ def test_sums_at_the_edge_of_the_ring_do_not_wrap(num_sites: int, weighted: bool
 
 
 def test_no_ring_for_a_sum_that_fits_none() -> None:
-    assert smallest_ring(10, 1024.0, 8.0, weighted=False) is Ring.W32
-    assert smallest_ring(10, 64.0, 8.0, weighted=False) is Ring.W16
-    assert smallest_ring(10, 1024.0, 8.0, weighted=True) is Ring.W32
-    assert smallest_ring(2**20, 2.0**40, 1024.0, weighted=True) is None
+    assert choose_ring(10, 1024.0, 8.0, weighted=False) is Ring.W32
+    assert choose_ring(10, 64.0, 8.0, weighted=False) is Ring.W16
+    assert choose_ring(10, 1024.0, 8.0, weighted=True) is Ring.W32
+    assert choose_ring(2**20, 2.0**40, 1024.0, weighted=True) is None

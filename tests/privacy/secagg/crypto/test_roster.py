@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.errors import ConfigError, SecureSumFailed
-from foedus.privacy.secagg.crypto.roster import Roster, signed_roster
+from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from hypothesis import given
 from hypothesis import strategies as st
@@ -26,7 +26,7 @@ def test_a_signed_roster_is_read_as_it_was_written() -> None:
 
 
 def test_the_server_cannot_sign_one() -> None:
-    forged = signed_roster(Ed25519PrivateKey.generate(), FEDERATION, 2, MADE.roster.public_keys)
+    forged = create_roster(Ed25519PrivateKey.generate(), FEDERATION, 2, MADE.roster.public_keys)
     with pytest.raises(SecureSumFailed, match="pinned at enrolment") as caught:
         forged.verify(PINNED, federation=FEDERATION, at_least=1)
     assert caught.value.reason == "bad-signature"

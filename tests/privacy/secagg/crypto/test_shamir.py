@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import combinations
 
 import pytest
-from foedus.privacy.secagg.crypto.reconstruction import agreeing, recover, surely_none
-from foedus.privacy.secagg.crypto.shamir import PRIME, SHARE_BYTES, combine, outliers, share
+from foedus.privacy.secagg.crypto.reconstruction import can_blame_dealer, find_consistent_shares, recover
+from foedus.privacy.secagg.crypto.shamir import PRIME, SHARE_BYTES, combine, find_outliers, share
 from foedus.privacy.secrets import Secret
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -78,7 +78,7 @@ def test_two_liars_whose_errors_cancel_put_no_blame_on_others() -> None:
     honest = numbered(share(secret, 3, 6))
     shares = {**honest, 1: moved(honest[1], 5), 2: moved(honest[2], 5)}
     assert combine({x: shares[x] for x in (1, 2, 3)}) == secret
-    assert outliers({x: shares[x] for x in (1, 2, 3)}, shares) == {4, 5, 6}  # whom a naive check would name
+    assert find_outliers({x: shares[x] for x in (1, 2, 3)}, shares) == {4, 5, 6}  # whom a naive check would name
     assert recover(shares, 3, lambda got: got == secret, colluders=2) == (secret, frozenset({1, 2}))
     few = {x: shares[x] for x in (1, 2, 3, 4)}
     assert recover(few, 3, lambda got: got == secret, colluders=2) == (secret, frozenset())
@@ -111,8 +111,8 @@ def test_every_subset_is_tried_once() -> None:
 def test_outliers_are_those_off_the_polynomial() -> None:
     shares = numbered(share(Secret(b"k" * 32), 3, 6))
     good = {x: shares[x] for x in (2, 4, 6)}
-    assert outliers(good, shares) == frozenset()
-    assert outliers(good, {**shares, 5: moved(shares[5], 1)}) == {5}
+    assert find_outliers(good, shares) == frozenset()
+    assert find_outliers(good, {**shares, 5: moved(shares[5], 1)}) == {5}
 
 
 @settings(max_examples=60, deadline=None)
@@ -125,7 +125,7 @@ def test_decoding_finds_whom_to_believe(secret: bytes, data: st.DataObject) -> N
     errors = {x: data.draw(st.integers(1, PRIME - 1)) for x in sorted(liars)}
     shares = {x: moved(one, errors.get(x, 0)) for x, one in numbered(share(Secret(secret), t, m)).items()}
     honest = tuple(x for x in shares if x not in liars)
-    assert agreeing(shares, t) == honest
+    assert find_consistent_shares(shares, t) == honest
     assert combine({x: shares[x] for x in honest}) == Secret(secret)
     got = recover(shares, t, lambda one: one == Secret(secret), colluders=spare)
     assert got == (Secret(secret), frozenset(liars))
@@ -135,8 +135,8 @@ def test_decoding_says_when_more_are_wrong_than_it_can_tell() -> None:
     shares = {
         x: moved(one, x**5 + 3) if x <= 4 else one for x, one in numbered(share(Secret(b"k" * 32), 4, 10)).items()
     }
-    assert agreeing(shares, 4) == ()
-    assert agreeing({x: Secret(bytes(33)) for x in range(1, 9)}, 3) == tuple(range(1, 9))
+    assert find_consistent_shares(shares, 4) == ()
+    assert find_consistent_shares({x: Secret(bytes(33)) for x in range(1, 9)}, 3) == tuple(range(1, 9))
 
 
 def test_nine_liars_among_fifty_are_named_at_once() -> None:
@@ -159,4 +159,4 @@ def test_nine_liars_among_fifty_are_named_at_once() -> None:
 def test_a_dealer_is_blamed_only_where_liars_cannot_be_the_cause(
     num_shares: int, threshold: int, colluders: int, sure: bool
 ) -> None:
-    assert surely_none(num_shares, threshold, colluders) is sure
+    assert can_blame_dealer(num_shares, threshold, colluders) is sure

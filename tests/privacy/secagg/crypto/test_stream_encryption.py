@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from foedus.privacy.secagg.crypto import stream_encryption as sealing
-from foedus.privacy.secagg.crypto.stream_encryption import Envelope, Opener, Sealer, sealed_bytes
+from foedus.privacy.secagg.crypto.stream_encryption import Envelope, StreamDecryptor, StreamEncryptor, ciphertext_size
 from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import P, to_bytes
 from hypothesis import given
@@ -35,24 +35,24 @@ def elements(count: int) -> np.ndarray:
 
 def sealed(count: int, pieces: int = 3) -> bytes:
     out: list[bytes] = []
-    sealer, plain = Sealer(envelope(count), out.append), to_bytes(elements(count))
+    sealer, plain = StreamEncryptor(envelope(count), out.append), to_bytes(elements(count))
     for start in range(0, len(plain), pieces):
         sealer.write(plain[start : start + pieces])
     return b"".join(out)
 
 
 def opened(data: bytes, count: int, **changes) -> np.ndarray:
-    return Opener(replace(envelope(count), **changes), BytesIO(data).read).elements(count)
+    return StreamDecryptor(replace(envelope(count), **changes), BytesIO(data).read).read_elements(count)
 
 
 @given(st.integers(1, 40), st.integers(1, 50), st.lists(st.integers(1, 9), min_size=1))
 def test_what_was_sealed_is_opened_however_it_is_written_and_read(count, pieces, reads):
     data = sealed(count, pieces)
-    assert len(data) == sealed_bytes(8 * count) == 8 * count + TAG * -(-count // CHUNK)
-    opener, found = Opener(envelope(count), BytesIO(data).read), []
+    assert len(data) == ciphertext_size(8 * count) == 8 * count + TAG * -(-count // CHUNK)
+    opener, found = StreamDecryptor(envelope(count), BytesIO(data).read), []
     while sum(map(len, found)) < count:
         left = count - sum(map(len, found))
-        found.append(opener.elements(min(left, reads[len(found) % len(reads)])))
+        found.append(opener.read_elements(min(left, reads[len(found) % len(reads)])))
     assert np.concatenate(found).tolist() == elements(count).tolist()
 
 
@@ -102,14 +102,14 @@ def test_a_chunk_that_holds_something_else_than_field_elements_counts_as_zeros()
     out: list[bytes] = []
     values = elements(10)
     values[5] = P
-    Sealer(envelope(10), out.append).write(values.astype("<u8").tobytes())
+    StreamEncryptor(envelope(10), out.append).write(values.astype("<u8").tobytes())
     expected = elements(10)
     expected[4:8] = 0
     assert opened(b"".join(out), 10).tolist() == expected.tolist()
 
 
 def test_more_than_was_sealed_is_not_there():
-    opener = Opener(envelope(5), BytesIO(sealed(5)).read)
-    opener.elements(5)
+    opener = StreamDecryptor(envelope(5), BytesIO(sealed(5)).read)
+    opener.read_elements(5)
     with pytest.raises(ValueError, match="more elements are asked for"):
-        opener.elements(1)
+        opener.read_elements(1)

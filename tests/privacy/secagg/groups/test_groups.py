@@ -18,18 +18,18 @@ from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.groups import (
+    assign_groups,
+    check_grouping,
     colluders_in_group,
-    cut,
-    fewest_groups,
-    fewest_in_group,
-    group_session,
-    group_sessions,
+    count_surviving_groups,
+    derive_group_sessions,
+    find_group_session,
     group_sizes,
     group_threshold,
-    grouping_fault,
-    groups_left,
-    groups_of,
+    min_group_survivors,
+    min_groups,
     num_groups,
+    split_into_groups,
 )
 from foedus.privacy.secagg.parameters.thresholds import majority
 from hypothesis import assume, given, settings
@@ -50,7 +50,7 @@ def test_groups_are_a_partition_into_sizes_that_differ_by_one(n: int, data: st.D
     assert min(sizes) >= g
     assert max(sizes) - min(sizes) <= 1
     order = [number.to_bytes(16, "big") for number in range(n)]
-    groups = cut(order[::-1], g)
+    groups = split_into_groups(order[::-1], g)
     assert sorted(site for group in groups for site in group) == order
     assert all(list(group) == sorted(group) for group in groups)
     assert tuple(map(len, groups)) == sizes
@@ -66,7 +66,7 @@ def test_the_order_by_another_hand() -> None:
         assert word < 2**32 - 2**32 % (last + 1)  # none is drawn again here
         order[last], order[word % (last + 1)] = order[word % (last + 1)], order[last]
         at += 4
-    assert groups_of(BASE) == tuple(tuple(sorted(order[start : start + 5])) for start in range(0, 25, 5))
+    assert assign_groups(BASE) == tuple(tuple(sorted(order[start : start + 5])) for start in range(0, 25, 5))
 
 
 def test_fixed_groups_hang_on_the_run_alone() -> None:
@@ -81,22 +81,22 @@ def test_fixed_groups_hang_on_the_run_alone() -> None:
         "scale": 2.0,
     }
     for name, value in same.items():
-        assert groups_of(replace(BASE, **{name: value})) == groups_of(BASE)
+        assert assign_groups(replace(BASE, **{name: value})) == assign_groups(BASE)
     for name in ("run", "federation"):
-        assert groups_of(replace(BASE, **{name: "other"})) != groups_of(BASE)
+        assert assign_groups(replace(BASE, **{name: "other"})) != assign_groups(BASE)
 
 
 def test_groups_that_change_hang_on_the_round_and_not_on_the_attempt() -> None:
     changing = replace(BASE, regroups=True)
-    drawn = {groups_of(replace(changing, round=number)) for number in range(20)} | {groups_of(BASE)}
+    drawn = {assign_groups(replace(changing, round=number)) for number in range(20)} | {assign_groups(BASE)}
     assert len(drawn) == 21
-    assert groups_of(replace(changing, attempt=2)) == groups_of(changing)
+    assert assign_groups(replace(changing, attempt=2)) == assign_groups(changing)
 
 
 def test_another_attempt_has_the_same_groups() -> None:
     again = replace(BASE, attempt=2)
-    assert groups_of(again) == groups_of(BASE)
-    assert {one.sid for one in group_sessions(again)}.isdisjoint(one.sid for one in group_sessions(BASE))
+    assert assign_groups(again) == assign_groups(BASE)
+    assert {one.sid for one in derive_group_sessions(again)}.isdisjoint(one.sid for one in derive_group_sessions(BASE))
 
 
 def test_every_partition_is_as_likely() -> None:
@@ -104,23 +104,23 @@ def test_every_partition_is_as_likely() -> None:
     base = replace(grouped(made, 3), run="")
     seen: dict[frozenset[tuple[bytes, ...]], int] = {}
     for number in range(1000):
-        drawn = frozenset(groups_of(replace(base, run=str(number))))
+        drawn = frozenset(assign_groups(replace(base, run=str(number))))
         seen[drawn] = seen.get(drawn, 0) + 1
     assert len(seen) == comb(6, 3) // 2
     assert sum((count - 100) ** 2 / 100 for count in seen.values()) < 36  # chi-square, 9 degrees, p < 0.0001
 
 
 def test_a_group_s_session_is_bound_to_the_whole_and_to_its_number() -> None:
-    sessions = group_sessions(BASE)
+    sessions = derive_group_sessions(BASE)
     for place, one in enumerate(sessions):
         bound = hashlib.sha256(b"fl-sa/v1/group" + BASE.sid + place.to_bytes(4, "big")).digest()
         assert one.config_digest == bound
-        assert one.participants == groups_of(BASE)[place]
+        assert one.participants == assign_groups(BASE)[place]
         assert (one.colluders, one.threshold, one.needed_acks) == (1, 4, 4)
         changed = {"participants", "config_digest", "colluders", "threshold"}
         assert all(getattr(one, f.name) == getattr(BASE, f.name) for f in fields(one) if f.name not in changed)
-        assert all(group_session(BASE, site) == one for site in one.participants)
-    other = group_sessions(replace(BASE, deadlines_seconds=(1, 2, 3, 4, 5)))
+        assert all(find_group_session(BASE, site) == one for site in one.participants)
+    other = derive_group_sessions(replace(BASE, deadlines_seconds=(1, 2, 3, 4, 5)))
     assert len({one.sid for one in (*sessions, *other, BASE)}) == 11
 
 
@@ -146,7 +146,7 @@ def test_among_many_sites_they_do_not_all_meet() -> None:
 
 
 def test_two_quorums_of_a_group_share_an_honest_site() -> None:
-    for one in group_sessions(BASE):
+    for one in derive_group_sessions(BASE):
         for first, second in combinations(combinations(one.participants, one.needed_acks), 2):
             assert len(set(first) & set(second)) > one.colluders
     assert group_threshold(25, 1, 0, 5) == majority(5, 1)
@@ -156,9 +156,9 @@ def test_a_larger_group_has_a_threshold_of_its_own() -> None:
     """What the session names is the smallest group's."""
     made = federation(23)
     described = grouped(made, 7)
-    assert [(one.num_sites, one.threshold) for one in group_sessions(described)] == [(8, 5), (8, 5), (7, 5)]
+    assert [(one.num_sites, one.threshold) for one in derive_group_sessions(described)] == [(8, 5), (8, 5), (7, 5)]
     described = grouped(made, 8, colluders=0)
-    assert [(one.num_sites, one.threshold) for one in group_sessions(described)] == [(12, 7), (11, 6)]
+    assert [(one.num_sites, one.threshold) for one in derive_group_sessions(described)] == [(12, 7), (11, 6)]
     assert described.threshold == 6
     policy(colluding_percent_in_groups=0).require(replace(described, min_survivors=6))
 
@@ -167,7 +167,7 @@ def test_a_larger_group_has_a_threshold_of_its_own() -> None:
 
 
 def fault(n: int, g: int, f: int, c: int = 0, rule: str = "trimmed-mean", **limits: int) -> str | None:
-    return grouping_fault(n, g, byzantine=f, colluders=c, rule=rule, **limits)
+    return check_grouping(n, g, byzantine=f, colluders=c, rule=rule, **limits)
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def fault(n: int, g: int, f: int, c: int = 0, rule: str = "trimmed-mean", **limi
 )
 def test_groupings_that_hold(n: int, g: int, f: int, c: int) -> None:
     assert fault(n, g, f, c) is None
-    assert num_groups(n, g) >= fewest_groups(f)
+    assert num_groups(n, g) >= min_groups(f)
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_groupings_that_do_not_are_said_in_a_sentence(found: str | None, sentenc
 def by_brute_force(n: int, g: int, c: int, away: int) -> int:
     """The worst of all ways in which so many sites can be missing from the groups."""
     among, sizes = colluders_in_group(n, c, g), group_sizes(n, g)
-    needed = [max(fewest_in_group(n, g, c, min_sites=3, min_honest=2), majority(size, among)) for size in sizes]
+    needed = [max(min_group_survivors(n, g, c, min_sites=3, min_honest=2), majority(size, among)) for size in sizes]
     ways = (gone for gone in product(range(away + 1), repeat=len(sizes)) if sum(gone) == away)
     possible = (gone for gone in ways if all(lost <= size for lost, size in zip(gone, sizes, strict=True)))
     return min(
@@ -220,13 +220,13 @@ def by_brute_force(n: int, g: int, c: int, away: int) -> int:
 def test_groups_left_by_brute_force(n: int, g: int, c: int, away: int) -> None:
     assume(g <= n)
     away = min(away, n)
-    assert groups_left(n, g, c, away=away, min_sites=3, min_honest=2) == by_brute_force(n, g, c, away)
+    assert count_surviving_groups(n, g, c, away=away, min_sites=3, min_honest=2) == by_brute_force(n, g, c, away)
 
 
 def test_sites_that_are_away_may_cost_a_group_each() -> None:
-    assert groups_left(25, 5, 1, away=2) == 3
-    assert groups_left(25, 5, 1, away=2, min_sites=4) == 4
-    assert groups_left(30, 6, 1, away=2) == 4
+    assert count_surviving_groups(25, 5, 1, away=2) == 3
+    assert count_surviving_groups(25, 5, 1, away=2, min_sites=4) == 4
+    assert count_surviving_groups(30, 6, 1, away=2) == 4
     assert fault(25, 5, 1, 1, away=2) is None
     assert fault(25, 5, 2, 1, away=1) == (
         "groups of 5 from 25 sites are 5 groups; with 1 away, 1 of them can be lost, and trimmed-mean with "
@@ -236,7 +236,7 @@ def test_sites_that_are_away_may_cost_a_group_each() -> None:
 
 def test_the_least_that_a_group_may_have_is_what_a_site_agrees_to() -> None:
     for n, g, c in ((25, 5, 1), (50, 13, 10), (50, 10, 5), (64, 16, 0)):
-        least = fewest_in_group(n, g, c)
+        least = min_group_survivors(n, g, c)
         described = replace(
             BASE,
             participants=tuple(number.to_bytes(16, "big") for number in range(n)),

@@ -12,16 +12,16 @@ import numpy.typing as npt
 import pytest
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.client.state import stored
-from foedus.privacy.secagg.crypto.keys import loaded, pair_mask
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.client.state import serialise_state
+from foedus.privacy.secagg.crypto.keys import derive_pairwise_seed, load_private_key
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters import thresholds
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from foedus.privacy.secagg.parameters.groups import group_session, group_sessions, groups_of
-from foedus.privacy.secagg.protocol.messages import Keys, frame, signed_list
-from foedus.privacy.secagg.server.groups import GroupCollection
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
-from foedus.privacy.secagg.server.unmasking import add_up, open_sum
+from foedus.privacy.secagg.parameters.groups import assign_groups, derive_group_sessions, find_group_session
+from foedus.privacy.secagg.protocol.messages import Keys, encode_signed_list, frame
+from foedus.privacy.secagg.server.groups import GroupServer
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from lying_servers import requires
 from secure_groups import Groups, grouped, groups, loose, policy, relaxed
 from secure_sums import Site, federation, local, server
@@ -40,7 +40,7 @@ def up_to(phase: Phase) -> Groups:
 def refused(described: SessionDescriptor, allowed: SumPolicy, group: tuple[bytes, ...] = ()) -> str:
     """The code under which an offer is refused, before any key is sent; empty if it is not."""
     site = MADE.sites(allowed)[0]
-    site.join(GroupCollection(described, MADE.roster).offer(), local(described, group=group))
+    site.join(GroupServer(described, MADE.roster).offer(), local(described, group=group))
     assert bool(site.sent) is (site.refusal is None)
     return str(site.refusal.code) if site.refusal else ""
 
@@ -48,9 +48,9 @@ def refused(described: SessionDescriptor, allowed: SumPolicy, group: tuple[bytes
 # 15: a grouping of the server's own
 
 
-def key_list(run: Groups, place: int, messages: Sequence[Signed]) -> bytes:
+def key_list(run: Groups, place: int, messages: Sequence[SignedMessage]) -> bytes:
     ordered = sorted(messages, key=lambda message: message.sender)
-    return frame(Kind.KEY_LIST, run.collection.groups[place].descriptor.sid, signed_list(ordered))
+    return frame(Kind.KEY_LIST, run.collection.groups[place].descriptor.sid, encode_signed_list(ordered))
 
 
 def test_a_site_of_another_group_in_the_key_list_is_a_bad_grouping() -> None:
@@ -96,7 +96,7 @@ def test_a_group_of_fewer_than_may_be_gets_no_key_and_no_share() -> None:
 @pytest.mark.parametrize("size", [0, 1, 26, 2**32 - 1])
 def test_sizes_that_cannot_be_are_bad_groupings(size: int) -> None:
     described = replace(grouped(MADE, 5), group_size=size, min_sites=0)
-    offer = SumCollection(described, MADE.roster).offer()
+    offer = MaskingServer(described, MADE.roster).offer()
     for allowed in (policy(), relaxed(), relaxed(min_sites=0)):
         site = MADE.sites(allowed)[0]
         assert site.join(offer, local(described)) is None
@@ -121,7 +121,7 @@ def test_sizes_that_cannot_be_are_bad_groupings(size: int) -> None:
 def test_sessions_against_the_policy_get_no_key(changes: dict[str, object], words: str) -> None:
     described = grouped(MADE, 5, **({"byzantine": 2} | changes))
     site = MADE.sites(policy())[0]
-    assert site.join(SumCollection(described, MADE.roster).offer(), local(described)) is None
+    assert site.join(MaskingServer(described, MADE.roster).offer(), local(described)) is None
     assert site.refusal is not None
     assert site.refusal.code == "policy"
     assert words in site.refusal.reason
@@ -184,11 +184,11 @@ def test_messages_of_a_site_count_in_its_own_group_alone() -> None:
 
 def test_a_group_s_session_cannot_be_offered_by_itself() -> None:
     described = grouped(MADE, 5)
-    inner = group_session(described, MADE.ids[0])
+    inner = find_group_session(described, MADE.ids[0])
     for mode in (Mode.GROUPS, Mode.MASKS):
         alone = replace(inner, mode=mode, rule="mean")
         site = MADE.sites(policy(modes=frozenset(Mode), colluding_percent=4))[0]
-        assert site.join(SumCollection(alone, MADE.roster).offer(), local(described)) is None
+        assert site.join(MaskingServer(alone, MADE.roster).offer(), local(described)) is None
         assert site.refusal is not None
         assert "another configuration" in site.refusal.reason
 
@@ -197,9 +197,12 @@ def test_masks_are_bound_to_the_group() -> None:
     """The same two sites with the same keys share another mask in every group's session."""
     one, other = MADE.sites(policy())[:2]
     described = grouped(MADE, 5)
-    one.join(GroupCollection(described, MADE.roster).offer(), local(described))
-    key, public = loaded(one.state.mask_key), b"9" * 32
-    masks = {pair_mask(group.sid, key, public, one.id, other.id).reveal_bytes() for group in group_sessions(described)}
+    one.join(GroupServer(described, MADE.roster).offer(), local(described))
+    key, public = load_private_key(one.state.mask_key), b"9" * 32
+    masks = {
+        derive_pairwise_seed(group.sid, key, public, one.id, other.id).reveal_bytes()
+        for group in derive_group_sessions(described)
+    }
     assert len(masks) == 5
 
 
@@ -235,7 +238,7 @@ def split_run() -> tuple[Groups, SumPolicy]:
 def acks_of(part: Groups) -> bytes:
     session = part.collection.groups[0].descriptor
     acks = [sign(site.member.key, Kind.ACK, session.sid, site.state.view) for site in part.sites.values()]
-    return frame(Kind.ACK_LIST, session.sid, signed_list(sorted(acks, key=lambda ack: ack.sender)))
+    return frame(Kind.ACK_LIST, session.sid, encode_signed_list(sorted(acks, key=lambda ack: ack.sender)))
 
 
 def test_a_group_cut_in_two_halves_does_not_give_two_sums() -> None:
@@ -268,7 +271,7 @@ def test_two_groupings_for_two_halves_open_no_group_that_is_in_both() -> None:
             run.take(site.join(run.collection.offer(), local(described)))
         quorums = {
             place
-            for place, members in enumerate(groups_of(described))
+            for place, members in enumerate(assign_groups(described))
             if sum(shown[site] == described for site in members) >= 4
         }
         run.send()
@@ -281,7 +284,7 @@ def test_two_groupings_for_two_halves_open_no_group_that_is_in_both() -> None:
             continue
         run.send()
         assert set(run.collection.left) == quorums
-        for place, members in enumerate(groups_of(described)):
+        for place, members in enumerate(assign_groups(described)):
             if place not in quorums:
                 assert not [m for s in members if s in run.sites for m in run.sites[s].sent if m[0] == Kind.UNMASK]
 
@@ -292,17 +295,17 @@ def test_two_groupings_for_two_halves_open_no_group_that_is_in_both() -> None:
 def test_a_site_stays_in_its_group_for_a_run() -> None:
     """Others with whom it is summed would give it away; one fewer participant makes other groups."""
     first = grouped(MADE, 5, byzantine=2)
-    group = group_session(first, MADE.ids[0]).participants
+    group = find_group_session(first, MADE.ids[0]).participants
     assert refused(replace(first, round=4, model_digest=local(first).model_digest), policy(), group) == ""
     fewer = replace(first, round=4, participants=MADE.ids[:24], byzantine=1)
-    assert group_session(fewer, MADE.ids[0]).participants != group
+    assert find_group_session(fewer, MADE.ids[0]).participants != group
     assert refused(fewer, policy(), group) == "bad-grouping"
     assert refused(fewer, policy()) == ""
 
 
 def test_groups_that_change_need_the_policy_s_leave() -> None:
     changing = grouped(MADE, 5, byzantine=2, regroups=True)
-    group = group_session(replace(changing, round=2), MADE.ids[0]).participants
+    group = find_group_session(replace(changing, round=2), MADE.ids[0]).participants
     assert refused(changing, policy(), group) == "policy"
     assert refused(changing, policy(regrouping=True), group) == ""
 
@@ -344,7 +347,7 @@ def ground(described: SessionDescriptor, victim: bytes, colluders: Sequence[byte
     """The first run's name with which all colluders are in the victim's group."""
     for number in count():
         tried = replace(described, run=f"run {number}")
-        if set(group_session(tried, victim).participants) == {victim, *colluders}:
+        if set(find_group_session(tried, victim).participants) == {victim, *colluders}:
             return tried
     raise AssertionError
 
@@ -359,7 +362,7 @@ def described_small(colluders: int) -> SessionDescriptor:
 def test_colluders_that_may_meet_in_a_group_are_counted_as_if_they_did() -> None:
     described = described_small(3)
     site = SMALL.sites(policy(min_sites=4, min_survivors=4, colluding_percent_in_groups=30))[0]
-    assert site.join(GroupCollection(described, SMALL.roster).offer(), local(described)) is None
+    assert site.join(GroupServer(described, SMALL.roster).offer(), local(described)) is None
     assert "less 3 colluders is below 3 honest" in str(site.refusal)
 
 
@@ -394,7 +397,7 @@ def poisoned(run: Groups, attackers: Sequence[bytes], value: int) -> None:
         digest = hashlib.sha256(words.data).digest()
         state = attacker.state
         masked = sign(attacker.member.key, Kind.MASKED, state.descriptor.sid, digest)
-        attacker.stored = stored(replace(state, masked=masked, masked_digest=digest))
+        attacker.stored = serialise_state(replace(state, masked=masked, masked_digest=digest))
         assert run.collection.receive(masked.to_bytes(), words_digest=digest, num_bytes=words.nbytes) is None
         run.rows[attacker.id] = words
 
@@ -413,7 +416,7 @@ def group_means(attackers: Sequence[bytes], value: int) -> tuple[npt.NDArray[np.
 
 
 def in_different_groups(number: int) -> list[bytes]:
-    return [members[0] for members in groups_of(grouped(MADE, 5))[:number]]
+    return [members[0] for members in assign_groups(grouped(MADE, 5))[:number]]
 
 
 def within(value_D: npt.NDArray[np.float64], range_GD: npt.NDArray[np.float64]) -> bool:
@@ -423,7 +426,7 @@ def within(value_D: npt.NDArray[np.float64], range_GD: npt.NDArray[np.float64]) 
 @pytest.mark.parametrize("value", [2**30, -(2**30), 5000])
 def test_two_attackers_do_not_move_the_median_out_of_the_honest_groups_range(value: int) -> None:
     """Wherever they are: in two groups, or together in one."""
-    for attackers in (in_different_groups(2), list(groups_of(grouped(MADE, 5))[0][:2])):
+    for attackers in (in_different_groups(2), list(assign_groups(grouped(MADE, 5))[0][:2])):
         means_GD, good_GD = group_means(attackers, value)
         assert len(good_GD) >= 3
         assert within(np.median(means_GD, axis=0), good_GD)
@@ -447,7 +450,7 @@ def test_a_lying_holder_spoils_no_more_than_its_own_group() -> None:
         reply = run.sites[site].receive(message)
         assert reply is not None
         if site == liar:
-            body = bytearray(Signed.from_bytes(reply).body)
+            body = bytearray(SignedMessage.from_bytes(reply).body)
             body[-1] ^= 1
             reply = sign(run.sites[site].member.key, Kind.UNMASK, reply[1:33], bytes(body)).to_bytes()
         run.take(reply)
@@ -462,6 +465,6 @@ def test_one_group_alone_is_a_sum_of_masks() -> None:
     run = up_to(Phase.UNMASK)
     group = run.collection.groups[2]
     rows = [(site, run.rows[site]) for site in group.masked]
-    alone = add_up(group.descriptor, open_sum(group), rows)
+    alone = unmask_sum(group.descriptor, recover_masks(group), rows)
     assert np.array_equal(alone.sum_D, run.result()[2].sum_D)
     assert server(MADE, group.descriptor).collection.waiting == set(group.descriptor.participants)

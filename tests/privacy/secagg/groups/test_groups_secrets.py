@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 from foedus.privacy.secagg.client.state import SiteState
-from foedus.privacy.secagg.crypto.keys import loaded, pair_mask, self_mask
+from foedus.privacy.secagg.crypto.keys import derive_pairwise_seed, derive_self_seed, load_private_key
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.protocol.messages import Keys
-from foedus.privacy.secagg.server.groups import open_groups
+from foedus.privacy.secagg.server.groups import recover_group_masks
 from foedus.privacy.secagg.server.state_machine import Phase
 from secure_groups import Groups, grouped, groups, loose, relaxed
 from secure_sums import federation
@@ -28,11 +28,13 @@ def secrets_of(state: SiteState) -> Iterator[bytes]:
     if not state.mask_key:
         return
     sid = state.descriptor.sid
-    yield self_mask(sid, state.seed, state.site).reveal_bytes()
+    yield derive_self_seed(sid, state.seed, state.site).reveal_bytes()
     for message in state.keys:
         if message.sender != state.site:
             public = Keys.from_bytes(message.body).mask_key
-            yield pair_mask(sid, loaded(state.mask_key), public, state.site, message.sender).reveal_bytes()
+            yield derive_pairwise_seed(
+                sid, load_private_key(state.mask_key), public, state.site, message.sender
+            ).reveal_bytes()
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +62,7 @@ def seen() -> tuple[Groups, set[bytes], list[Any]]:
     look()
     run.send()
     look()
-    openings = open_groups(run.collection)
+    openings = recover_group_masks(run.collection)
     for opening in openings.opened.values():
         found.update(seed.reveal_bytes() for seed in (*opening.plus, *opening.minus))
     shown.append(repr((openings, run.require_exact())))

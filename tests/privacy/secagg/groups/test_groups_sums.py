@@ -7,14 +7,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from foedus.errors import ConfigError, InvalidUpdate, SecureSumFailed
-from foedus.privacy.secagg.client.state import restored, stored
-from foedus.privacy.secagg.crypto.keys import fresh_secret
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.client.state import deserialise_state, serialise_state
+from foedus.privacy.secagg.crypto.keys import generate_secret
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.groups import group_sizes
 from foedus.privacy.secagg.protocol.messages import Unmask
-from foedus.privacy.secagg.server.groups import GroupCollection, add_up_groups, collection_of, open_groups
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
+from foedus.privacy.secagg.server.groups import GroupServer, create_masking_server, recover_group_masks, unmask_groups
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
 from foedus.privacy.secrets import Secret
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -83,7 +83,7 @@ def test_drawn_patterns_lose_just_the_groups_that_have_too_few(data: st.DataObje
         return
     run.run(leaves)
     assert set(run.require_exact()) == whole
-    lost = open_groups(run.collection).lost
+    lost = recover_group_masks(run.collection).lost
     assert set(lost) == set(range(len(run.collection.groups))) - whole
     assert {refusal.code for refusal in lost.values()} <= {"too-few"}
 
@@ -98,7 +98,7 @@ def test_a_group_that_is_lost_takes_no_other_with_it(stage: Phase) -> None:
     gone = run.members(2)[:2]  # of five whom one colludes with, four must answer
     run.run(dict.fromkeys(gone, stage))
     assert set(run.require_exact()) == {0, 1, 3}
-    assert set(open_groups(run.collection).lost) == {2}
+    assert set(recover_group_masks(run.collection).lost) == {2}
     if stage < Phase.UNMASK:  # and nobody in it has given anything away
         for site in run.members(2):
             assert not [message for message in run.sites[site].sent if message[0] == Kind.UNMASK]
@@ -143,7 +143,7 @@ def test_what_no_missing_answer_can_mend_is_not_waited_for(silent: tuple[int, ..
     run = groups(made, grouped(made, 5, byzantine=1))
     run.offer()
     liar = run.sites[run.members(1)[0]]
-    liar.stored = stored(replace(liar.state, seed=fresh_secret()))
+    liar.stored = serialise_state(replace(liar.state, seed=generate_secret()))
     for _ in range(2):
         run.send()
     run.mask()
@@ -164,7 +164,7 @@ def test_what_missing_answers_can_mend_is_waited_for() -> None:
     liars = {run.members(place)[0] for place in (0, 1)}
     run.run(dict.fromkeys(late | liars, Phase.UNMASK))
     for site in liars:
-        said = Signed.from_bytes(run.sites[site].receive(run.outbox[site]) or b"")
+        said = SignedMessage.from_bytes(run.sites[site].receive(run.outbox[site]) or b"")
         wrong = tuple(replace(item, share=Secret(bytes(33))) for item in Unmask.from_bytes(said.body).shares)
         run.take(sign(run.sites[site].member.key, Kind.UNMASK, said.sid, Unmask(wrong).to_bytes()).to_bytes())
     with pytest.raises(SecureSumFailed, match="1 of 3 groups are left") as caught:
@@ -252,7 +252,7 @@ def test_after_the_reveal_there_is_no_other_attempt() -> None:
     run.run()
     again = next_attempt(run.described, without=())
     for site in run.sites.values():
-        assert site.join(GroupCollection(again, made.roster).offer(), local(again)) is None
+        assert site.join(GroupServer(again, made.roster).offer(), local(again)) is None
         assert site.refusal is not None
         assert site.refusal.code == "already-revealed"
 
@@ -270,7 +270,7 @@ def run_to(phase: Phase) -> Groups:
 def test_a_state_is_read_as_it_was_stored_and_answers_the_same_bytes(phase: Phase) -> None:
     run = run_to(phase)
     for site in run.sites.values():
-        assert restored(stored(site.state)) == site.state
+        assert deserialise_state(serialise_state(site.state)) == site.state
         if phase is Phase.KEYS:
             assert site.join(run.collection.offer(), local(run.described)) == site.sent[0]
         elif site.id in run.outbox and phase is not Phase.MASKED:
@@ -295,7 +295,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
     made = federation(20)
     run = groups(made, grouped(made, 5, byzantine=1))
     run.run(dict.fromkeys(run.members(0)[:2], Phase.MASKED), until=killed_in)
-    again = GroupCollection(run.described, made.roster)
+    again = GroupServer(run.described, made.roster)
     assert again.offer() == run.collection.offer()
     for phase in STAGES[: STAGES.index(killed_in) + 1]:
         for site in run.sites.values():
@@ -311,7 +311,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
     assert again.phase is run.collection.phase is killed_in
     assert (again.waiting, again.lost) == (run.collection.waiting, run.collection.lost)
     if killed_in is Phase.UNMASK:
-        found = dict(add_up_groups(again, open_groups(again), lambda site: run.rows[site]))
+        found = dict(unmask_groups(again, recover_group_masks(again), lambda site: run.rows[site]))
         assert found.keys() == run.require_exact().keys() == {1, 2, 3}
         assert all(np.array_equal(one.sum_D, run.result()[place].sum_D) for place, one in found.items())
 
@@ -320,13 +320,13 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
 
 
 def test_one_interface_for_both() -> None:
-    assert isinstance(collection_of(session(TEN), TEN.roster), SumCollection)
-    made = collection_of(grouped(TEN, 5), TEN.roster)
-    assert isinstance(made, GroupCollection)
+    assert isinstance(create_masking_server(session(TEN), TEN.roster), MaskingServer)
+    made = create_masking_server(grouped(TEN, 5), TEN.roster)
+    assert isinstance(made, GroupServer)
     assert made.descriptor.mode is Mode.GROUPS
     assert made.waiting == set(TEN.ids)
     with pytest.raises(ConfigError, match="not in the roster"):
-        GroupCollection(grouped(TEN, 5), federation(10, seed=1).roster)
+        GroupServer(grouped(TEN, 5), federation(10, seed=1).roster)
 
 
 def test_sites_that_keep_to_their_policy_allow_no_weights() -> None:

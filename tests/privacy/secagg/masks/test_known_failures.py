@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.crypto.keys import loaded, pair_mask
+from foedus.privacy.secagg.crypto.keys import derive_pairwise_seed, load_private_key
 from foedus.privacy.secagg.crypto.prg import Ring
-from foedus.privacy.secagg.crypto.quantise import smallest_ring
-from foedus.privacy.secagg.crypto.signing import Signed
+from foedus.privacy.secagg.crypto.quantise import choose_ring
+from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.protocol.messages import Keys, Shares, Unmask
 from foedus.privacy.secagg.server.state_machine import Phase
 from secure_sums import Server, federation, server, session
@@ -21,7 +21,7 @@ TEN = federation(10)
 def test_ten_sites_and_more_do_not_overflow(n: int) -> None:
     """All at the clip norm, in one direction, in the shortest words that the inequality allows."""
     made, scale, clip_norm = federation(n), 256.0, 5.0
-    ring = smallest_ring(n, scale, clip_norm, weighted=False)
+    ring = choose_ring(n, scale, clip_norm, weighted=False)
     assert ring is Ring.W16
     run = server(made, session(made, ring=ring, scale=scale, clip_norm=clip_norm, num_coordinates=1))
     run.updates = {site: np.array([1e9], np.float32) for site in made.ids}
@@ -87,8 +87,10 @@ def test_mask_seeds_are_256_bits_and_no_two_are_alike() -> None:
     for site in run.sites.values():
         for other in TEN.ids:
             if site.id < other:
-                key = loaded(site.state.mask_key)
-                seeds.add(pair_mask(run.described.sid, key, bodies[other].mask_key, site.id, other).reveal_bytes())
+                key = load_private_key(site.state.mask_key)
+                seeds.add(
+                    derive_pairwise_seed(run.described.sid, key, bodies[other].mask_key, site.id, other).reveal_bytes()
+                )
     assert len(seeds) == 45  # one secret for all would be one
     ones = np.unpackbits(np.frombuffer(b"".join(seeds), np.uint8).reshape(45, 32), axis=1).mean(axis=0)
     assert np.all((ones > 0.15) & (ones < 0.85))  # each of the 256 bits is sometimes set: no 28 or 32 of them
@@ -114,7 +116,7 @@ def test_the_server_is_sent_no_share_before_the_survivors_are_acknowledged() -> 
     for site in run.sites.values():
         kinds = [message[0] for message in site.sent]
         assert kinds == [Phase.KEYS, Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK]
-        sealed = Shares.from_bytes(Signed.from_bytes(site.sent[1]).body).sealed
+        sealed = Shares.from_bytes(SignedMessage.from_bytes(site.sent[1]).body).sealed
         assert [item.other for item in sealed] == [other for other in TEN.ids if other != site.id]
-        given = Unmask.from_bytes(Signed.from_bytes(site.sent[4]).body).shares
+        given = Unmask.from_bytes(SignedMessage.from_bytes(site.sent[4]).body).shares
         assert len({item.share.reveal_bytes() for item in given}) == 10

@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.privacy.secagg.client.model_reuse import Training
+from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
-from foedus.privacy.secagg.crypto.roster import signed_roster
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.crypto.roster import create_roster
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters import thresholds
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
-from foedus.privacy.secagg.protocol.messages import Keys, Offer, frame, signed_list
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
+from foedus.privacy.secagg.protocol.messages import Keys, Offer, encode_signed_list, frame
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
 from lying_servers import TEN, requires, up_to
 from secure_sums import FEDERATION, Server, Site, federation, local, public, session
 
@@ -26,45 +26,45 @@ pytestmark = pytest.mark.adversarial
 # 3, 4: keys
 
 
-def key_list(run: Server, messages: Sequence[Signed]) -> bytes:
-    return frame(Kind.KEY_LIST, run.described.sid, signed_list(messages))
+def key_list(run: Server, messages: Sequence[SignedMessage]) -> bytes:
+    return frame(Kind.KEY_LIST, run.described.sid, encode_signed_list(messages))
 
 
-def swapped(run: Server) -> list[Signed]:
+def swapped(run: Server) -> list[SignedMessage]:
     mine = run.collection.keys[TEN.ids[4]]
     body = Keys.from_bytes(mine.body)
     forged = replace(mine, body=replace(body, mask_key=body.seal_key).to_bytes())
     return [forged if message is mine else message for message in run.collection.keys.values()]
 
 
-def invented(run: Server) -> list[Signed]:
+def invented(run: Server) -> list[SignedMessage]:
     stranger = sign(Ed25519PrivateKey.generate(), Kind.KEYS, run.described.sid, run.collection.keys[TEN.ids[4]].body)
     return sorted([*run.collection.keys.values(), stranger], key=lambda message: message.sender)
 
 
-def twice(run: Server) -> list[Signed]:
+def twice(run: Server) -> list[SignedMessage]:
     messages = list(run.collection.keys.values())
     return [messages[0], *messages]
 
 
-def unsorted(run: Server) -> list[Signed]:
+def unsorted(run: Server) -> list[SignedMessage]:
     return list(run.collection.keys.values())[::-1]
 
 
-def without_me(run: Server) -> list[Signed]:
+def without_me(run: Server) -> list[SignedMessage]:
     return list(run.collection.keys.values())[1:]
 
 
-def other_keys_of_mine(run: Server) -> list[Signed]:
+def other_keys_of_mine(run: Server) -> list[SignedMessage]:
     messages = list(run.collection.keys.values())
     body = Keys(b"1" * 32, b"2" * 32, b"3" * 32).to_bytes()
     return [sign(run.sites[TEN.ids[0]].member.key, Kind.KEYS, run.described.sid, body), *messages[1:]]
 
 
-def colluder_sends(keys: Callable[[Keys], Keys]) -> Callable[[Server], list[Signed]]:
+def colluder_sends(keys: Callable[[Keys], Keys]) -> Callable[[Server], list[SignedMessage]]:
     """The last site signs keys of its own choice."""
 
-    def made(run: Server) -> list[Signed]:
+    def made(run: Server) -> list[SignedMessage]:
         messages = list(run.collection.keys.values())
         body = keys(Keys.from_bytes(messages[1].body))
         last = run.sites[TEN.ids[-1]]
@@ -90,7 +90,7 @@ def colluder_sends(keys: Callable[[Keys], Keys]) -> Callable[[Server], list[Sign
     ],
 )
 def test_bad_key_lists_are_refused_before_a_share_is_sent(
-    messages: Callable[[Server], list[Signed]], code: str
+    messages: Callable[[Server], list[SignedMessage]], code: str
 ) -> None:
     run = up_to(Phase.KEYS)
     run.send(absent=TEN.ids)  # sorts the keys; the honest list goes to nobody
@@ -108,7 +108,7 @@ def joined(described: SessionDescriptor, made: Any = TEN, *, policy: SumPolicy |
 
 def test_a_roster_with_an_invented_site_is_refused() -> None:
     stranger = federation(1, seed=9)
-    forged = signed_roster(
+    forged = create_roster(
         Ed25519PrivateKey.generate(), FEDERATION, 2, (*TEN.roster.public_keys, public(stranger.keys[0]))
     )
     described = session(TEN, participants=tuple(sorted((*TEN.ids, *stranger.ids))), threshold=7)
@@ -205,7 +205,7 @@ def test_another_length_is_refused() -> None:
 @pytest.mark.parametrize("summed", [frozenset(TEN.ids), None])
 def test_a_round_replayed_with_the_same_model_and_one_site_fewer_is_refused(summed) -> None:
     described = session(TEN, round=4, participants=TEN.ids[:9], threshold=thresholds.majority(9, 2))
-    site = joined(described, trainings=(Training("spring", 3, 2, summed),))
+    site = joined(described, trainings=(ModelUse("spring", 3, 2, summed),))
     assert not site.sent
     assert site.refusal is not None
     assert site.refusal.code == "policy"
@@ -220,7 +220,7 @@ def test_a_round_in_which_a_model_was_masked_stays_that_model_s() -> None:
     site = run.sites[TEN.ids[0]]
     other = replace(run.described, attempt=2, model_digest=b"?" * 32)
     before = site.state
-    assert site.join(SumCollection(other, TEN.roster).offer(), local(other, model_digest=b"?" * 32)) is None
+    assert site.join(MaskingServer(other, TEN.roster).offer(), local(other, model_digest=b"?" * 32)) is None
     assert site.refusal is not None
     assert "another model in this round" in site.refusal.reason
     assert site.state == before

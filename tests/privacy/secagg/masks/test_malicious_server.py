@@ -9,17 +9,17 @@ import numpy as np
 import pytest
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.crypto.keys import loaded, pair_mask, self_mask
-from foedus.privacy.secagg.crypto.prg import fold
+from foedus.privacy.secagg.crypto.keys import derive_pairwise_seed, derive_self_seed, load_private_key
+from foedus.privacy.secagg.crypto.prg import apply_masks
 from foedus.privacy.secagg.crypto.shamir import combine
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters import descriptor as descriptor_module
 from foedus.privacy.secagg.parameters import graph, thresholds
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol.checks import view_digest
-from foedus.privacy.secagg.protocol.messages import Deliver, Keys, Unmask, Which, frame, signed_list
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
-from foedus.privacy.secagg.server.unmasking import open_sum
+from foedus.privacy.secagg.protocol.messages import Deliver, Keys, SecretKind, Unmask, encode_signed_list, frame
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.unmasking import recover_masks
 from foedus.privacy.secrets import Secret
 from lying_servers import TEN, requires, up_to
 from secure_sums import Server, Site, federation, local, server, session
@@ -33,7 +33,7 @@ def revealed(site: Site) -> list[bytes]:
 
 def survivors_message(run: Server, sites: Sequence[bytes]) -> bytes:
     masked = [run.collection.masked[site] for site in sorted(sites)]
-    return frame(Kind.SURVIVORS, run.described.sid, signed_list(masked))
+    return frame(Kind.SURVIVORS, run.described.sid, encode_signed_list(masked))
 
 
 def view(run: Server, sites: Sequence[bytes]) -> bytes:
@@ -47,7 +47,7 @@ def ack_list(run: Server, digest: bytes, sites: Sequence[Site]) -> bytes:
     acks = [
         sign(site.member.key, Kind.ACK, run.described.sid, digest) for site in sorted(sites, key=lambda one: one.id)
     ]
-    return frame(Kind.ACK_LIST, run.described.sid, signed_list(acks))
+    return frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks))
 
 
 # 1: both secrets of one site
@@ -57,10 +57,10 @@ def test_no_site_gives_two_shares_of_one_dealer() -> None:
     run = up_to(Phase.UNMASK)
     for site in run.sites.values():
         (message,) = revealed(site)
-        shares = Unmask.from_bytes(Signed.from_bytes(message).body).shares
+        shares = Unmask.from_bytes(SignedMessage.from_bytes(message).body).shares
         owners = [item.owner for item in shares]
         assert owners == sorted(set(owners)) == sorted(run.collection.shares)
-        assert {item.which for item in shares} == {Which.SEED}
+        assert {item.which for item in shares} == {SecretKind.SEED}
 
 
 @pytest.mark.parametrize("dropped", [0, 5, 9])
@@ -84,7 +84,7 @@ def test_a_second_session_of_the_round_is_refused_after_the_reveal() -> None:
     run = up_to(Phase.UNMASK)
     again = replace(run.described, attempt=2)
     for site in run.sites.values():
-        assert site.join(SumCollection(again, TEN.roster).offer(), local(again)) is None
+        assert site.join(MaskingServer(again, TEN.roster).offer(), local(again)) is None
         assert site.refusal is not None
         assert site.refusal.code == "already-revealed"
         requires(site, frame(Kind.ACK_LIST, again.sid, b"\0\0\0\0"), "bad-message", ended=False)
@@ -107,11 +107,11 @@ def split(run: Server) -> tuple[list[Site], list[Site], list[Site], bytes, bytes
     return [run.sites[site] for site in COLLUDERS], honest[:4], honest[4:], view(run, everybody), view(run, without)
 
 
-def shares_of_victim(sites: Sequence[Site], which: Which) -> dict[int, Secret]:
+def shares_of_victim(sites: Sequence[Site], which: SecretKind) -> dict[int, Secret]:
     found = {}
     for site in sites:
         for message in revealed(site):
-            for item in Unmask.from_bytes(Signed.from_bytes(message).body).shares:
+            for item in Unmask.from_bytes(SignedMessage.from_bytes(message).body).shares:
                 if item.owner == VICTIM and item.which is which:
                     found[TEN.ids.index(site.id) + 1] = item.share
     return found
@@ -132,7 +132,7 @@ def test_acks_of_the_other_list_do_not_make_up_the_number() -> None:
     mixed = [sign(site.member.key, Kind.ACK, run.described.sid, first) for site in [*colluders, *one]]
     mixed += [sign(site.member.key, Kind.ACK, run.described.sid, second) for site in other]
     mixed.sort(key=lambda ack: ack.sender)
-    requires(one[0], frame(Kind.ACK_LIST, run.described.sid, signed_list(mixed)), "bad-list")
+    requires(one[0], frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(mixed)), "bad-list")
 
 
 def test_control_with_a_threshold_of_half_the_server_learns_the_update(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,8 +146,8 @@ def test_control_with_a_threshold_of_half_the_server_learns_the_update(monkeypat
     for half, digest in ((one, first), (other, second)):
         for site in half:
             assert site.receive(ack_list(run, digest, [*colluders, *half])) is not None
-    seeds = shares_of_victim(one, Which.SEED)
-    mask_keys = shares_of_victim(other, Which.MASK_KEY)
+    seeds = shares_of_victim(one, SecretKind.SEED)
+    mask_keys = shares_of_victim(other, SecretKind.MASK_KEY)
     for x, items in held.items():
         (mine,) = [item for item in items if item.owner == VICTIM]
         seeds[x], mask_keys[x] = mine.seed_share, mine.mask_share
@@ -159,12 +159,16 @@ def test_control_with_a_threshold_of_half_the_server_learns_the_update(monkeypat
     words, sid = run.rows[VICTIM].copy(), run.described.sid
     bodies = {site: Keys.from_bytes(message.body) for site, message in run.collection.keys.items()}
     pairs = {
-        site: pair_mask(sid, loaded(mask_key), keys.mask_key, VICTIM, site)
+        site: derive_pairwise_seed(sid, load_private_key(mask_key), keys.mask_key, VICTIM, site)
         for site, keys in bodies.items()
         if site != VICTIM
     }
     added = [seed for site, seed in pairs.items() if site > VICTIM]
-    fold(words, subtract=[self_mask(sid, seed, VICTIM), *added], add=[pairs[site] for site in pairs if site < VICTIM])
+    apply_masks(
+        words,
+        subtract=[derive_self_seed(sid, seed, VICTIM), *added],
+        add=[pairs[site] for site in pairs if site < VICTIM],
+    )
     assert np.array_equal(words, run.plain[VICTIM])
 
 
@@ -204,7 +208,7 @@ def check_cut_arc(run: Server, arc: list[bytes], gap: list[bytes]) -> None:
     run.send()
     run.send()
     with pytest.raises(SecureSumFailed) as caught:
-        open_sum(run.collection)
+        recover_masks(run.collection)
     assert caught.value.reason == "too-few"
     end = arc[0]
     holders = set(run.collection.graph.holders(end)) & set(run.collection.unmask)
@@ -307,7 +311,7 @@ def test_a_key_list_for_each_half_does_not_give_two_sums() -> None:
 def test_one_list_of_survivors_does_not_open_two_halves() -> None:
     parts = halves(session(TEN))
     masked = {site: message for part in parts for site, message in part.collection.masked.items()}
-    everybody = signed_list([masked[site] for site in TEN.ids])
+    everybody = encode_signed_list([masked[site] for site in TEN.ids])
     for part in parts:
         for site in part.sites.values():
             if site.id not in COLLUDERS:
@@ -415,7 +419,9 @@ def test_survivors_that_did_not_sign_are_refused() -> None:
     messages = list(run.collection.masked.values())
     messages.sort(key=lambda message: message.sender)
     forged = [*messages[:-1], replace(messages[-1], body=b"?" * 32)]
-    requires(run.sites[TEN.ids[0]], frame(Kind.SURVIVORS, run.described.sid, signed_list(forged)), "bad-signature")
+    requires(
+        run.sites[TEN.ids[0]], frame(Kind.SURVIVORS, run.described.sid, encode_signed_list(forged)), "bad-signature"
+    )
 
 
 def test_another_masked_update_of_mine_is_refused() -> None:
@@ -425,14 +431,14 @@ def test_another_masked_update_of_mine_is_refused() -> None:
     messages = sorted(run.collection.masked.values(), key=lambda message: message.sender)
     site = run.sites[TEN.ids[0]]
     other = sign(site.member.key, Kind.MASKED, run.described.sid, b"?" * 32)
-    requires(site, frame(Kind.SURVIVORS, run.described.sid, signed_list([other, *messages[1:]])), "bad-list")
+    requires(site, frame(Kind.SURVIVORS, run.described.sid, encode_signed_list([other, *messages[1:]])), "bad-list")
 
 
 def test_acks_that_nobody_signed_are_refused() -> None:
     run = up_to(Phase.ACKS)
     site = run.sites[TEN.ids[0]]
-    acks = [Signed(Kind.ACK, run.described.sid, sender, site.state.view, b"x" * 64) for sender in TEN.ids]
-    requires(site, frame(Kind.ACK_LIST, run.described.sid, signed_list(acks)), "bad-signature")
+    acks = [SignedMessage(Kind.ACK, run.described.sid, sender, site.state.view, b"x" * 64) for sender in TEN.ids]
+    requires(site, frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks)), "bad-signature")
 
 
 def test_acks_of_sites_outside_the_sum_do_not_count() -> None:

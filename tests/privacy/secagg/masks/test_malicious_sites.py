@@ -13,14 +13,22 @@ import numpy as np
 import pytest
 from foedus.errors import ConfigError, InvalidUpdate, SecureSumFailed
 from foedus.privacy.secagg.client import state_machine as site_module
-from foedus.privacy.secagg.client.state import Stage, stored
-from foedus.privacy.secagg.crypto.keys import fresh_secret
+from foedus.privacy.secagg.client.state import Stage, serialise_state
+from foedus.privacy.secagg.crypto.keys import generate_secret
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.shamir import PRIME
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
-from foedus.privacy.secagg.protocol.messages import Complaint, Keys, Revealed, Sealed, Shares, Unmask, Which
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
-from foedus.privacy.secagg.server.unmasking import add_up, open_sum
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
+from foedus.privacy.secagg.protocol.messages import (
+    Complaint,
+    EncryptedPair,
+    Keys,
+    RevealedShare,
+    SecretKind,
+    Shares,
+    Unmask,
+)
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from foedus.privacy.secrets import Secret
 from secure_sums import Server, Site, federation, next_attempt, server, session
 
@@ -48,7 +56,7 @@ def code_of(run: Server) -> str:
 
 def lies(run: Server, site: bytes, change: Callable[[int, int], int]) -> None:
     """A holder's last message, with every share changed."""
-    message = Signed.from_bytes(run.sites[site].sent[-1])
+    message = SignedMessage.from_bytes(run.sites[site].sent[-1])
     assert message.kind is Kind.UNMASK
     shares = []
     for place, item in enumerate(Unmask.from_bytes(message.body).shares):
@@ -64,7 +72,7 @@ def test_a_wrong_share_is_left_out_its_holder_named_and_the_sum_exact(liars: tup
     for site in liars:
         run.sites[site].receive(run.outbox[site])
         lies(run, site, lambda value, place: value + secrets.randbelow(PRIME))
-    assert run.require_exact().liars == tuple(sorted(liars))
+    assert run.require_exact().faulty == tuple(sorted(liars))
 
 
 def test_as_many_liars_as_the_shares_allow_do_not_spoil_the_sum() -> None:
@@ -74,7 +82,7 @@ def test_as_many_liars_as_the_shares_allow_do_not_spoil_the_sum() -> None:
     for site in liars:
         run.sites[site].receive(run.outbox[site])
         lies(run, site, lambda value, place: value + 1 + place)
-    assert set(run.require_exact().liars) <= set(liars)
+    assert set(run.require_exact().faulty) <= set(liars)
 
 
 def test_with_more_liars_there_is_no_sum() -> None:
@@ -101,7 +109,7 @@ def test_a_wrong_share_spoils_no_round_while_answers_are_awaited_that_put_it_rig
     assert (caught.value.reason, caught.value.blamed) == ("too-few", ())
     for site in late:
         run.take(run.sites[site].receive(run.outbox[site]))
-    assert run.require_exact().liars == (LIAR,)
+    assert run.require_exact().faulty == (LIAR,)
 
 
 @pytest.mark.parametrize("what", ["other secret", "stranger", "twice", "too great", "both"])
@@ -109,16 +117,16 @@ def test_shares_that_were_not_asked_for_are_refused(what: str) -> None:
     run = start()
     run.run({LIAR: Phase.UNMASK})
     run.sites[LIAR].receive(run.outbox[LIAR])
-    shares = list(Unmask.from_bytes(Signed.from_bytes(run.sites[LIAR].sent[-1]).body).shares)
+    shares = list(Unmask.from_bytes(SignedMessage.from_bytes(run.sites[LIAR].sent[-1]).body).shares)
     match what:
         case "other secret":
-            shares[0] = replace(shares[0], which=Which.MASK_KEY)
+            shares[0] = replace(shares[0], which=SecretKind.MASK_KEY)
         case "stranger":
             shares[0] = replace(shares[0], owner=b"\0" * 16)
         case "twice":
             shares[1] = shares[0]
         case "both":  # a site in both lists of the request
-            shares.insert(1, Revealed(shares[0].owner, Which.MASK_KEY, shares[0].share))
+            shares.insert(1, RevealedShare(shares[0].owner, SecretKind.MASK_KEY, shares[0].share))
         case _:
             shares[0] = replace(shares[0], share=Secret(PRIME.to_bytes(33, "big")))
     sends(run, Kind.UNMASK, Unmask(tuple(shares)).to_bytes())
@@ -167,9 +175,10 @@ def deals_badly_to(run: Server, victims: tuple[bytes, ...], absent: tuple[bytes,
         reply = run.sites[site].receive(message)
         assert reply is not None
         if site == LIAR:
-            sealed = Shares.from_bytes(Signed.from_bytes(reply).body).sealed
+            sealed = Shares.from_bytes(SignedMessage.from_bytes(reply).body).sealed
             spoilt = tuple(
-                Sealed(item.other, bytes(len(item.ciphertext))) if item.other in victims else item for item in sealed
+                EncryptedPair(item.other, bytes(len(item.ciphertext))) if item.other in victims else item
+                for item in sealed
             )
             sends(run, Kind.SHARES, Shares(spoilt).to_bytes())
         else:
@@ -189,7 +198,7 @@ def test_up_to_c_complaints_cost_those_shares_only(num_victims: int, leaves: boo
     run.mask({LIAR} if leaves else ())
     run.send()
     run.send()
-    assert run.require_exact().liars == ()
+    assert run.require_exact().faulty == ()
 
 
 @pytest.mark.parametrize(("complains", "code"), [(True, "bad-dealer"), (False, "too-few")])
@@ -198,7 +207,7 @@ def test_only_who_holds_a_share_is_awaited_to_put_others_right(complains: bool, 
     run, gone, silent = start(), TEN.ids[8], TEN.ids[9]
     run.offer()
     liar = run.sites[LIAR]
-    liar.stored = stored(replace(liar.state, seed=fresh_secret()))
+    liar.stored = serialise_state(replace(liar.state, seed=generate_secret()))
     deals_badly_to(run, (silent,) if complains else ())
     run.send()
     run.mask()
@@ -233,7 +242,7 @@ def test_too_few_good_holders_without_as_many_complaints_are_nobodys_fault() -> 
     run.offer()
     deals_badly_to(run, TEN.ids[:2], absent=TEN.ids[8:])
     run.send()
-    assert run.collection.spoilers == ()
+    assert run.collection.bad_dealers == ()
     assert run.collection.waiting == frozenset(
         TEN.ids[:8]
     )  # more complaints may still come, and tell whose fault it is
@@ -257,7 +266,7 @@ def test_shares_beyond_the_field_are_complained_about_and_no_holder_is_blamed_fo
         monkeypatch.setattr(site_module, "share", too_large if site == LIAR else honest)
         run.take(run.sites[site].receive(message))
     run.send()
-    assert run.collection.spoilers == (LIAR,)
+    assert run.collection.bad_dealers == (LIAR,)
     assert all(run.sites[site].sent[-1][0] == Kind.COMPLAINT for site in TEN.ids if site != LIAR)
     with pytest.raises(SecureSumFailed) as caught:
         run.send()
@@ -372,7 +381,7 @@ def test_shares_for_other_holders_than_there_are_are_refused() -> None:
     run = start()
     run.offer()
     run.send(absent={LIAR})
-    sealed = Shares.from_bytes(Signed.from_bytes(run.sites[OTHER].sent[-1]).body).sealed
+    sealed = Shares.from_bytes(SignedMessage.from_bytes(run.sites[OTHER].sent[-1]).body).sealed
     for wrong in ((), sealed[1:], sealed[::-1], sealed):
         sends(run, Kind.SHARES, Shares(wrong).to_bytes())
         assert code_of(run) == "bad-list"
@@ -428,18 +437,18 @@ def test_a_worthless_update_never_leaves_and_the_site_may_mend_it(
 def test_rows_other_than_the_survivors_are_refused() -> None:
     run = start()
     run.run()
-    opening = open_sum(run.collection)
+    opening = recover_masks(run.collection)
     rows = list(run.rows.items())
     for wrong in (rows[1:], [*rows, rows[0]], [(rows[0][0], rows[0][1][:-1]), *rows[1:]]):
         with pytest.raises(SecureSumFailed) as caught:
-            add_up(run.described, opening, wrong)
+            unmask_sum(run.described, opening, wrong)
         assert caught.value.reason == "bad-list"
 
 
 def test_participants_outside_the_roster_make_no_collection() -> None:
     made = federation(9)
     with pytest.raises(ConfigError, match="not in the roster"):
-        SumCollection(session(TEN), made.roster)
+        MaskingServer(session(TEN), made.roster)
 
 
 def test_no_one_can_mask_before_the_shares_are_there() -> None:

@@ -7,24 +7,24 @@ from typing import Any
 
 import pytest
 from foedus.errors import SecureSumFailed
-from foedus.privacy.secagg.crypto.signing import Kind, Signed
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.protocol.messages import (
+    ENCRYPTED_PAIR_BYTES,
     KEYS_BYTES,
-    SEALED_BYTES,
     Complaint,
     Deliver,
+    EncryptedPair,
     Keys,
     Offer,
-    Revealed,
-    Sealed,
+    RevealedShare,
+    SecretKind,
     Shares,
     Unmask,
-    Which,
+    encode_signed_list,
     frame,
     max_message_bytes,
     read_signed_list,
     require_sorted,
-    signed_list,
     unframe,
 )
 from foedus.privacy.secrets import Secret
@@ -32,8 +32,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 IDS = st.binary(min_size=16, max_size=16)
-SEALED = st.builds(Sealed, IDS, st.binary(min_size=SEALED_BYTES, max_size=SEALED_BYTES))
-REVEALED = st.builds(Revealed, IDS, st.sampled_from(Which), st.builds(Secret, st.binary(min_size=33, max_size=33)))
+SEALED = st.builds(EncryptedPair, IDS, st.binary(min_size=ENCRYPTED_PAIR_BYTES, max_size=ENCRYPTED_PAIR_BYTES))
+REVEALED = st.builds(
+    RevealedShare, IDS, st.sampled_from(SecretKind), st.builds(Secret, st.binary(min_size=33, max_size=33))
+)
 KEY = st.binary(min_size=32, max_size=32)
 BODIES: dict[type[Any], st.SearchStrategy[Any]] = {
     Offer: st.builds(Offer, st.binary(max_size=99), st.binary(max_size=99)),
@@ -43,7 +45,9 @@ BODIES: dict[type[Any], st.SearchStrategy[Any]] = {
     Complaint: st.builds(Complaint, st.lists(IDS, max_size=4).map(tuple)),
     Unmask: st.builds(Unmask, st.lists(REVEALED, max_size=4).map(tuple)),
 }
-SIGNED = st.builds(Signed, st.sampled_from(Kind), KEY, IDS, st.binary(max_size=80), st.binary(min_size=64, max_size=64))
+SIGNED = st.builds(
+    SignedMessage, st.sampled_from(Kind), KEY, IDS, st.binary(max_size=80), st.binary(min_size=64, max_size=64)
+)
 
 
 @pytest.mark.parametrize("body", list(BODIES))
@@ -62,7 +66,11 @@ def test_what_is_written_is_read_and_nothing_else(body: Any, data: st.DataObject
 
 @pytest.mark.parametrize(
     "read",
-    [*(body.from_bytes for body in BODIES), Signed.from_bytes, lambda data: read_signed_list(data, Kind.KEYS, b"")],
+    [
+        *(body.from_bytes for body in BODIES),
+        SignedMessage.from_bytes,
+        lambda data: read_signed_list(data, Kind.KEYS, b""),
+    ],
 )
 @given(noise=st.binary(max_size=400))
 def test_noise_is_refused_or_read_but_never_anything_else(read: Callable[[bytes], Any], noise: bytes) -> None:
@@ -73,10 +81,10 @@ def test_noise_is_refused_or_read_but_never_anything_else(read: Callable[[bytes]
 
 
 @given(SIGNED)
-def test_signed_messages_are_read_as_written(message: Signed) -> None:
-    assert Signed.from_bytes(message.to_bytes()) == message
+def test_signed_messages_are_read_as_written(message: SignedMessage) -> None:
+    assert SignedMessage.from_bytes(message.to_bytes()) == message
     with pytest.raises(SecureSumFailed):
-        Signed.from_bytes(message.to_bytes()[:-1])
+        SignedMessage.from_bytes(message.to_bytes()[:-1])
 
 
 def test_a_count_that_the_bytes_cannot_hold_is_refused_before_a_list_is_made() -> None:
@@ -87,11 +95,11 @@ def test_a_count_that_the_bytes_cannot_hold_is_refused_before_a_list_is_made() -
 
 
 def test_lists_are_of_one_kind_one_session_and_in_order() -> None:
-    def message(kind: Kind, sid: bytes, sender: bytes) -> Signed:
-        return Signed(kind, sid, sender, b"", b"x" * 64)
+    def message(kind: Kind, sid: bytes, sender: bytes) -> SignedMessage:
+        return SignedMessage(kind, sid, sender, b"", b"x" * 64)
 
     one, two = message(Kind.ACK, b"s" * 32, b"a" * 16), message(Kind.ACK, b"s" * 32, b"b" * 16)
-    assert read_signed_list(signed_list([one, two]), Kind.ACK, b"s" * 32) == (one, two)
+    assert read_signed_list(encode_signed_list([one, two]), Kind.ACK, b"s" * 32) == (one, two)
     wrong_lists = (
         [two, one],
         [one, one],
@@ -100,10 +108,10 @@ def test_lists_are_of_one_kind_one_session_and_in_order() -> None:
     )
     for wrong in wrong_lists:
         with pytest.raises(SecureSumFailed) as caught:
-            read_signed_list(signed_list(wrong), Kind.ACK, b"s" * 32)
+            read_signed_list(encode_signed_list(wrong), Kind.ACK, b"s" * 32)
         assert caught.value.reason == "bad-list"
     with pytest.raises(SecureSumFailed) as caught:
-        read_signed_list(signed_list([one, one]), Kind.ACK, b"s" * 32)
+        read_signed_list(encode_signed_list([one, one]), Kind.ACK, b"s" * 32)
     assert caught.value.blamed == (b"a" * 16,)
 
 
@@ -116,17 +124,17 @@ def test_frames() -> None:
 
 def test_the_greatest_message_of_a_session_is_within_the_bound() -> None:
     n = 20
-    keys = [Signed(Kind.KEYS, b"s" * 32, bytes([i]) * 16, b"k" * KEYS_BYTES, b"x" * 64) for i in range(n)]
+    keys = [SignedMessage(Kind.KEYS, b"s" * 32, bytes([i]) * 16, b"k" * KEYS_BYTES, b"x" * 64) for i in range(n)]
     ids = tuple(bytes([i]) * 16 for i in range(n))
-    shares = tuple(Sealed(site, b"c" * SEALED_BYTES) for site in ids)
-    revealed = tuple(Revealed(site, Which.SEED, Secret(b"s" * 33)) for site in ids)
+    shares = tuple(EncryptedPair(site, b"c" * ENCRYPTED_PAIR_BYTES) for site in ids)
+    revealed = tuple(RevealedShare(site, SecretKind.SEED, Secret(b"s" * 33)) for site in ids)
     for body in (
-        signed_list(keys),
+        encode_signed_list(keys),
         Shares(shares).to_bytes(),
         Deliver(ids, shares).to_bytes(),
         Unmask(revealed).to_bytes(),
     ):
-        whole = Signed(Kind.SHARES, b"s" * 32, ids[0], body, b"x" * 64).to_bytes()
+        whole = SignedMessage(Kind.SHARES, b"s" * 32, ids[0], body, b"x" * 64).to_bytes()
         assert len(whole) <= max_message_bytes(n)
 
 

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 from foedus.privacy.secagg.abort import AbortCode
-from foedus.privacy.secagg.client.masking import plain_words
-from foedus.privacy.secagg.client.member import Prepared
-from foedus.privacy.secagg.client.model_reuse import Training
+from foedus.privacy.secagg.client.masking import encode_input
+from foedus.privacy.secagg.client.member import BufferedUpdate
+from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
-from foedus.privacy.secagg.parameters.staleness import evened, hides_each
+from foedus.privacy.secagg.parameters.staleness import balance_weights, is_balanced
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.secrets import Secret
 from hypothesis import given
@@ -23,11 +23,11 @@ from secure_sums import Server, federation, local, server, session
 
 EIGHT = federation(8)
 ALLOWED = SumPolicy(mixed_models=True)
-OLDER = Prepared(b"o" * 32, 1024)
+OLDER = BufferedUpdate(b"o" * 32, 1024)
 
 
 def offered(
-    weights: tuple[int, ...], policy: SumPolicy = ALLOWED, prepared: Prepared | None = OLDER, **changes: Any
+    weights: tuple[int, ...], policy: SumPolicy = ALLOWED, prepared: BufferedUpdate | None = OLDER, **changes: Any
 ) -> Server:
     run = server(EIGHT, session(EIGHT, staleness=weights, ring=Ring.W64, **changes), policy=policy)
     run.offer(known=local(run.described, prepared=prepared))
@@ -82,7 +82,7 @@ def test_weights_with_a_common_divisor_leave_nothing_of_one_update() -> None:
     described = session(EIGHT, staleness=(1023, *(1024,) * 7))
     update_D = np.linspace(-1, 1, 40, dtype=np.float32)
     seed = Secret(bytes(32))
-    words_D = plain_words(described, update_D, seed, None, 512 / 1024)
+    words_D = encode_input(described, update_D, seed, None, 512 / 1024)
     assert np.any(words_D % 2), "half of it is no multiple of anything"
     np.testing.assert_allclose(words_D.view(np.int32) / described.scale, update_D / 2, atol=1 / described.scale)
 
@@ -95,8 +95,8 @@ def test_a_site_that_has_not_allowed_it_sums_no_updates_from_different_models() 
     )
 
 
-@pytest.mark.parametrize("prepared", [None, Prepared(b"o" * 32, 1000)])
-def test_an_update_weighs_no_more_than_its_order_says(prepared: Prepared | None) -> None:
+@pytest.mark.parametrize("prepared", [None, BufferedUpdate(b"o" * 32, 1000)])
+def test_an_update_weighs_no_more_than_its_order_says(prepared: BufferedUpdate | None) -> None:
     (refused,) = refusals(offered((1024,) * 8, prepared=prepared))
     assert refused[1].startswith("this site's update weighs 1024 for its age in the session")
 
@@ -105,7 +105,7 @@ def test_an_update_is_remembered_by_the_model_that_it_starts_from() -> None:
     run = offered((1024,) * 8)
     assert {site.state.base_digest for site in run.sites.values()} == {OLDER.model_digest}
     again = server(EIGHT, replace(run.described, round=4), policy=ALLOWED)
-    used = Training("spring", 3, 2, frozenset(EIGHT.ids))
+    used = ModelUse("spring", 3, 2, frozenset(EIGHT.ids))
     again.offer(known=local(again.described, prepared=OLDER, trainings=(used,)))
     assert all(reason.startswith("model-reused") for _, reason in refusals(again))
     assert len(refusals(again)) == 1
@@ -116,8 +116,8 @@ def test_an_update_is_remembered_by_the_model_that_it_starts_from() -> None:
 )
 def test_weights_are_lowered_until_every_sum_hides_each_update(weights: list[int], least: int, fewest: int) -> None:
     fewest = min(fewest, len(weights))
-    found = evened(weights, least, fewest)
-    assert all(hides_each(summed, least) for summed in combinations(found, fewest))
+    found = balance_weights(weights, least, fewest)
+    assert all(is_balanced(summed, least) for summed in combinations(found, fewest))
     assert all(new <= old for new, old in zip(found, weights, strict=True))
-    if all(hides_each(summed, least) for summed in combinations(weights, fewest)):
+    if all(is_balanced(summed, least) for summed in combinations(weights, fewest)):
         assert found == tuple(weights)

@@ -7,17 +7,17 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from foedus.errors import InvalidUpdate
-from foedus.privacy.secagg.abort import AbortCode, Refusal
+from foedus.privacy.secagg.abort import AbortCode, Rejection
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.client.state import Stage, restored, stored
+from foedus.privacy.secagg.client.state import Stage, deserialise_state, serialise_state
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.parameters.thresholds import majority
-from foedus.privacy.secagg.server.state_machine import Phase, SumCollection
-from foedus.privacy.secagg.server.unmasking import add_up, open_sum
+from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from secure_sums import STAGES, Server, federation, local, next_attempt, server, session
 
 TEN = federation(10)
-BECAUSE = Refusal(AbortCode.POLICY, "because", (b"a" * 16,))
+BECAUSE = Rejection(AbortCode.POLICY, "because", (b"a" * 16,))
 
 
 def run_to(phase: Phase) -> Server:
@@ -37,8 +37,8 @@ def run_to(phase: Phase) -> Server:
 @pytest.mark.parametrize("phase", STAGES)
 def test_a_state_is_read_as_it_was_stored(phase: Phase) -> None:
     for site in run_to(phase).sites.values():
-        assert restored(stored(site.state)) == site.state
-        assert restored(stored(site.state.ended(BECAUSE))).stage is Stage.ENDED
+        assert deserialise_state(serialise_state(site.state)) == site.state
+        assert deserialise_state(serialise_state(site.state.to_aborted(BECAUSE))).stage is Stage.ENDED
 
 
 @pytest.mark.parametrize("phase", STAGES)
@@ -48,7 +48,7 @@ def test_a_site_whose_round_is_over_answers_nothing(phase: Phase) -> None:
     site = run.sites[TEN.ids[0]]
     if phase is Phase.MASKED:
         run.mask()
-    state = site.state.remembered()
+    state = site.state.to_tombstone()
     coming = [] if phase is Phase.UNMASK else [run.collection.close()[site.id]]
     for message in (*coming, *([run.outbox[site.id]] if run.outbox else [])):
         step = receive(state, message, site.member)
@@ -103,7 +103,7 @@ def test_killed_before_the_state_was_stored_a_site_may_answer_afresh() -> None:
     lost = site.receive(messages[site.id])
     site.stored = before
     assert site.receive(messages[site.id]) == lost  # no dealer is bad, so neither holds anything
-    assert restored(before).stage is Stage.SHARES_SENT
+    assert deserialise_state(before).stage is Stage.SHARES_SENT
 
 
 def test_an_erased_site_has_nothing_to_give() -> None:
@@ -118,7 +118,7 @@ def test_an_erased_site_has_nothing_to_give() -> None:
 @pytest.mark.parametrize("killed_in", STAGES)
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: Phase) -> None:
     run = run_to(killed_in)
-    again = SumCollection(run.described, TEN.roster)
+    again = MaskingServer(run.described, TEN.roster)
     assert again.offer() == run.collection.offer()
     for phase in STAGES:
         for site in run.sites.values():
@@ -135,7 +135,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
     assert again.waiting == run.collection.waiting
     if killed_in is Phase.UNMASK:
         rows = [(site, run.rows[site]) for site in again.masked]
-        found = add_up(run.described, open_sum(again), rows)
+        found = unmask_sum(run.described, recover_masks(again), rows)
         assert np.array_equal(found.sum_D, run.require_exact().sum_D)
 
 
@@ -192,10 +192,10 @@ def test_attempts_do_not_go_backwards() -> None:
     run = run_to(Phase.KEYS)
     site = run.sites[TEN.ids[0]]
     later = replace(run.described, attempt=3)
-    assert site.join(SumCollection(later, TEN.roster).offer(), local(later)) is not None
+    assert site.join(MaskingServer(later, TEN.roster).offer(), local(later)) is not None
     for attempt in (2, 3):
         stale = replace(run.described, attempt=attempt, deadlines_seconds=(1, 1, 1, 1, 1))
-        assert site.join(SumCollection(stale, TEN.roster).offer(), local(stale)) is None
+        assert site.join(MaskingServer(stale, TEN.roster).offer(), local(stale)) is None
         assert site.refusal is not None
         assert "is not after attempt 3" in site.refusal.reason
 
@@ -204,7 +204,7 @@ def test_a_state_of_another_round_is_a_bug_of_the_caller() -> None:
     run = run_to(Phase.KEYS)
     other = replace(run.described, round=4)
     with pytest.raises(ValueError, match="same run and round"):
-        run.sites[TEN.ids[0]].join(SumCollection(other, TEN.roster).offer(), local(other))
+        run.sites[TEN.ids[0]].join(MaskingServer(other, TEN.roster).offer(), local(other))
 
 
 def test_a_policy_with_fewer_sites_costs_every_loss() -> None:

@@ -7,7 +7,7 @@ from itertools import combinations, product
 
 import pytest
 from foedus.errors import ConfigError
-from foedus.privacy.secagg.client.model_reuse import Training, reuse_fault
+from foedus.privacy.secagg.client.model_reuse import ModelUse, check_model_reuse
 from foedus.privacy.secagg.client.policy import SumPolicy
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 SITES = tuple(bytes([n]) * 16 for n in range(20))
 
 
-def training(summed, round: int = 1, *, colluders: int = 2) -> Training:
-    return Training("spring", round, colluders, None if summed is None else frozenset(SITES[n] for n in summed))
+def training(summed, round: int = 1, *, colluders: int = 2) -> ModelUse:
+    return ModelUse("spring", round, colluders, None if summed is None else frozenset(SITES[n] for n in summed))
 
 
-def fault(participants, *earlier: Training, most: int = 9) -> str:
-    return reuse_fault([SITES[n] for n in participants], earlier, 3, most)
+def fault(participants, *earlier: ModelUse, most: int = 9) -> str:
+    return check_model_reuse([SITES[n] for n in participants], earlier, 3, most)
 
 
 def test_a_model_that_was_never_trained_from_may_be() -> None:

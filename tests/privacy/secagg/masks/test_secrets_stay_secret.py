@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 from foedus.privacy.secagg.client.state import SiteState
-from foedus.privacy.secagg.crypto.keys import derive, loaded, pair_mask, self_mask
+from foedus.privacy.secagg.crypto.keys import derive, derive_pairwise_seed, derive_self_seed, load_private_key
 from foedus.privacy.secagg.protocol.messages import Keys
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.secagg.server.unmasking import open_sum
+from foedus.privacy.secagg.server.unmasking import recover_masks
 from foedus.privacy.secrets import Secret
 from secure_sums import Server, federation, server, session
 
@@ -54,7 +54,7 @@ def collected() -> tuple[Server, list[bytes], list[Any]]:
     look()
     run.send()
     look()
-    opening = open_sum(run.collection)
+    opening = recover_masks(run.collection)
     found.extend(seed.reveal_bytes() for seed in (*opening.plus, *opening.minus))
     shown.extend([opening, run.require_exact()])
     return run, sorted({secret for secret in found if secret}), shown
@@ -69,11 +69,13 @@ def secrets_of(state: SiteState) -> Iterator[bytes]:
     if not state.mask_key:
         return
     sid = state.descriptor.sid
-    yield self_mask(sid, state.seed, state.site).reveal_bytes()
+    yield derive_self_seed(sid, state.seed, state.site).reveal_bytes()
     for message in state.keys:
         if message.sender != state.site:
             keys = Keys.from_bytes(message.body)
-            yield pair_mask(sid, loaded(state.mask_key), keys.mask_key, state.site, message.sender).reveal_bytes()
+            yield derive_pairwise_seed(
+                sid, load_private_key(state.mask_key), keys.mask_key, state.site, message.sender
+            ).reveal_bytes()
 
 
 @pytest.fixture(scope="module")

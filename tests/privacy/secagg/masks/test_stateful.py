@@ -107,7 +107,7 @@ class Session(RuleBasedStateMachine):
             return
         found = self.run.require_exact()
         assert len(found.survivors) >= DESCRIBED.needed_survivors
-        assert found.liars == ()
+        assert found.faulty == ()
         self.opened = True
 
     @precondition(lambda self: not self.going_on())

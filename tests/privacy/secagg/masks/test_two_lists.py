@@ -6,15 +6,15 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.privacy.secagg.client.model_reuse import Training
+from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.client.state import restored, stored
+from foedus.privacy.secagg.client.state import deserialise_state, serialise_state
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
 from foedus.privacy.secagg.protocol.messages import frame
 from foedus.privacy.secagg.protocol.share_messages import Selection
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase
 from secure_sums import federation, local, server, session
 from shared_sums import ShareServer, share_server, shared
@@ -57,7 +57,7 @@ def second_round(run: ShareServer, known: frozenset[bytes] | None) -> ShareServe
         sites=sites,
         updates=run.updates,
     )
-    before = (Training("spring", 3, run.described.colluders, known),)
+    before = (ModelUse("spring", 3, run.described.colluders, known),)
     for site in sites:
         trainings = before if site.id in FOOLED else ()
         again.take(site.join(again.collection.offer(), local(described, trainings=trainings)))
@@ -87,7 +87,7 @@ def test_who_was_shown_another_list_does_not_train_again(first: ShareServer) -> 
 def test_control_whoever_took_its_own_list_for_the_sum_would_be_told_apart(first: ShareServer) -> None:
     again = second_round(first, frozenset(SHOWN))
     again.to(Phase.SUMS)
-    (one,), (two,) = add_up_shares(first.collection), add_up_shares(again.collection)
+    (one,), (two,) = reconstruct_sums(first.collection), reconstruct_sums(again.collection)
     difference_D = (one.sum_D - two.sum_D) / first.described.scale
     np.testing.assert_allclose(difference_D, first.updates[FOOLED[0]], atol=0.01)
 
@@ -114,5 +114,5 @@ def test_a_sum_of_masked_updates_is_known_once_shares_are_given() -> None:
     assert site.state.survivors == made.ids[:9]
     assert site.state.summed == frozenset()
     run.send()
-    assert restored(stored(site.state)).summed == frozenset(made.ids[:9])
+    assert deserialise_state(serialise_state(site.state)).summed == frozenset(made.ids[:9])
     run.require_exact()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from foedus.errors import ConfigError
 from foedus.plan import Plan
-from foedus.privacy.secagg.planning.fallback import fallback_of, for_fewer, num_resting, protected_by
-from foedus.privacy.secagg.planning.session import packing_of, reserves_of
-from foedus.privacy.secagg.planning.validation import require_protectable
+from foedus.privacy.secagg.planning.fallback import count_held_out, make_fallback_plan, replace_mode, shrink_plan
+from foedus.privacy.secagg.planning.session import resolve_packing, resolve_tolerances
+from foedus.privacy.secagg.planning.validation import validate_secagg_plan
 
 
 def plan(minimum: int = 10, *, f: int = 2, protection: str = "sketch", rule: str = "mda", **secure: object) -> Plan:
@@ -28,54 +28,54 @@ def plan(minimum: int = 10, *, f: int = 2, protection: str = "sketch", rule: str
 def numbers(plan: Plan) -> tuple[int, int, int, int]:
     """n, T, D and E with no more sites than the plan asks for."""
     n = plan.cohort.sites_needed
-    reserves = reserves_of(plan, n)
+    reserves = resolve_tolerances(plan, n)
     return n, reserves.privacy_threshold, reserves.dropouts, reserves.wrong_holders
 
 
 def test_two_that_have_spoilt_a_sketch_are_two_sites_and_one_liar_less() -> None:
     wanted = plan()
     assert numbers(wanted) == (10, 2, 1, 2)
-    left = for_fewer(wanted, spoilers=2, resting=0)
+    left = shrink_plan(wanted, spoilers=2, resting=0)
     assert (numbers(left), left.aggregator.f) == ((8, 2, 1, 1), 1)
-    require_protectable(left)
+    validate_secagg_plan(left)
 
 
 def test_with_as_many_liars_as_before_those_that_are_left_would_not_do() -> None:
     with pytest.raises(ConfigError, match="T = 2, D = 0 and E = 2 need 9 sites, there are 8"):
-        require_protectable(for_fewer(plan(), spoilers=0, resting=2))
+        validate_secagg_plan(shrink_plan(plan(), spoilers=0, resting=2))
 
 
 def test_what_the_plan_says_itself_is_lowered_too() -> None:
     wanted = plan(12, wrong_holders=3).model_copy(update={"cohort": plan(12).cohort.model_copy(update={"quorum": 11})})
-    left = for_fewer(wanted, spoilers=3, resting=1)
+    left = shrink_plan(wanted, spoilers=3, resting=1)
     assert (left.secure.wrong_holders, left.aggregator.f, left.cohort.minimum, left.cohort.quorum) == (1, 0, 8, 7)
 
 
 def test_a_count_is_lowered_and_what_is_not_said_stays_unsaid() -> None:
     wanted = plan().model_copy(update={"cohort": plan().cohort.model_copy(update={"count": 15})})
-    cohort = for_fewer(wanted, spoilers=1, resting=4).cohort
+    cohort = shrink_plan(wanted, spoilers=1, resting=4).cohort
     assert (cohort.minimum, cohort.count, cohort.quorum) == (5, 10, None)
 
 
 def test_under_masks_nobody_expects_liars() -> None:
-    left = for_fewer(plan(rule="mean", protection="masks"), spoilers=2, resting=2)
+    left = shrink_plan(plan(rule="mean", protection="masks"), spoilers=2, resting=2)
     assert (left.cohort.minimum, left.aggregator.f, left.secure.wrong_holders) == (6, None, None)
 
 
 def test_the_fallback_has_the_rest_of_the_sites_and_none_of_its_own() -> None:
     wanted = plan(20, fallback="shares")
-    assert num_resting(wanted, 20) == 7
-    left = fallback_of(wanted)
+    assert count_held_out(wanted, 20) == 7
+    left = make_fallback_plan(wanted)
     assert left is not None
-    assert (left.protection, numbers(left), packing_of(left, 13)) == ("shares", (13, 3, 1, 2), 1)
-    assert fallback_of(left) is None
-    assert protected_by(wanted, "groups").secure.fallback is None
+    assert (left.protection, numbers(left), resolve_packing(left, 13)) == ("shares", (13, 3, 1, 2), 1)
+    assert make_fallback_plan(left) is None
+    assert replace_mode(wanted, "groups").secure.fallback is None
 
 
 @pytest.mark.parametrize("fallback", [None, "none"])
 def test_a_plan_without_a_fallback_is_held_to_nothing_more(fallback: str | None) -> None:
-    assert fallback_of(plan(fallback=fallback)) is None
-    require_protectable(plan(fallback=fallback))
+    assert make_fallback_plan(plan(fallback=fallback)) is None
+    validate_secagg_plan(plan(fallback=fallback))
 
 
 @pytest.mark.parametrize(
@@ -94,14 +94,14 @@ def test_a_fallback_that_cannot_be_is_refused_before_anything_begins(
     minimum: int, secure: dict[str, object], reason: str
 ) -> None:
     with pytest.raises(ConfigError, match=reason):
-        require_protectable(plan(minimum, f=1, **secure))
+        validate_secagg_plan(plan(minimum, f=1, **secure))
 
 
 def test_a_fallback_that_can_be_is_taken() -> None:
-    require_protectable(plan(14, f=1, fallback="shares"))
-    require_protectable(plan(40, f=1, fallback="groups", regroup="round", group_size=9, colluders=6))
+    validate_secagg_plan(plan(14, f=1, fallback="shares"))
+    validate_secagg_plan(plan(40, f=1, fallback="groups", regroup="round", group_size=9, colluders=6))
 
 
 def test_only_sketches_have_a_fallback() -> None:
     with pytest.raises(ConfigError, match=r"leave secure\.fallback out"):
-        require_protectable(plan(20, protection="shares", fallback="groups"))
+        validate_secagg_plan(plan(20, protection="shares", fallback="groups"))

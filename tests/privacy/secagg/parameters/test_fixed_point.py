@@ -10,16 +10,16 @@ import pytest
 from foedus.client_sdk.policy import Policy
 from foedus.errors import ConfigError, InvalidUpdate, SecureSumFailed
 from foedus.privacy.secagg.client.join import join
-from foedus.privacy.secagg.client.masking import plain_words
+from foedus.privacy.secagg.client.masking import encode_input
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Suite, stream
-from foedus.privacy.secagg.crypto.wide_ring import add_limbs, fold_limbs, read_limbs, write_limbs
+from foedus.privacy.secagg.crypto.wide_ring import add_limbs, apply_limb_masks, read_limbs, write_limbs
 from foedus.privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
 from foedus.privacy.secagg.parameters.fixed_point import Limit
-from foedus.privacy.secagg.planning.session import session_of
-from foedus.privacy.secagg.protocol.vectors import decode_vector, encode_vector, fold_masks
-from foedus.privacy.secagg.server.state_machine import offered
-from foedus.privacy.secagg.server.unmasking import Opening, add_up
+from foedus.privacy.secagg.planning.session import build_session
+from foedus.privacy.secagg.protocol.vectors import apply_session_masks, decode_vector, encode_vector
+from foedus.privacy.secagg.server.state_machine import encode_offer
+from foedus.privacy.secagg.server.unmasking import RecoveredMasks, unmask_sum
 from foedus.privacy.secrets import Secret
 from loopback import plan
 from secure_sums import federation, local
@@ -30,7 +30,7 @@ KNOWN = local(make_session(FIVE))
 
 
 def describe(n, d, *, num_buffers=0, version=3, **settings):
-    return session_of(
+    return build_session(
         plan(protection="masks", cohort={"minimum": n}, **settings),
         quorum=n,
         run="run",
@@ -61,11 +61,11 @@ def aggregate(session, updates, weights):
 
     def rows():
         for site, (update_D, weight) in enumerate(zip(updates, weights, strict=True)):
-            words = plain_words(session, update_D, seed(site), weight)
-            fold_masks(session, words, add=[masks[site]], subtract=[])
+            words = encode_input(session, update_D, seed(site), weight)
+            apply_session_masks(session, words, add=[masks[site]], subtract=[])
             yield session.participants[site], words
 
-    return add_up(session, Opening(session.participants, masks, (), ()), rows())
+    return unmask_sum(session, RecoveredMasks(session.participants, masks, (), ()), rows())
 
 
 def measure_error(found_D, expected_D):
@@ -140,7 +140,7 @@ def test_32_bit_words_cost_as_much_as_float32():
 
 def test_flags_are_random_and_so_do_not_count_sites():
     session = describe(3, 1, secure={"clip_norm": 1})
-    flags = {plain_words(session, np.float32([2]), seed(site), 1).tobytes()[-48:-32] for site in range(20)}
+    flags = {encode_input(session, np.float32([2]), seed(site), 1).tobytes()[-48:-32] for site in range(20)}
     assert len(flags) == 20
 
 
@@ -148,7 +148,7 @@ def test_flags_are_random_and_so_do_not_count_sites():
 def test_update_and_trailer_have_independent_masks(d):
     session = replace(describe(5, d, num_buffers=4), num_coordinates=16)
     words = np.zeros(session.num_words, session.ring.unsigned)
-    fold_masks(session, words, add=[seed(1)], subtract=[])
+    apply_session_masks(session, words, add=[seed(1)], subtract=[])
     assert len({0, *words.view("<u8").tolist()}) == words.nbytes // 8 + 1
 
 
@@ -165,7 +165,7 @@ def test_sessions_with_dp_noise_have_no_trailer():
 
 def test_site_refuses_to_contribute_buffers_that_it_keeps_local():
     session, member = describe(5, 9, num_buffers=4), FIVE.sites(SumPolicy())[0].member
-    offer = offered(session, FIVE.roster)
+    offer = encode_offer(session, FIVE.roster)
     assert "4 buffer values" in join(offer, member, local(session)).reason
     assert join(offer, member, local(session, num_buffers=4)).reply
 
@@ -179,7 +179,7 @@ def test_descriptor_round_trip(staleness):
 @pytest.mark.parametrize(("values", "weight"), [([np.nan, 0], 1), ([0, np.inf], 1), ([0, 0], 0)])
 def test_invalid_input_is_refused(values, weight):
     with pytest.raises(InvalidUpdate):
-        plain_words(describe(3, 1, num_buffers=1), np.float32(values), seed(0), weight)
+        encode_input(describe(3, 1, num_buffers=1), np.float32(values), seed(0), weight)
 
 
 @pytest.mark.parametrize("num_limbs", [5, 6, 7, 8])
@@ -195,7 +195,7 @@ def test_wide_ring_matches_python_integers(num_limbs):
     np.testing.assert_array_equal(read_limbs(limbs), values)
     seeds = [seed(number) for number in range(300)]
     masks = [parse(stream(one)(limbs.nbytes)) for one in seeds]
-    fold_limbs(limbs, add=seeds[:100], subtract=seeds[100:], suite=Suite.AES_256_CTR)
+    apply_limb_masks(limbs, add=seeds[:100], subtract=seeds[100:], suite=Suite.AES_256_CTR)
     add_limbs(limbs, limbs.copy())
     expected = 2 * (np.array([int(value) for value in values], object) + sum(masks[:100]) - sum(masks[100:]))
     assert list(parse(limbs.tobytes())) == list(expected % 256**size)

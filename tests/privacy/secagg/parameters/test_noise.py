@@ -13,20 +13,20 @@ import pytest
 from foedus.errors import ConfigError, InvalidUpdate, SecureSumFailed
 from foedus.privacy.events import DiscreteGaussianSum, NoiselessRelease, SkellamSum
 from foedus.privacy.mechanisms import discrete as inverse
-from foedus.privacy.secagg.abort import AbortCode, Refusal
+from foedus.privacy.secagg.abort import AbortCode, Rejection
 from foedus.privacy.secagg.client import masking
-from foedus.privacy.secagg.client.dp_events import charge, release, release_of_example
-from foedus.privacy.secagg.client.masking import mask, plain_words
+from foedus.privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
+from foedus.privacy.secagg.client.masking import encode_input, mask
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.keys import derive
-from foedus.privacy.secagg.crypto.prg import Keystream, Ring, piece_buffer
-from foedus.privacy.secagg.crypto.quantise import norm_bound, smallest_ring
+from foedus.privacy.secagg.crypto.prg import Keystream, Ring, make_keystream_buffer
+from foedus.privacy.secagg.crypto.quantise import choose_ring, norm_bound
 from foedus.privacy.secagg.parameters import descriptor as descriptor_module
 from foedus.privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from foedus.privacy.secagg.parameters.noise import (
     add_noise,
-    finest_noisy_scale,
+    choose_noisy_scale,
     noise_table,
     site_variance,
     total_variance,
@@ -62,7 +62,7 @@ def test_a_sum_is_that_of_the_noisy_updates_bit_for_bit(noise: Noise, ring: Ring
     assert len(found.survivors) == 9
     bare = replace(described, noise=Noise.NONE, noise_multiplier=0.0)
     plain = sum(
-        plain_words(bare, run.updates[site], SEED).view(ring.signed).astype(np.int64) for site in found.survivors
+        encode_input(bare, run.updates[site], SEED).view(ring.signed).astype(np.int64) for site in found.survivors
     )
     spread = (found.sum_D - plain).astype(float)
     expected = 9 * float(site_variance(described)) + 9 / 2  # noise, and two roundings of either at most a quarter
@@ -80,9 +80,9 @@ def test_each_site_adds_its_part_for_the_fewest_honest_sites() -> None:
 
 def test_the_noise_is_the_tables_on_the_words_of_the_seed() -> None:
     described = noisy(num_coordinates=100)
-    buffer, ties = piece_buffer(), piece_buffer()
-    Keystream(derive(described.sid, SEED, "noise")).into(buffer, 800)
-    Keystream(derive(described.sid, SEED, "noise/ties")).into(ties, 800)
+    buffer, ties = make_keystream_buffer(), make_keystream_buffer()
+    Keystream(derive(described.sid, SEED, "noise")).read_into(buffer, 800)
+    Keystream(derive(described.sid, SEED, "noise/ties")).read_into(ties, 800)
     table = noise_table(described)
     assert table is not None
     expected = table.values(buffer[:800].view("<u8"), lambda count: ties[: 8 * count].view("<u8"))
@@ -104,8 +104,8 @@ def test_ties_are_decided_by_the_seed_as_well(monkeypatch: pytest.MonkeyPatch) -
     noise_of(described)
     noise_of(described)
     noise_of(described, Secret(b"o" * 32))
-    buffer = piece_buffer()
-    Keystream(derive(described.sid, SEED, "noise/ties")).into(buffer, 40)
+    buffer = make_keystream_buffer()
+    Keystream(derive(described.sid, SEED, "noise/ties")).read_into(buffer, 40)
     assert drawn[0] == drawn[1] == buffer[:40].view("<u8").tolist()
     assert drawn[2] != drawn[0]
 
@@ -200,13 +200,13 @@ def test_the_finest_scale_with_noise_is_allowed_and_twice_as_fine_is_not(
     clip_norm: float, noise_multiplier: float
 ) -> None:
     described = noisy(clip_norm=clip_norm, noise_multiplier=noise_multiplier)
-    scale = finest_noisy_scale(10, described.honest_survivors, clip_norm, noise_multiplier)
+    scale = choose_noisy_scale(10, described.honest_survivors, clip_norm, noise_multiplier)
     policy = SumPolicy(scales=(1.0, 2.0**60))
     policy.require(replace(described, scale=scale))
     if scale < 2.0**40:
         refused(replace(described, scale=2 * scale), policy)
     summed = noise_multiplier * scale * clip_norm * math.sqrt(10 / described.honest_survivors)
-    ring = smallest_ring(10, scale, clip_norm, weighted=False, noise_deviation=summed)
+    ring = choose_ring(10, scale, clip_norm, weighted=False, noise_deviation=summed)
     assert ring is not None
     assert replace(described, scale=scale, ring=ring).fits
     if ring is not Ring.W16:
@@ -216,29 +216,29 @@ def test_the_finest_scale_with_noise_is_allowed_and_twice_as_fine_is_not(
 def test_what_a_release_is_counted_as() -> None:
     described = noisy(num_coordinates=400, min_survivors=7, colluders=2)
     bound = norm_bound(1024.0, 8.0, 400)
-    found = release(described)
+    found = make_site_event(described)
     assert isinstance(found, SkellamSum)
     assert found.l2_sensitivity == pytest.approx(bound, rel=2e-6)
     assert found.l2_sensitivity > bound
     assert found.l1_sensitivity == pytest.approx(20 * bound, rel=2e-6)
     assert found.variance == 4096.0**2
     # With another example an update may point the other way: that is as if half the noise were there.
-    of_example = release_of_example(described)
+    of_example = make_example_event(described)
     assert isinstance(of_example, SkellamSum)
     assert of_example.l2_sensitivity == 2 * found.l2_sensitivity
     assert of_example.l1_sensitivity == 2 * found.l1_sensitivity
-    other = release(replace(described, noise=Noise.DISCRETE_GAUSSIAN))
+    other = make_site_event(replace(described, noise=Noise.DISCRETE_GAUSSIAN))
     assert isinstance(other, DiscreteGaussianSum)
     assert (other.num_sites, other.num_coordinates, other.site_variance) == (5, 400, float(Fraction(4096**2, 5)))
-    assert release(session(TEN)) == NoiselessRelease()
+    assert make_site_event(session(TEN)) == NoiselessRelease()
     with pytest.raises(ConfigError, match="query"):
-        release(session(TEN, rule="sum", scale=1.0))
+        make_site_event(session(TEN, rule="sum", scale=1.0))
 
 
 def test_more_sites_of_the_servers_own_are_no_more_noise() -> None:
     """What is counted on is n_min - c, whoever takes part; and with one fewer than n_min, nothing is revealed."""
     described = noisy(min_survivors=8, min_sites=8)
-    assert release(described) == release(replace(described, participants=described.participants[:8]))
+    assert make_site_event(described) == make_site_event(replace(described, participants=described.participants[:8]))
     run = server(TEN, described)
     run.offer()
     run.send()
@@ -254,7 +254,7 @@ def test_more_sites_of_the_servers_own_are_no_more_noise() -> None:
 def test_ids_of_the_servers_own_without_noise_leave_as_much_as_is_counted_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fewest survivors that there may be, and the colluders among them have added none."""
     described = noisy(min_survivors=7, min_sites=7, colluders=2, num_coordinates=20_000)
-    bare, real = replace(described, noise=Noise.NONE, noise_multiplier=0.0), plain_words
+    bare, real = replace(described, noise=Noise.NONE, noise_multiplier=0.0), encode_input
     run = server(TEN, described)
     run.offer()
     run.send()
@@ -262,7 +262,7 @@ def test_ids_of_the_servers_own_without_noise_leave_as_much_as_is_counted_on(mon
     survivors, seeds = TEN.ids[:7], {site.id: site.state.rounding for site in run.sites.values()}
     for site in survivors[2:]:
         run.upload(run.sites[site])
-    monkeypatch.setattr(masking, "plain_words", lambda _, *rest: real(bare, *rest))
+    monkeypatch.setattr(masking, "encode_input", lambda _, *rest: real(bare, *rest))
     for site in survivors[:2]:
         run.upload(run.sites[site])
     monkeypatch.undo()
@@ -270,12 +270,12 @@ def test_ids_of_the_servers_own_without_noise_leave_as_much_as_is_counted_on(mon
     run.send()
     found = run.result()
     assert found.survivors == survivors
-    updates = [plain_words(bare, run.updates[site], seeds[site]).view("<i4").astype(np.int64) for site in survivors]
+    updates = [encode_input(bare, run.updates[site], seeds[site]).view("<i4").astype(np.int64) for site in survivors]
     spread = (found.sum_D - sum(updates)).astype(float)
     # And a few roundings, which differ where there is noise, of a quarter at most twice for each site.
     counted_on = float(total_variance(described))
     assert counted_on * 0.95 < spread.var() < (counted_on + 5 / 2) * 1.05
-    event = release(described)
+    event = make_site_event(described)
     assert isinstance(event, SkellamSum)
     assert event.variance == counted_on
 
@@ -287,15 +287,19 @@ def test_a_round_is_charged_from_the_moment_that_masked_words_can_leave() -> Non
     run.send()
     run.send()
     gone, away = TEN.ids[0], TEN.ids[1]
-    assert charge(run.sites[gone].state) is None
+    assert get_incurred_event(run.sites[gone].state) is None
     run.mask(absent={away})
     run.send(absent={gone})
     run.send(absent={gone})
     assert gone in run.require_exact().survivors
-    assert charge(run.sites[gone].state) == release(run.described)
-    assert charge(run.sites[away].state) is None
+    assert get_incurred_event(run.sites[gone].state) == make_site_event(run.described)
+    assert get_incurred_event(run.sites[away].state) is None
     other = next(site for site in run.sites.values() if site.id not in (gone, away))
-    assert charge(other.state) == charge(other.state.ended(Refusal(AbortCode.TOO_FEW, ""))) == release(run.described)
+    assert (
+        get_incurred_event(other.state)
+        == get_incurred_event(other.state.to_aborted(Rejection(AbortCode.TOO_FEW, "")))
+        == make_site_event(run.described)
+    )
 
 
 def test_each_group_has_the_noise_that_its_own_honest_sites_need() -> None:
@@ -308,14 +312,14 @@ def test_each_group_has_the_noise_that_its_own_honest_sites_need() -> None:
     seeds = {site.id: site.state.rounding for site in run.sites.values()}
     sessions = {site.id: site.state.descriptor for site in run.sites.values()}
     run.mask()
-    run.plain = {site: plain_words(sessions[site], run.updates[site], seeds[site]) for site in seeds}
+    run.plain = {site: encode_input(sessions[site], run.updates[site], seeds[site]) for site in seeds}
     run.send()
     run.send()
     assert len(run.require_exact()) == 2
     for one in sessions.values():
         assert (one.needed_survivors, one.colluders) == (5, 1)
         assert site_variance(one) == total_variance(described) / 4
-        assert release(one) == release(described)  # here both have four honest survivors
+        assert make_site_event(one) == make_site_event(described)  # here both have four honest survivors
 
 
 def test_the_noises_seeds_show_nowhere() -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from foedus.privacy.secagg.parameters.share_thresholds import MAX_HOLDERS, Reserves, sharing_fault, widest_packing
+from foedus.privacy.secagg.parameters.share_thresholds import MAX_HOLDERS, Tolerances, check_tolerances, max_packing
 from hypothesis import given
 from hypothesis import strategies as st
 
 
 @given(*[st.integers(0, 70)] * 2, *[st.integers(0, 12)] * 3)
 def test_a_fault_is_found_exactly_where_the_inequalities_fail(n: int, f: int, t: int, d: int, e: int) -> None:
-    found = sharing_fault(n, byzantine=f, privacy_threshold=t, dropouts=d, wrong_holders=e)
+    found = check_tolerances(n, byzantine=f, privacy_threshold=t, dropouts=d, wrong_holders=e)
     holds = t >= 1 and n <= 64 and f <= e and n >= 2 * t + 1 + d + 2 * e
     assert (found is None) is holds
 
@@ -18,15 +18,15 @@ def test_a_fault_is_found_exactly_where_the_inequalities_fail(n: int, f: int, t:
 def test_with_blocks_a_fault_is_found_exactly_where_the_inequalities_fail(
     n: int, f: int, t: int, d: int, e: int, k: int
 ) -> None:
-    found = sharing_fault(n, byzantine=f, privacy_threshold=t, dropouts=d, wrong_holders=e, packing=k)
+    found = check_tolerances(n, byzantine=f, privacy_threshold=t, dropouts=d, wrong_holders=e, packing=k)
     holds = t >= 1 and k >= 1 and n <= 64 and f <= e and n >= 2 * (t + k - 1) + 1 + d + 2 * e
     assert (found is None) is holds
 
 
 @given(st.integers(1, MAX_HOLDERS), st.integers(1, 20), st.integers(0, 12), st.integers(0, 12))
 def test_the_widest_packing_fits_and_one_more_block_does_not(n: int, t: int, d: int, e: int) -> None:
-    widest = widest_packing(n, Reserves(t, d, e))
+    widest = max_packing(n, Tolerances(t, d, e))
     for k, fits in ((widest, True), (widest + 1, False)):
         if k >= 1:
-            found = sharing_fault(n, byzantine=0, privacy_threshold=t, dropouts=d, wrong_holders=e, packing=k)
+            found = check_tolerances(n, byzantine=0, privacy_threshold=t, dropouts=d, wrong_holders=e, packing=k)
             assert (found is None) is fits

@@ -11,17 +11,17 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.privacy.secagg.client.policy import SumPolicy
-from foedus.privacy.secagg.crypto.roster import signed_roster
+from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from foedus.privacy.secagg.parameters.share_thresholds import answers_needed
-from foedus.privacy.secagg.planning.session import session_of
-from foedus.privacy.secagg.planning.validation import require_protectable
-from foedus.privacy.secagg.protocol.selected_groups import groups_of_selected
+from foedus.privacy.secagg.planning.session import build_session
+from foedus.privacy.secagg.planning.validation import validate_secagg_plan
+from foedus.privacy.secagg.protocol.selected_groups import assign_selected_groups
 from foedus.privacy.secagg.protocol.share_messages import Selection
 from hypothesis import given, reject
 from hypothesis import strategies as st
 
-ROSTER = signed_roster(Ed25519PrivateKey.generate(), "hearts", 1, ())
+ROSTER = create_roster(Ed25519PrivateKey.generate(), "hearts", 1, ())
 ANY = SumPolicy(modes=frozenset(Mode), unequal_weights=True, regrouping=True)
 TRUSTING = replace(ANY, colluding_percent=0, colluding_percent_in_groups=0)
 SKELLAM = {"noise": "skellam", "noise_multiplier": 1.0}
@@ -42,7 +42,7 @@ def planned(protection: str, num_sites: int, quorum: int | None = None, **change
 
 def described(plan: Plan, num_sites: int | None = None, num_coordinates: int = 1000) -> SessionDescriptor:
     cohort, n = plan.cohort, num_sites or plan.cohort.sites_needed
-    return session_of(
+    return build_session(
         plan,
         quorum=cohort.quorum or n,
         run="run",
@@ -61,7 +61,7 @@ def described(plan: Plan, num_sites: int | None = None, num_coordinates: int = 1
 @pytest.mark.parametrize("num_sites", [5, 7, 10, 11, 12, 20, 30, 57, 100, 256])
 def test_masks_are_agreed_to_by_any_number_of_sites(num_sites: int, secure: dict[str, object]) -> None:
     plan = planned("masks", num_sites, secure=secure)
-    require_protectable(plan)
+    validate_secagg_plan(plan)
     session = described(plan)
     ANY.require(session)
     assert session.needed_survivors == num_sites  # the quorum
@@ -95,7 +95,7 @@ def test_what_a_server_takes_the_usual_policy_agrees_to(
         protection, num_sites, quorum, aggregator=aggregator, secure={"min_sites": 5, **secure, "clip_norm": clip_norm}
     )
     try:
-        require_protectable(plan)
+        validate_secagg_plan(plan)
     except ConfigError:
         reject()
     policy = TRUSTING if "colluders" in secure else ANY  # how many may collude is the plan's word then
@@ -118,7 +118,7 @@ def test_every_cohort_that_a_plan_may_draw_makes_groups_enough_for_bulyan(
     cohort = {"minimum": minimum, "quorum": max(1, minimum - away), **({"count": minimum} if counted else {})}
     plan = planned("shares", minimum, aggregator=aggregator, secure=secure, cohort=cohort)
     try:
-        require_protectable(plan)
+        validate_secagg_plan(plan)
     except ConfigError:
         reject()
     asked = minimum if counted else min(64, minimum + more)
@@ -129,7 +129,7 @@ def test_every_cohort_that_a_plan_may_draw_makes_groups_enough_for_bulyan(
     decodable = answers_needed(session.privacy_threshold, session.wrong_holders, session.packing)
     selected = rule.first_stage.num_selected(max(minimum - away, decodable))
     sites = session.participants[:selected]
-    groups = groups_of_selected(session, Selection(dict.fromkeys(sites, 1)))
+    groups = assign_selected_groups(session, Selection(dict.fromkeys(sites, 1)))
     assert min(map(len, groups)) >= max(5, session.colluders + 3)
     rule.second_stage(range(len(groups)))
 
@@ -153,5 +153,5 @@ def test_more_sites_than_are_needed_are_more_colluders() -> None:
 
 def test_a_plan_with_too_few_sites_beside_colluders_is_refused() -> None:
     with pytest.raises(ConfigError, match="6 sites are asked, of whom 4 may collude, and sites expect 3 others"):
-        require_protectable(planned("masks", 6, secure={"colluders": 4}))
-    require_protectable(planned("masks", 7, secure={"colluders": 4}))
+        validate_secagg_plan(planned("masks", 6, secure={"colluders": 4}))
+    validate_secagg_plan(planned("masks", 7, secure={"colluders": 4}))

@@ -7,11 +7,11 @@ from itertools import combinations
 from math import comb
 
 import pytest
-from foedus.privacy.secagg.parameters.graph import COMPLETE_UP_TO, Graph, graph_of
+from foedus.privacy.secagg.parameters.graph import COMPLETE_UP_TO, MaskingGraph, build_graph
 from foedus.privacy.secagg.parameters.thresholds import (
+    hypergeometric_bound,
     majority,
-    most_colluders,
-    most_marked,
+    max_colluders,
     ring_degree,
     share_threshold,
 )
@@ -57,17 +57,17 @@ def test_tails_are_exact(n: int, data: st.DataObject) -> None:
         return Fraction(ways, comb(n - 1, draws))
 
     expected = next(m for m in range(draws + 1) if n * above(m) < Fraction(1, 2**bits))
-    assert most_marked(n, c, draws, bits) == expected
+    assert hypergeometric_bound(n, c, draws, bits) == expected
 
 
 def test_most_colluders_is_all_of_them_where_they_are_few() -> None:
-    assert most_colluders(300, 3, 50) == 3
-    assert most_colluders(300, 0, 50) == 0
+    assert max_colluders(300, 3, 50) == 3
+    assert max_colluders(300, 0, 50) == 0
 
 
 def test_more_colluders_than_sites_are_a_number_too() -> None:
     """A server may offer any; a site must come to an inequality, and not to an error."""
-    assert most_colluders(300, 299, 50) == most_colluders(300, 300, 50) == most_colluders(300, 2**32 - 1, 50) == 50
+    assert max_colluders(300, 299, 50) == max_colluders(300, 300, 50) == max_colluders(300, 2**32 - 1, 50) == 50
 
 
 def ids(n: int) -> list[bytes]:
@@ -76,14 +76,14 @@ def ids(n: int) -> list[bytes]:
 
 def test_up_to_256_sites_everybody_is_a_neighbour() -> None:
     sites = ids(COMPLETE_UP_TO)
-    graph = graph_of(sites, b"s" * 32, [b""] * len(sites), 100)
+    graph = build_graph(sites, b"s" * 32, [b""] * len(sites), 100)
     assert graph.neighbours(sites[3]) == tuple(sites[:3] + sites[4:])
     assert graph.holders(sites[3]) == tuple(sites)
 
 
 def test_a_ring_has_neighbours_on_either_side() -> None:
     sites = ids(9)
-    graph = Graph(tuple(sites), 4)
+    graph = MaskingGraph(tuple(sites), 4)
     assert graph.neighbours(sites[0]) == (sites[1], sites[2], sites[7], sites[8])
     assert graph.holders(sites[8]) == (sites[0], sites[1], sites[6], sites[7], sites[8])
 
@@ -92,22 +92,22 @@ def test_a_ring_has_neighbours_on_either_side() -> None:
 @given(st.integers(257, 400), st.integers(4, 30), st.binary(min_size=8, max_size=8))
 def test_neighbours_are_mutual_and_hang_on_every_key(n: int, half: int, noise: bytes) -> None:
     sites, bodies = ids(n), [bytes([number % 256]) + noise for number in range(n)]
-    graph = graph_of(sites, b"s" * 32, bodies, 2 * half)
+    graph = build_graph(sites, b"s" * 32, bodies, 2 * half)
     assert sorted(graph.order) == sites
     around = {site: graph.neighbours(site) for site in sites}
     assert all(len(near) == 2 * half for near in around.values())
     assert all(site in around[other] for site, near in around.items() for other in near)
-    assert graph_of(sites, b"s" * 32, bodies, 2 * half) == graph
+    assert build_graph(sites, b"s" * 32, bodies, 2 * half) == graph
     changed = [*bodies[:-1], b"other"]
-    assert graph_of(sites, b"s" * 32, changed, 2 * half).order != graph.order
-    assert graph_of(sites, b"t" * 32, bodies, 2 * half).order != graph.order
+    assert build_graph(sites, b"s" * 32, changed, 2 * half).order != graph.order
+    assert build_graph(sites, b"t" * 32, bodies, 2 * half).order != graph.order
 
 
 def test_every_order_is_as_likely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("foedus.privacy.secagg.parameters.graph.COMPLETE_UP_TO", 2)
     seen: dict[tuple[bytes, ...], int] = {}
     for number in range(2400):
-        order = graph_of(ids(4), number.to_bytes(32, "big"), [b""] * 4, 2).order
+        order = build_graph(ids(4), number.to_bytes(32, "big"), [b""] * 4, 2).order
         seen[order] = seen.get(order, 0) + 1
     assert len(seen) == 24
     assert sum((count - 100) ** 2 / 100 for count in seen.values()) < 55  # chi-square, 23 degrees, p < 0.0002

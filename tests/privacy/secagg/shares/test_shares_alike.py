@@ -9,7 +9,7 @@ from foedus.privacy.secagg.parameters import descriptor
 from foedus.privacy.secagg.protocol import dealing
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import Elements, from_bytes
-from foedus.privacy.sharing.packing import at_data_points
+from foedus.privacy.sharing.packing import reconstruct_blocks
 from looks_alike import CRITICAL, chi_squared, distinct
 from secure_sums import federation
 from shared_sums import share_server, shared
@@ -38,7 +38,7 @@ COLLUDER = FIVE.ids[-1]
 @pytest.fixture(autouse=True)
 def no_blinds(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is to be hidden here masks alone must hide."""
-    monkeypatch.setattr(descriptor, "blinds_behind", lambda _: 0)
+    monkeypatch.setattr(descriptor, "count_padding", lambda _: 0)
 
 
 def world(updates_ND: np.ndarray, runs: int) -> Elements:
@@ -57,7 +57,9 @@ def seen(updates_ND: np.ndarray) -> Elements:
     np.testing.assert_array_equal(found.sum_D, updates_ND.sum(axis=0))
     answers = [run.collection.products[site] for site in FIVE.ids]
     packing = run.collection.dealing.packing
-    blocks_KA = at_data_points(packing, range(5), np.array([one.products_A for one in answers]), packing.product_degree)
+    blocks_KA = reconstruct_blocks(
+        packing, range(5), np.array([one.products_A for one in answers]), packing.product_degree
+    )
     return np.concatenate(
         [
             *(np.concatenate([one.products_A, one.degrees_N, one.masks_Z, one.short_S]) for one in answers),
@@ -84,7 +86,7 @@ def test_what_is_seen_of_two_inputs_with_the_same_products_and_sum_looks_the_sam
 
 
 def test_without_masks_the_products_of_blocks_tell_them_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = dealing.zero_sum_masks
-    monkeypatch.setattr(dealing, "zero_sum_masks", lambda *args: np.zeros_like(real(*args)))
+    real = dealing.deal_zero_sum_masks
+    monkeypatch.setattr(dealing, "deal_zero_sum_masks", lambda *args: np.zeros_like(real(*args)))
     left, right = (world(updates_ND, 4) for updates_ND in WORLDS)
     assert distinct(left, right)

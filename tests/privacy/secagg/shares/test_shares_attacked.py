@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 from by_definition import geometry
 from foedus.privacy.secagg.client import sketching
-from foedus.privacy.secagg.parameters.sketch import bound_of
-from foedus.privacy.secagg.protocol.dealing import Dealing, dealt, proved
+from foedus.privacy.secagg.parameters.sketch import update_norm_bound
+from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_norm_proof, deal_shares
 from foedus.privacy.secagg.protocol.messages import Unmask
-from foedus.privacy.secagg.protocol.share_messages import Products, SumAnswer
+from foedus.privacy.secagg.protocol.share_messages import Products, SumShares
 from foedus.privacy.secagg.server import share_verification as judging
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.sharing.dealer_checks import Judgement
+from foedus.privacy.sharing.dealer_checks import DealerCheck
 from foedus.privacy.sharing.field import Elements, Integers, P, Stream, add, from_integers
 from foedus.privacy.sharing.packing import deal
 from shared_attacks import LIAR, OTHER, TEN, THIRD, Tamper, at, attempt, settled
@@ -27,12 +27,12 @@ pytestmark = pytest.mark.adversarial
 
 
 def refused(run: ShareServer) -> set[bytes]:
-    assert run.collection.judged is not None
-    return set(run.collection.judged.refused)
+    assert run.collection.candidates is not None
+    return set(run.collection.candidates.refused)
 
 
 def require_exact_distances(run: ShareServer) -> None:
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     plain_ND = np.array([run.plain[site] for site in judged.sites])
     np.testing.assert_array_equal(judged.squared_PP, geometry(plain_ND).squared_PP)
@@ -85,8 +85,8 @@ def test_with_one_liar_more_nothing_is_decoded_and_nobody_selected(
 
 def sum_off(run: ShareServer, by: int) -> Callable[[bytes], bytes]:
     def change(body: bytes) -> bytes:
-        said = SumAnswer.from_bytes(body, run.collection.dealing.columns)
-        return SumAnswer(said.unmask, add(said.sum_L, np.uint64(by))).to_bytes()
+        said = SumShares.from_bytes(body, run.collection.dealing.columns)
+        return SumShares(said.unmask, add(said.sum_L, np.uint64(by))).to_bytes()
 
     return change
 
@@ -94,13 +94,13 @@ def sum_off(run: ShareServer, by: int) -> Callable[[bytes], bytes]:
 def test_a_holder_that_lies_about_the_sum_is_named_and_the_sum_is_exact() -> None:
     run = at(Phase.ACKS)
     run.send_changed({LIAR: sum_off(run, 3)})
-    assert run.require_exact().liars == (LIAR,)
+    assert run.require_exact().faulty == (LIAR,)
 
 
 def test_too_many_that_lie_about_the_sum_leave_nothing() -> None:
     run = at(Phase.ACKS)
     run.send_changed({LIAR: sum_off(run, 3), OTHER: sum_off(run, 100)})
-    fails(lambda: add_up_shares(run.collection), "undecodable")
+    fails(lambda: reconstruct_sums(run.collection), "undecodable")
     assert run.collection.revealing
 
 
@@ -117,43 +117,43 @@ def test_a_sum_takes_no_shares_of_seeds() -> None:
 
 
 def dealing_badly(monkeypatch: pytest.MonkeyPatch, liar: bytes, tamper: Tamper) -> None:
-    def deals(dealing: Dealing, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
-        rows = dealt(dealing, dealer, vector_L, draw)
+    def deals(dealing: SharingScheme, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
+        rows = deal_shares(dealing, dealer, vector_L, draw)
         if dealer == liar:
             tamper(dealing, rows)
         return rows
 
-    monkeypatch.setattr(sketching, "dealt", deals)
+    monkeypatch.setattr(sketching, "deal_shares", deals)
 
 
 def proving_badly(monkeypatch: pytest.MonkeyPatch, liar: bytes, tamper: Tamper) -> None:
     sites = iter(TEN.ids)
 
-    def proves(dealing: Dealing, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
-        rows = proved(dealing, vector_L, agreement, draw)
+    def proves(dealing: SharingScheme, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
+        rows = deal_norm_proof(dealing, vector_L, agreement, draw)
         if next(sites) == liar:
             tamper(dealing, rows)
         return rows
 
-    monkeypatch.setattr(sketching, "proved", proves)
+    monkeypatch.setattr(sketching, "deal_norm_proof", proves)
 
 
-def too_high(dealing: Dealing, rows: Elements) -> None:
+def too_high(dealing: SharingScheme, rows: Elements) -> None:
     """A share that lies on a polynomial of higher degree."""
     for place, point in enumerate(dealing.packing.holder_points()):
         rows[place, 2] = (int(rows[place, 2]) + pow(point, dealing.packing.degree + 1, P)) % P
 
 
-def other_for_one(dealing: Dealing, rows: Elements) -> None:
+def other_for_one(dealing: SharingScheme, rows: Elements) -> None:
     rows[9, 2] = add(rows[9:, 2], np.uint64(1))[0]
 
 
-def no_zero_sum(dealing: Dealing, rows: Elements) -> None:
+def no_zero_sum(dealing: SharingScheme, rows: Elements) -> None:
     """A mask whose values at the data points do not add up to 0."""
     rows[:, dealing.columns + 2] = add(rows[:, dealing.columns + 2], np.uint64(1))
 
 
-def add_constant(dealing: Dealing, rows: Elements) -> None:
+def add_constant(dealing: SharingScheme, rows: Elements) -> None:
     """A bit that is none; or a projection with other bits."""
     rows[:, 17] = add(rows[:, 17], np.uint64(1))
 
@@ -248,7 +248,7 @@ def test_two_colluders_that_wrap_around_are_refused_by_the_proof_and_by_nothing_
     for update_D in run.updates.values():
         update_D[-6:] = 0
     if not proof:
-        monkeypatch.setattr(judging, "judge_shortness", lambda *_: Judgement((), ()))
+        monkeypatch.setattr(judging, "check_norms", lambda *_: DealerCheck((), ()))
     run.offer()
     run.send()
     one, two = LIAR, OTHER
@@ -256,7 +256,7 @@ def test_two_colluders_that_wrap_around_are_refused_by_the_proof_and_by_nothing_
     run.deal({one, two})
     base_D = run.plain[TEN.ids[5]]
     integers = {one: base_D + u_D, two: base_D + rest_D}
-    monkeypatch.setattr(sketching, "proved", proving_whatever(integers))
+    monkeypatch.setattr(sketching, "deal_norm_proof", proving_whatever(integers))
     for site, integers_D in integers.items():
         run.deal_integers(run.sites[site], integers_D)
     if not proof:
@@ -266,22 +266,25 @@ def test_two_colluders_that_wrap_around_are_refused_by_the_proof_and_by_nothing_
     if proof:
         run.require_exact()
         return
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     apart_PP = judged.squared_PP
     assert apart_PP[3, 5] == apart_PP[7, 5] < 10**4  # as good as the honest update that they started from
-    (found,), honest_D = add_up_shares(run.collection), sum(run.plain[site] for site in TEN.ids if site not in integers)
+    (found,), honest_D = (
+        reconstruct_sums(run.collection),
+        sum(run.plain[site] for site in TEN.ids if site not in integers),
+    )
     assert np.array_equal(found.sum_D, honest_D + 2 * base_D + u_D + rest_D)
     assert (found.sum_D[[-5, -4]] == (3000, 4000)).all()  # where all honest updates are zero
 
 
-def proving_whatever(integers: dict[bytes, Integers]) -> Callable[[Dealing, Integers, bytes, Stream], Elements]:
+def proving_whatever(integers: dict[bytes, Integers]) -> Callable[[SharingScheme, Integers, bytes, Stream], Elements]:
     """Whoever is too long proves the projections of something else, the best that it can do."""
 
-    def proves(dealing: Dealing, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
+    def proves(dealing: SharingScheme, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
         if np.abs(vector_L).max() > 1 << 40:
             vector_L = np.zeros_like(vector_L)
-        return proved(dealing, vector_L, agreement, draw)
+        return deal_norm_proof(dealing, vector_L, agreement, draw)
 
     return proves
 
@@ -291,13 +294,13 @@ def test_an_update_longer_than_allowed_is_left_out_for_its_square() -> None:
     run = settled()
     run.deal({LIAR})
     long_D = run.plain[TEN.ids[5]].astype(np.float64)
-    bound = bound_of(run.described)
+    bound = update_norm_bound(run.described)
     long_D = np.rint(long_D * (bound + 3) / np.linalg.norm(long_D)).astype(np.int64)
     assert int(long_D @ long_D) > bound**2
     run.deal_integers(run.sites[LIAR], long_D)
     run.to(Phase.SUMS)
-    assert run.collection.judged is not None
-    assert run.collection.judged.refused == {LIAR: "its update is longer than the clip norm allows"}
+    assert run.collection.candidates is not None
+    assert run.collection.candidates.refused == {LIAR: "its update is longer than the clip norm allows"}
     run.require_exact()
 
 
@@ -305,16 +308,16 @@ def test_what_is_dealt_behind_the_end_of_an_update_counts_as_its_length(monkeypa
     """257 values in two blocks leave one place that no sum shows."""
     run = settled()
 
-    def deals(dealing: Dealing, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
-        rows = dealt(dealing, dealer, vector_L, draw)
+    def deals(dealing: SharingScheme, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
+        rows = deal_shares(dealing, dealer, vector_L, draw)
         if dealer == LIAR:
-            longer_L = np.append(vector_L, bound_of(run.described))
+            longer_L = np.append(vector_L, update_norm_bound(run.described))
             packing = dealing.packing
             rows[:, : dealing.columns] = deal(packing, hidden_blocks(packing, from_integers(longer_L), draw))
         return rows
 
-    monkeypatch.setattr(sketching, "dealt", deals)
-    monkeypatch.setattr(judging, "judge_shortness", lambda *_: Judgement((), ()))
+    monkeypatch.setattr(sketching, "deal_shares", deals)
+    monkeypatch.setattr(judging, "check_norms", lambda *_: DealerCheck((), ()))
     run.deal()
     run.to(Phase.ACKS)
     assert refused(run) == {LIAR}

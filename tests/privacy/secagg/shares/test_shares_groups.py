@@ -16,12 +16,12 @@ from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from foedus.privacy.secagg.protocol.messages import frame, signed_list
-from foedus.privacy.secagg.protocol.selected_groups import groups_of_selected
-from foedus.privacy.secagg.protocol.share_messages import Selection, SumAnswer, view_of_selection
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
+from foedus.privacy.secagg.protocol.selected_groups import assign_selected_groups
+from foedus.privacy.secagg.protocol.share_messages import Selection, SumShares, hash_selection
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import add
 from hypothesis import given, reject, settings
@@ -50,7 +50,7 @@ def at(phase: Phase) -> ShareServer:
 
 
 def require_exact(run: ShareServer) -> None:
-    found = add_up_shares(run.collection)
+    found = reconstruct_sums(run.collection)
     assert [one.survivors for one in found] == list(run.collection.groups)
     for one in found:
         np.testing.assert_array_equal(one.sum_D, sum(run.plain[site] for site in one.survivors))
@@ -90,11 +90,11 @@ def test_groups_whose_shares_lie_in_files_have_the_same_sums(monkeypatch: pytest
 def test_what_the_server_knows_of_each_update_along_each_groups_sum() -> None:
     run = grouped()
     run.run()
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     lengths_N = judged.squared_PP[-1, :-1]
     products_NN = (lengths_N[:, None] + lengths_N - judged.squared_PP[:-1, :-1]) / 2
-    for found in add_up_shares(run.collection):
+    for found in reconstruct_sums(run.collection):
         members = [judged.sites.index(site) for site in found.survivors]
         plain_N = [run.plain[site] @ found.sum_D for site in judged.sites]
         np.testing.assert_array_equal(products_NN[:, members].sum(axis=1), plain_N)
@@ -110,14 +110,14 @@ def test_who_leaves_and_who_lies_about_one_groups_sum_does_not_spoil_any() -> No
     columns = run.collection.dealing.columns
 
     def in_the_last_group(body: bytes) -> bytes:
-        said = SumAnswer.from_bytes(body, 3 * columns)
+        said = SumShares.from_bytes(body, 3 * columns)
         lie_L = said.sum_L.copy()
         lie_L[-1:] = add(lie_L[-1:], np.uint64(1))
-        return SumAnswer(said.unmask, lie_L).to_bytes()
+        return SumShares(said.unmask, lie_L).to_bytes()
 
     run.send_changed({LIAR: in_the_last_group, OTHER: lambda _: b""})
     require_exact(run)
-    assert {one.liars for one in add_up_shares(run.collection)} == {(LIAR,)}
+    assert {one.faulty for one in reconstruct_sums(run.collection)} == {(LIAR,)}
 
 
 def test_a_holder_that_sums_other_groups_is_a_liar() -> None:
@@ -126,12 +126,12 @@ def test_a_holder_that_sums_other_groups_is_a_liar() -> None:
     columns = run.collection.dealing.columns
 
     def turned(body: bytes) -> bytes:
-        said = SumAnswer.from_bytes(body, 3 * columns)
-        return SumAnswer(said.unmask, np.roll(said.sum_L, columns)).to_bytes()
+        said = SumShares.from_bytes(body, 3 * columns)
+        return SumShares(said.unmask, np.roll(said.sum_L, columns)).to_bytes()
 
     run.send_changed({LIAR: turned})
     require_exact(run)
-    assert add_up_shares(run.collection)[0].liars == (LIAR,)
+    assert reconstruct_sums(run.collection)[0].faulty == (LIAR,)
 
 
 def test_two_that_lie_where_one_may_leave_no_sum() -> None:
@@ -140,15 +140,15 @@ def test_two_that_lie_where_one_may_leave_no_sum() -> None:
 
     def off(by: int, group: int) -> Any:
         def change(body: bytes) -> bytes:
-            said = SumAnswer.from_bytes(body, 3 * columns)
+            said = SumShares.from_bytes(body, 3 * columns)
             lie_L = said.sum_L.copy()
             lie_L[group * columns] = add(lie_L[group * columns :][:1], np.uint64(by))[0]
-            return SumAnswer(said.unmask, lie_L).to_bytes()
+            return SumShares(said.unmask, lie_L).to_bytes()
 
         return change
 
     run.send_changed({LIAR: off(3, 0), OTHER: off(100, 2)})
-    fails(lambda: add_up_shares(run.collection), "undecodable")
+    fails(lambda: reconstruct_sums(run.collection), "undecodable")
 
 
 # the groups
@@ -160,17 +160,17 @@ def test_two_that_lie_where_one_may_leave_no_sum() -> None:
 def test_whoever_is_selected_is_in_one_group_of_enough(count: int, random: Any, round: int) -> None:
     session = replace(DESCRIBED, round=round)
     sites = random.sample(MADE.ids, count)
-    groups = groups_of_selected(session, alike(sites))
+    groups = assign_selected_groups(session, alike(sites))
     assert sorted(site for group in groups for site in group) == sorted(sites)
     assert len(groups) == count // 4 >= 3
     assert all(len(group) >= 4 and list(group) == sorted(group) for group in groups)
-    assert groups == groups_of_selected(session, alike(sorted(sites)))  # in whatever order the server names them
+    assert groups == assign_selected_groups(session, alike(sorted(sites)))  # in whatever order the server names them
 
 
 def test_another_selection_or_another_session_has_other_groups() -> None:
-    usual = groups_of_selected(DESCRIBED, alike(MADE.ids))
-    others = [groups_of_selected(replace(DESCRIBED, round=number), alike(MADE.ids)) for number in range(4, 24)]
-    others += [groups_of_selected(DESCRIBED, alike(MADE.ids[:-1] if one else MADE.ids[1:])) for one in (0, 1)]
+    usual = assign_selected_groups(DESCRIBED, alike(MADE.ids))
+    others = [assign_selected_groups(replace(DESCRIBED, round=number), alike(MADE.ids)) for number in range(4, 24)]
+    others += [assign_selected_groups(DESCRIBED, alike(MADE.ids[:-1] if one else MADE.ids[1:])) for one in (0, 1)]
     assert usual not in others
     assert len(set(others)) == len(others)
 
@@ -179,7 +179,7 @@ def test_groups_do_not_follow_from_the_places_of_those_selected() -> None:
     """Else one site more or less would change but two groups, whose sums would tell that site apart."""
 
     def places(sites: tuple[bytes, ...]) -> list[list[int]]:
-        return [[sites.index(site) for site in group] for group in groups_of_selected(DESCRIBED, alike(sites))]
+        return [[sites.index(site) for site in group] for group in assign_selected_groups(DESCRIBED, alike(sites))]
 
     assert places(MADE.ids[:16]) != places(MADE.ids[1:]) != places((*MADE.ids[:8], *MADE.ids[9:]))
 
@@ -188,7 +188,7 @@ def test_any_two_sites_may_be_together() -> None:
     met = {
         pair
         for number in range(200)
-        for group in groups_of_selected(replace(DESCRIBED, round=number), alike(MADE.ids))
+        for group in assign_selected_groups(replace(DESCRIBED, round=number), alike(MADE.ids))
         for pair in combinations(group, 2)
     }
     assert len(met) == comb(17, 2)
@@ -235,7 +235,7 @@ def test_weights_that_differ_are_refused_in_groups_even_where_a_policy_allows_th
         dict.fromkeys(MADE.ids, 1) | {ONE: 0},
     ):
         with pytest.raises(SecureSumFailed) as caught:
-            groups_of_selected(DESCRIBED, Selection(weights))
+            assign_selected_groups(DESCRIBED, Selection(weights))
         assert caught.value.reason == "bad-grouping"
     site = run.sites[ONE]
     assert site.receive(selecting(Selection(dict.fromkeys(MADE.ids, 1) | {ONE: 2}))) is None
@@ -251,10 +251,10 @@ def test_of_two_selections_with_their_groupings_at_most_one_is_opened() -> None:
     assert sharing is not None
     colluder, honest = MADE.ids[0], MADE.ids[1:]
     for half, selection in ((honest[:8], alike(MADE.ids)), (honest[8:], alike(MADE.ids[:16]))):
-        acks = [Signed.from_bytes(run.sites[site].receive(selecting(selection)) or b"") for site in half]
-        view = view_of_selection(DESCRIBED.sid, sharing.challenge, selection)
+        acks = [SignedMessage.from_bytes(run.sites[site].receive(selecting(selection)) or b"") for site in half]
+        view = hash_selection(DESCRIBED.sid, sharing.challenge, selection)
         acks.append(sign(run.sites[colluder].member.key, Kind.ACK, DESCRIBED.sid, view))
-        listed = signed_list(sorted(acks, key=lambda message: message.sender))
+        listed = encode_signed_list(sorted(acks, key=lambda message: message.sender))
         for site in half:
             assert run.sites[site].receive(frame(Kind.ACK_LIST, DESCRIBED.sid, listed)) is None
             refusal = run.sites[site].refusal
@@ -292,7 +292,7 @@ def test_a_server_that_tries_selections_puts_a_site_among_colluders_only_where_n
     wanted = found_with(described, ONE, colluding)
     run = share_server(MADE, described, choose=lambda _: wanted.sites, policy=policy)
     run.run()
-    (with_victim,) = (one for one in add_up_shares(run.collection) if ONE in one.survivors)
+    (with_victim,) = (one for one in reconstruct_sums(run.collection) if ONE in one.survivors)
     known = {site for site in with_victim.survivors if site in colluding}
     rest_D = with_victim.sum_D - sum(run.plain[site] for site in known)
     assert known == set(colluding)
@@ -306,7 +306,7 @@ def found_with(described: SessionDescriptor, victim: bytes, colluding: Collectio
     together, others = {victim, *colluding}, [site for site in MADE.ids if site not in {victim, *colluding}]
     for rest in combinations(others, 13 - len(together)):
         selection = alike((*together, *rest))
-        for group in groups_of_selected(described, selection):
+        for group in assign_selected_groups(described, selection):
             if together <= set(group) and len(group) == described.group_size:
                 return selection
     raise AssertionError
@@ -364,5 +364,5 @@ def test_whatever_a_policy_agrees_to_leaves_honest_sites_in_every_group(
         reject()
     assert c >= 17 * percent / 100
     for sites in (MADE.ids, MADE.ids[: max(3 * g, 9)]):
-        for group in groups_of_selected(described, alike(sites)):
+        for group in assign_selected_groups(described, alike(sites)):
             assert len(group) - c >= honest

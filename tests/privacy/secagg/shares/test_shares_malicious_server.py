@@ -6,19 +6,19 @@ import numpy as np
 import pytest
 from foedus.privacy.secagg.client import share_phases as sharing_site
 from foedus.privacy.secagg.client.state import Stage
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
-from foedus.privacy.secagg.protocol.messages import frame, signed_list
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
+from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.protocol.share_messages import (
-    Box,
-    Boxes,
+    EncryptedShare,
     Selection,
-    SumAnswer,
-    split_boxes,
-    view_of_selection,
+    ShareDelivery,
+    SumShares,
+    detach_shares,
+    hash_selection,
 )
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import to_integers
-from foedus.privacy.sharing.packing import at_data_points
+from foedus.privacy.sharing.packing import reconstruct_blocks
 from lying_servers import requires
 from secure_sums import local
 from shared_attacks import COLLUDERS, HONEST, LIAR, OTHER, TEN, THIRD, at, attempt
@@ -92,12 +92,12 @@ def test_two_selections_are_never_both_summed() -> None:
     halves = (HONEST[:4], left), (HONEST[4:], right)
     challenge = challenge_of(run)
     for half, weights in halves:
-        view = view_of_selection(run.described.sid, challenge, Selection(weights))
-        acks = [Signed.from_bytes(answer) for site in half if (answer := said(run, site, weights)) is not None]
+        view = hash_selection(run.described.sid, challenge, Selection(weights))
+        acks = [SignedMessage.from_bytes(answer) for site in half if (answer := said(run, site, weights)) is not None]
         acks += [sign(run.sites[site].member.key, Kind.ACK, run.described.sid, view) for site in COLLUDERS]
         acks.sort(key=lambda message: message.sender)
         for site in half:
-            requires(run.sites[site], frame(Kind.ACK_LIST, run.described.sid, signed_list(acks)), "too-few")
+            requires(run.sites[site], frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks)), "too-few")
     # And who has acknowledged one selection answers no other.
     other = at(Phase.ACKS).sites[TEN.ids[5]]
     requires(other, frame(Kind.SELECT, run.described.sid, Selection(left).to_bytes()), "bad-message")
@@ -119,10 +119,10 @@ def test_two_lists_of_keys_are_dealt_for_but_agreed_on_by_nobody() -> None:
     run.offer()
     run.collection.close()
     sid = run.described.sid
-    keys = {site: Signed.from_bytes(run.sites[site].sent[0]) for site in TEN.ids}
+    keys = {site: SignedMessage.from_bytes(run.sites[site].sent[0]) for site in TEN.ids}
     for half in (HONEST[:5], HONEST[3:]):
         shown = sorted({*half, *COLLUDERS})
-        listed = signed_list([keys[site] for site in shown])
+        listed = encode_signed_list([keys[site] for site in shown])
         for site in half:
             if run.sites[site].state.stage is Stage.KEYS_SENT:
                 run.sites[site].receive(frame(Kind.KEY_LIST, sid, listed))
@@ -134,11 +134,11 @@ def test_two_lists_of_keys_are_dealt_for_but_agreed_on_by_nobody() -> None:
 def test_a_key_list_without_this_site_or_with_a_key_that_all_would_know_is_refused() -> None:
     run = share_server(TEN, shared(TEN))
     run.offer()
-    keys = [Signed.from_bytes(run.sites[site].sent[0]) for site in TEN.ids]
-    without = frame(Kind.KEY_LIST, run.described.sid, signed_list([key for key in keys if key.sender != LIAR]))
+    keys = [SignedMessage.from_bytes(run.sites[site].sent[0]) for site in TEN.ids]
+    without = frame(Kind.KEY_LIST, run.described.sid, encode_signed_list([key for key in keys if key.sender != LIAR]))
     requires(run.sites[LIAR], without, "bad-list")
     low = sign(run.sites[OTHER].member.key, Kind.KEYS, run.described.sid, bytes(32) + keys[7].body[32:])
-    changed = frame(Kind.KEY_LIST, run.described.sid, signed_list([*keys[:7], low, *keys[8:]]))
+    changed = frame(Kind.KEY_LIST, run.described.sid, encode_signed_list([*keys[:7], low, *keys[8:]]))
     requires(run.sites[THIRD], changed, "bad-key")
 
 
@@ -146,11 +146,13 @@ def test_boxes_are_opened_only_for_what_was_agreed_on() -> None:
     run = at(Phase.AGREEMENTS)
     site = run.sites[LIAR]
     boxes = tuple(
-        Box(dealer, next(box.ciphertext for box in split_boxes(run.sites[dealer].sent[1])[1] if box.other == LIAR))
+        EncryptedShare(
+            dealer, next(box.ciphertext for box in detach_shares(run.sites[dealer].sent[1])[1] if box.other == LIAR)
+        )
         for dealer in TEN.ids
         if dealer != LIAR
     )
-    requires(site, frame(Kind.BOXES, run.described.sid, Boxes((), boxes).to_bytes()), "bad-message")
+    requires(site, frame(Kind.BOXES, run.described.sid, ShareDelivery((), boxes).to_bytes()), "bad-message")
 
 
 # other attempts
@@ -174,7 +176,7 @@ def test_two_attempts_that_differ_by_one_site_are_not_both_opened_unless_sites_f
 ) -> None:
     """Two honest sites stay in the first, with the colluders T + K; the six others go on to the second."""
     if forgetful:
-        monkeypatch.setattr(sharing_site, "require_one_opening", lambda *_: None)
+        monkeypatch.setattr(sharing_site, "require_single_unmasking", lambda *_: None)
     staying, victim = HONEST[:2], HONEST[5]
     others = tuple(site for site in TEN.ids if site not in staying)
     first = share_server(TEN, shared(TEN), choose=lambda _: [site for site in others if site != victim])
@@ -193,11 +195,16 @@ def test_two_attempts_that_differ_by_one_site_are_not_both_opened_unless_sites_f
         requires(second.sites[victim], second.collection.close()[victim], "policy")
         return
     second.run()
-    columns, places = dealing.columns, dealing.places(sorted(answers))
+    columns, places = dealing.columns, dealing.indices(sorted(answers))
     said_HL = np.array(
-        [SumAnswer.from_bytes(Signed.from_bytes(answers[site] or b"").body, columns).sum_L for site in sorted(answers)]
+        [
+            SumShares.from_bytes(SignedMessage.from_bytes(answers[site] or b"").body, columns).sum_L
+            for site in sorted(answers)
+        ]
     )
-    opened_D = to_integers(at_data_points(dealing.packing, places, said_HL, dealing.packing.degree).reshape(-1)[:257])
+    opened_D = to_integers(
+        reconstruct_blocks(dealing.packing, places, said_HL, dealing.packing.degree).reshape(-1)[:257]
+    )
     found_D = second.require_exact().sum_D - opened_D
     assert np.abs(found_D - second.plain[victim]).max() <= len(others)  # but for rounding, the victim's update
 

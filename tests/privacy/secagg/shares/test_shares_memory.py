@@ -12,16 +12,16 @@ from typing import BinaryIO
 import numpy as np
 import pytest
 from apart_sums import ApartServer, apart_server, short_messages
-from foedus.client_sdk.secagg.files import SumFiles
-from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, files_needed
+from foedus.client_sdk.secagg.files import SecAggFiles
+from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, list_needed_files
 from foedus.privacy.secagg.client.share_update import share_update
-from foedus.privacy.secagg.client.state import stored
+from foedus.privacy.secagg.client.state import serialise_state
 from foedus.privacy.secagg.protocol import dealing
 from foedus.privacy.secagg.server.share_files import read_deal
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.secagg.server.unmasking import SecureSum
-from foedus.server.secagg.share_files import require_elements, sums_in
+from foedus.privacy.secagg.server.unmasking import UnmaskedSum
+from foedus.server.secagg.share_files import open_sum_shares, require_elements
 from secure_sums import Site, federation
 from shared_sums import PHASES, shared
 
@@ -35,7 +35,7 @@ COPY = 4 * NUM_VALUES  # what is shared among ten sites, in two blocks, takes 9 
 class DiskFiles:
     """A site's real files, as the tests' server reaches into them."""
 
-    files: SumFiles
+    files: SecAggFiles
     sid: bytes
 
     def create(self, sid: bytes, name: str):
@@ -73,13 +73,13 @@ def copies(work: Callable[[], object]) -> float:
 
 def on_disk(run: ApartServer, folder: Path) -> ApartServer:
     for site in run.sites.values():
-        files = DiskFiles(SumFiles(folder / site.id.hex()), run.described.sid)
+        files = DiskFiles(SecAggFiles(folder / site.id.hex()), run.described.sid)
         site.member = replace(site.member, files=files)
     return run
 
 
 def deals(run: ApartServer, site: Site) -> None:
-    site.stored = stored(share_update(site.state, run.updates[site.id], site.member).state)
+    site.stored = serialise_state(share_update(site.state, run.updates[site.id], site.member).state)
 
 
 @pytest.mark.slow
@@ -108,13 +108,13 @@ def test_a_few_copies_of_the_update_are_in_memory_at_a_site_and_at_the_server(mo
         for other in run.sites.values():
             if other is not site:
                 run.take(other.receive(run.outbox[other.id]))
-            other.member.files.keep_only(files_needed(other.state))
+            other.member.files.keep_only(list_needed_files(other.state))
         assert len(site.stored.reveal_bytes()) < COPY
     assert not run.refusals
     paths = {id: other.member.files.files.path(run.described.sid, ANSWER) for id, other in run.sites.items()}
-    run.collection.sums = {id: sums_in(path) for id, path in paths.items()}
+    run.collection.sums = {id: open_sum_shares(path) for id, path in paths.items()}
     most["server: sums of a site"] = copies(lambda: require_elements(paths[site.id]))
-    opened: list[SecureSum] = []
-    most["server: open"] = copies(lambda: opened.extend(add_up_shares(run.collection)))
+    opened: list[UnmaskedSum] = []
+    most["server: open"] = copies(lambda: opened.extend(reconstruct_sums(run.collection)))
     print(most)
     assert max(most.values()) < 4.5, most

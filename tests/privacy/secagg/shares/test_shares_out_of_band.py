@@ -12,16 +12,16 @@ import pytest
 from apart_sums import ApartServer, apart_server, deal_apart, files_of, short_messages
 from foedus.errors import Corrupt, InvalidUpdate, SecureSumFailed
 from foedus.privacy.secagg.abort import AbortCode
-from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, OWN, SUMMED, VECTOR, files_needed
-from foedus.privacy.secagg.client.state import restored, stored
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
-from foedus.privacy.secagg.protocol.share_messages import Deal, SumNamed
-from foedus.privacy.secagg.protocol.share_sizes import MESSAGE_BYTES, apart
-from foedus.privacy.secagg.server.share_phases import SharingCollection
+from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, OWN, SUMMED, VECTOR, list_needed_files
+from foedus.privacy.secagg.client.state import deserialise_state, serialise_state
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
+from foedus.privacy.secagg.protocol.share_messages import Deal, SumDigest
+from foedus.privacy.secagg.protocol.share_sizes import MESSAGE_BYTES, is_out_of_band
+from foedus.privacy.secagg.server.share_phases import SharingServer
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import from_bytes
-from foedus.privacy.sharing.sums import columns_of
+from foedus.privacy.sharing.sums import make_column_reader
 from foedus.protos.channel import SECURE_BYTES
 from secure_sums import Site, federation
 from shared_sums import PHASES, share_server, shared
@@ -53,11 +53,13 @@ def test_the_sum_is_that_of_boxes_in_messages(monkeypatch: pytest.MonkeyPatch) -
     inline.run()
     assert not run.refusals
     assert run.collection.weights == inline.collection.weights
-    assert run.collection.judged is not None
-    assert inline.collection.judged is not None
-    plain = run.gram(run.collection.judged.sites)
+    assert run.collection.candidates is not None
+    assert inline.collection.candidates is not None
+    plain = run.gram(run.collection.candidates.sites)
     squares = plain.diagonal()
-    np.testing.assert_array_equal(run.collection.judged.squared_PP[:-1, :-1], squares[:, None] + squares - 2 * plain)
+    np.testing.assert_array_equal(
+        run.collection.candidates.squared_PP[:-1, :-1], squares[:, None] + squares - 2 * plain
+    )
     run.require_exact()
 
 
@@ -72,7 +74,7 @@ def test_sites_may_leave_at_any_step() -> None:
 def test_what_travels_apart_follows_from_what_a_message_may_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     assert MESSAGE_BYTES == SECURE_BYTES
-    fits = [d for d in range(10_000, 200_000, 10_000) if not apart(shared(TEN, num_coordinates=d, scale=16.0))]
+    fits = [d for d in range(10_000, 200_000, 10_000) if not is_out_of_band(shared(TEN, num_coordinates=d, scale=16.0))]
     assert fits == list(range(10_000, 110_000, 10_000))
 
 
@@ -86,9 +88,9 @@ def test_a_site_keeps_no_file_longer_than_it_needs() -> None:
     for phase, names in zip(PHASES[1:], ({VECTOR, DEAL, OWN}, {OWN}, {OWN}, boxes, {SUMMED}, {ANSWER}), strict=True):
         run.to(phase)
         held = {name for _, name in files_of(site).held}
-        assert held <= files_needed(site.state)
+        assert held <= list_needed_files(site.state)
         assert (len(held) if isinstance(names, int) else held) == names
-    assert not files_needed(site.state.remembered())
+    assert not list_needed_files(site.state.to_tombstone())
 
 
 def test_neither_files_nor_states_show_a_share_before_it_is_revealed() -> None:
@@ -96,7 +98,7 @@ def test_neither_files_nor_states_show_a_share_before_it_is_revealed() -> None:
     site = run.sites[TEN.ids[0]]
     for phase in PHASES[1:-1]:
         run.to(phase)
-        seen += [*files_of(site).held.values(), stored(site.state).reveal_bytes()]
+        seen += [*files_of(site).held.values(), serialise_state(site.state).reveal_bytes()]
     run.to(Phase.SUMS)
     revealed = files_of(site).held[run.described.sid, ANSWER]
     plain = run.plain[site.id].astype("<i4").tobytes()
@@ -145,7 +147,7 @@ def test_a_deal_that_is_made_again_otherwise_than_it_was_signed_is_neither_filed
     deal_apart(site, run.updates[site.id])
     del files_of(site).held[run.described.sid, DEAL]
     left, sent = dict(files_of(site).held), list(site.sent)
-    site.stored = stored(replace(site.state, sharing=replace(site.state.sharing, draw=Secret(bytes(32)))))
+    site.stored = serialise_state(replace(site.state, sharing=replace(site.state.sharing, draw=Secret(bytes(32)))))
     with pytest.raises(InvalidUpdate, match="not those that were signed"):
         deal_apart(site, run.updates[site.id])
     assert (files_of(site).held, site.sent) == (left, sent)
@@ -159,14 +161,14 @@ def test_every_message_repeated_gets_the_very_same_bytes_and_files() -> None:
         held, state = dict(files_of(site).held), site.state
         assert site.receive(run.outbox[site.id]) == site.sent[-2 if len(site.sent) > 1 else -1]
         assert (site.state, files_of(site).held) == (state, held)
-        assert restored(stored(state)) == state
+        assert deserialise_state(serialise_state(state)) == state
 
 
 @pytest.mark.parametrize("killed_in", [Phase.DEALS, Phase.PRODUCTS, Phase.SUMS])
 def test_a_server_goes_on_from_heads_and_files(killed_in: Phase) -> None:
     """As recorded: of a deal its signed part, of sums their digest; what lies in files is read anew."""
     run = at(killed_in)
-    again = SharingCollection(run.described, TEN.roster, SECRET, run.collection.choose)
+    again = SharingServer(run.described, TEN.roster, SECRET, run.collection.choose)
     for phase in PHASES[: PHASES.index(killed_in) + 1]:
         for site in run.sites.values():
             if phase is Phase.DEALS:
@@ -177,7 +179,7 @@ def test_a_server_goes_on_from_heads_and_files(killed_in: Phase) -> None:
             beside = {}
             if phase is Phase.SUMS:
                 data = files_of(site).held[run.described.sid, ANSWER]
-                digest, read = hashlib.sha256(data).digest(), columns_of(from_bytes(data, len(data) // 8))
+                digest, read = hashlib.sha256(data).digest(), make_column_reader(from_bytes(data, len(data) // 8))
                 beside = {"words_digest": digest, "num_bytes": len(data), "sums": read}
             assert again.receive(message, **beside) is None
         if phase is not killed_in:
@@ -194,7 +196,7 @@ def test_a_server_goes_on_from_heads_and_files(killed_in: Phase) -> None:
 
 def resealed(run: ApartServer, site: Site, holders: Collection[bytes], change: Callable[[bytes], bytes]) -> None:
     """Let a dealer have dealt other bytes than it should to some holders, all of it signed."""
-    data, deal = files_of(site).held[run.described.sid, DEAL], Signed.from_bytes(site.state.sharing.deal)
+    data, deal = files_of(site).held[run.described.sid, DEAL], SignedMessage.from_bytes(site.state.sharing.deal)
     digests = dict(Deal.from_bytes(deal.body).digests)
     for place, holder in enumerate(sorted(digests)):
         if holder in holders:
@@ -204,7 +206,7 @@ def resealed(run: ApartServer, site: Site, holders: Collection[bytes], change: C
             data = data[:start] + box + data[start + size :]
             digests[holder] = hashlib.sha256(box).digest()
     signed = sign(site.member.key, Kind.DEAL, deal.sid, Deal(run.collection.view, digests).to_bytes()).to_bytes()
-    site.stored = stored(replace(site.state, sharing=replace(site.state.sharing, deal=signed)))
+    site.stored = serialise_state(replace(site.state, sharing=replace(site.state.sharing, deal=signed)))
     run.take_deal(site.id, signed + data[len(signed) :])
 
 
@@ -230,14 +232,14 @@ def test_a_dealer_whose_chunks_do_not_open_is_left_out(change, holders) -> None:
     run.deal({LIAR})
     with suppress(SecureSumFailed) if LIAR in run.collection.dealing.mask_dealers else nullcontext():
         run.to(Phase.SUMS)
-    if run.collection.judged is None:  # masks are wrong as well, so that the attempt starts anew without it
+    if run.collection.candidates is None:  # masks are wrong as well, so that the attempt starts anew without it
         with pytest.raises(SecureSumFailed, match="masks") as found:
             run.collection.close()
         assert found.value.reason == AbortCode.BAD_DEALER
         assert LIAR in found.value.blamed
         return
-    assert run.collection.judged is not None
-    assert LIAR in run.collection.judged.refused
+    assert run.collection.candidates is not None
+    assert LIAR in run.collection.candidates.refused
     assert LIAR not in run.collection.weights
     run.require_exact()
 
@@ -279,7 +281,7 @@ def test_what_is_said_without_its_file_is_refused() -> None:
     site = run.sites[LIAR]
     reply = site.receive(run.outbox[LIAR])
     sums = files_of(site).held[run.described.sid, ANSWER]
-    digest, read = hashlib.sha256(sums).digest(), columns_of(from_bytes(sums, len(sums) // 8))
+    digest, read = hashlib.sha256(sums).digest(), make_column_reader(from_bytes(sums, len(sums) // 8))
     for beside in (
         {},
         {"words_digest": bytes(32), "num_bytes": len(sums), "sums": read},
@@ -290,16 +292,16 @@ def test_what_is_said_without_its_file_is_refused() -> None:
         assert refusal is not None
         assert refusal.reason == "the shares of sums are not those that were signed"
     assert run.collection.receive(reply, words_digest=digest, num_bytes=len(sums), sums=read) is None
-    assert SumNamed.from_bytes(Signed.from_bytes(reply).body).sha256 == digest
+    assert SumDigest.from_bytes(SignedMessage.from_bytes(reply).body).sha256 == digest
 
 
 def test_a_box_is_there_for_its_holder_alone_and_while_it_is_to_be_answered_for() -> None:
     run = at(Phase.CONFIRMATIONS)
     digest = Deal.from_bytes(run.collection.deals[LIAR].body).digests[TEN.ids[0]]
-    assert run.collection.box_for(TEN.ids[0], digest) is None  # not yet
+    assert run.collection.locate_share(TEN.ids[0], digest) is None  # not yet
     run.outbox = run.collection.close()
-    assert run.collection.box_for(TEN.ids[0], digest).dealer == LIAR
-    assert run.collection.box_for(TEN.ids[1], digest) is None
+    assert run.collection.locate_share(TEN.ids[0], digest).dealer == LIAR
+    assert run.collection.locate_share(TEN.ids[1], digest) is None
     run.fetch(run.sites[TEN.ids[0]])
     run.take(run.sites[TEN.ids[0]].receive(run.outbox[TEN.ids[0]]))
-    assert run.collection.box_for(TEN.ids[0], digest) is None  # not any more
+    assert run.collection.locate_share(TEN.ids[0], digest) is None  # not any more

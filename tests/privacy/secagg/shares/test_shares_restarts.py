@@ -8,11 +8,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from foedus.errors import InvalidUpdate
-from foedus.privacy.secagg.abort import AbortCode, Refusal
-from foedus.privacy.secagg.client.state import ERASED, Stage, restored, stored
+from foedus.privacy.secagg.abort import AbortCode, Rejection
+from foedus.privacy.secagg.client.state import ERASED, Stage, deserialise_state, serialise_state
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.server.share_phases import SharingCollection
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.share_phases import SharingServer
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.secrets import Secret
 from secure_sums import federation, local
@@ -20,7 +20,7 @@ from shared_sums import PHASES, ShareServer, deal, grouped_server, share_server,
 from sketched_sums import SECRET
 
 TEN, SIXTEEN = federation(10), federation(16)
-BECAUSE = Refusal(AbortCode.POLICY, "because", (b"a" * 16,))
+BECAUSE = Rejection(AbortCode.POLICY, "because", (b"a" * 16,))
 
 
 def one_sum() -> ShareServer:
@@ -41,7 +41,7 @@ def at(phase: Phase, begun: Callable[[], ShareServer] = one_sum) -> ShareServer:
 
 
 def require_exact(run: ShareServer) -> None:
-    for found in add_up_shares(run.collection):
+    for found in reconstruct_sums(run.collection):
         np.testing.assert_array_equal(found.sum_D, sum(run.plain[site] for site in found.survivors))
 
 
@@ -53,14 +53,14 @@ def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(
 ) -> None:
     for site in at(phase, begun).sites.values():
         state = site.state
-        assert restored(stored(state)) == state
-        ended = restored(stored(state.ended(BECAUSE)))
+        assert deserialise_state(serialise_state(state)) == state
+        ended = deserialise_state(serialise_state(state.to_aborted(BECAUSE)))
         assert ended.stage is Stage.ENDED
         assert ended.sharing is None
         assert ended.exposures == state.exposures
         assert bool(state.exposures) == (phase is not Phase.KEYS)
-        assert state.remembered().exposures == state.exposures
-        assert state.remembered().sharing is None
+        assert state.to_tombstone().exposures == state.exposures
+        assert state.to_tombstone().sharing is None
         assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
 
 
@@ -118,11 +118,11 @@ def test_what_cannot_be_made_again_as_it_was_signed_does_not_leave() -> None:
     run = at(Phase.DEALS)
     site = run.sites[TEN.ids[0]]
     state, sent = site.state, list(site.sent)
-    site.stored = stored(replace(state, sharing=replace(state.sharing, draw=Secret(bytes(32)))))
+    site.stored = serialise_state(replace(state, sharing=replace(state.sharing, draw=Secret(bytes(32)))))
     with pytest.raises(InvalidUpdate, match="not those that were signed"):
         deal(site, run.updates[site.id])
     assert site.sent == sent
-    site.stored = stored(state)
+    site.stored = serialise_state(state)
     assert deal(site, run.updates[site.id]) == sent[-1]
 
 
@@ -163,7 +163,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
     if lies:  # with a liar, so that what is decided at random shows
         run.send_changed({liar: lambda body: b"\1" + body[1:]})
         run.to(killed_in)
-    again = SharingCollection(run.described, roster, SECRET, run.collection.choose)
+    again = SharingServer(run.described, roster, SECRET, run.collection.choose)
     assert again.offer() == run.collection.offer()
     for phase in PHASES[: PHASES.index(killed_in) + 1]:
         for site in reversed(run.sites.values()):
@@ -180,10 +180,10 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
     assert again.waiting == run.collection.waiting
     assert again.weights == run.collection.weights
     assert again.groups == run.collection.groups
-    assert again.came == run.collection.came
+    assert again.contributors == run.collection.contributors
     if killed_in is Phase.SUMS:
         require_exact(run)
-        for one, other in zip(add_up_shares(again), add_up_shares(run.collection), strict=True):
+        for one, other in zip(reconstruct_sums(again), reconstruct_sums(run.collection), strict=True):
             np.testing.assert_array_equal(one.sum_D, other.sum_D)
         assert liar not in again.selected
         assert [message[0] for message in run.sites[run.described.participants[0]].sent].count(Kind.SUM) == 1

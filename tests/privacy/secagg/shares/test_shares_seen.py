@@ -9,13 +9,20 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus.privacy.secagg.crypto.signing import Kind, Signed
-from foedus.privacy.secagg.protocol.dealing import Dealing, dealt, products, proved, shares_of, sums
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
+from foedus.privacy.secagg.protocol.dealing import (
+    SharingScheme,
+    compute_products,
+    compute_sum_share,
+    deal_norm_proof,
+    deal_shares,
+    extract_vector_share,
+)
 from foedus.privacy.secagg.protocol.share_messages import Products
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import Elements, P
-from foedus.privacy.sharing.packing import Packing, at_data_points
+from foedus.privacy.sharing.packing import Packing, reconstruct_blocks
 from looks_alike import CRITICAL, chi_squared, distinct
 from secure_sums import federation
 from shared_sums import PHASES, ShareServer, share_server, shared
@@ -48,34 +55,40 @@ Sums = list[dict[bytes, int]]
 
 def world(updates_ND: np.ndarray, mask_dealers: tuple[bytes, ...], opened: Sums, runs: int = RUNS) -> np.ndarray:
     """What the server has and can work out with the colluder's help, in each of many sessions."""
-    dealing = Dealing(MEMBERS, PACKING, LENGTH, mask_dealers, WIDTH)
+    dealing = SharingScheme(MEMBERS, PACKING, LENGTH, mask_dealers, WIDTH)
     return np.array([transcript(dealing, updates_ND, opened) for _ in range(runs)])
 
 
-def transcript(dealing: Dealing, updates_ND: np.ndarray, opened: Sums) -> Elements:
+def transcript(dealing: SharingScheme, updates_ND: np.ndarray, opened: Sums) -> Elements:
     by_dealer = dict(zip(DEALERS, updates_ND, strict=True))
-    boxes = {dealer: dealt(dealing, dealer, update_D, os.urandom) for dealer, update_D in by_dealer.items()}
-    proofs = {dealer: proved(dealing, update_D, AGREEMENT, os.urandom) for dealer, update_D in by_dealer.items()}
+    boxes = {dealer: deal_shares(dealing, dealer, update_D, os.urandom) for dealer, update_D in by_dealer.items()}
+    proofs = {
+        dealer: deal_norm_proof(dealing, update_D, AGREEMENT, os.urandom) for dealer, update_D in by_dealer.items()
+    }
     answers = [
-        products(dealing, held(boxes, place), held(proofs, place), AGREEMENT, CHALLENGE)
+        compute_products(dealing, held(boxes, place), held(proofs, place), AGREEMENT, CHALLENGE)
         for place in range(len(MEMBERS))
     ]
     summed = [
         np.concatenate(
             [
-                sums(dealing, {dealer: shares_of(dealing, held(boxes, place)[dealer]) for dealer in weights}, weights)
+                compute_sum_share(
+                    dealing,
+                    {dealer: extract_vector_share(dealing, held(boxes, place)[dealer]) for dealer in weights},
+                    weights,
+                )
                 for weights in opened
             ]
         )
         for place in range(len(MEMBERS))
     ]
     places, degree = list(range(len(MEMBERS))), dealing.packing.product_degree
-    blocks_KA = at_data_points(dealing.packing, places, np.array([one.products_A for one in answers]), degree)
+    blocks_KA = reconstruct_blocks(dealing.packing, places, np.array([one.products_A for one in answers]), degree)
     return np.concatenate(
         [
             *(np.concatenate([one.products_A, one.degrees_N, one.masks_Z, one.short_S]) for one in answers),
             *summed,
-            at_data_points(dealing.packing, places, np.array(summed), dealing.packing.degree).reshape(-1),
+            reconstruct_blocks(dealing.packing, places, np.array(summed), dealing.packing.degree).reshape(-1),
             *(held(boxes, 0)[dealer][:2] for dealer in DEALERS[1:]),
             *(held(proofs, 0)[dealer][:20] for dealer in DEALERS[1:]),
             blocks_KA.reshape(-1),
@@ -120,17 +133,17 @@ def test_without_masks_the_products_of_single_blocks_show() -> None:
 
 def world_of_zeros(updates_ND: np.ndarray) -> np.ndarray:
     """Every mask is 0: drawn from a stream of zeros, but not what hides the updates themselves."""
-    dealing = Dealing(MEMBERS, PACKING, LENGTH, (), 0)
+    dealing = SharingScheme(MEMBERS, PACKING, LENGTH, (), 0)
     found = []
     for _ in range(20):
         boxes = {
-            dealer: dealt(dealing, dealer, update_D, os.urandom)
+            dealer: deal_shares(dealing, dealer, update_D, os.urandom)
             for dealer, update_D in zip(DEALERS, updates_ND, strict=True)
         }
         shares = np.array([[box_B[:2] for box_B in held(boxes, place).values()] for place in range(len(MEMBERS))])
         answers_HA = np.array([pair_products(shares_NL) for shares_NL in shares])
         places = list(range(len(MEMBERS)))
-        found.append(at_data_points(PACKING, places, answers_HA, PACKING.product_degree).reshape(-1))
+        found.append(reconstruct_blocks(PACKING, places, answers_HA, PACKING.product_degree).reshape(-1))
     return np.array(found)
 
 
@@ -174,9 +187,9 @@ def seen() -> tuple[ShareServer, set[bytes], str]:
     run.send_changed({TEN.ids[6]: lambda body: b"\1" + body[1:]})
     look(*run.collection.products.values())
     run.to(Phase.ACKS)
-    look(run.collection.judged, run.collection.dealing)
+    look(run.collection.candidates, run.collection.dealing)
     run.to(Phase.SUMS)
-    look(add_up_shares(run.collection), run.refusals)
+    look(reconstruct_sums(run.collection), run.refusals)
     logger.removeHandler(handler)
     return run, {secret for secret in secrets if secret}, log.getvalue()
 
@@ -188,7 +201,7 @@ def test_nothing_that_prints_shows_a_secret_an_update_or_a_product(seen: tuple[S
     assert "Secret(…)" in text
     for secret in secrets:
         assert not any(form in text for form in forms(secret))
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     for distance in judged.squared_PP[judged.squared_PP > 0]:
         assert f"{distance:.1f}" not in text
@@ -207,5 +220,5 @@ def test_before_the_sum_no_share_is_on_the_wire_and_products_are_masked(
     for site in run.sites.values():
         for message in site.sent:
             if message[0] == Kind.PRODUCTS:
-                answer = Products.from_bytes(Signed.from_bytes(message).body, dealers, masking, dealers)
+                answer = Products.from_bytes(SignedMessage.from_bytes(message).body, dealers, masking, dealers)
                 assert (answer.products_A > 1 << 50).mean() > 0.9

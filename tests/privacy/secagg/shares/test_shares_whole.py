@@ -20,12 +20,12 @@ from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.parameters.sketch import bound_of
-from foedus.privacy.secagg.protocol.share_sizes import apart, finest_shared_scale, share_fault
-from foedus.privacy.secagg.server.share_reconstruction import add_up_shares
-from foedus.privacy.secagg.server.share_verification import Judged
+from foedus.privacy.secagg.parameters.sketch import update_norm_bound
+from foedus.privacy.secagg.protocol.share_sizes import check_shares_session, choose_shares_scale, is_out_of_band
+from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
+from foedus.privacy.secagg.server.share_verification import Candidates
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.sharing.selection import hides_enough, integer_weights
+from foedus.privacy.sharing.selection import has_effective_size, integer_weights
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from secure_sums import federation, local
@@ -36,10 +36,10 @@ TEN = federation(10)
 Rows = np.ndarray
 
 
-def weighing(rule: DistanceRule) -> Callable[[Judged], dict[bytes, int]]:
+def weighing(rule: DistanceRule) -> Callable[[Candidates], dict[bytes, int]]:
     """What a rule makes of the distances, in whole weights."""
 
-    def choose(judged: Judged) -> dict[bytes, int]:
+    def choose(judged: Candidates) -> dict[bytes, int]:
         decision = decide_by_distances(Aggregator("rule", rule), Geometry(judged.squared_PP))
         assert isinstance(decision.combination, WeightedSum)
         whole_N = integer_weights(decision.combination.weights_N)
@@ -52,9 +52,9 @@ def test_the_sum_is_exact_and_so_is_every_distance() -> None:
     run = share_server(TEN, shared(TEN))
     run.run()
     found = run.require_exact()
-    assert found.liars == ()
+    assert found.faulty == ()
     assert run.refusals == []
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     assert judged.sites == TEN.ids
     assert not judged.refused
@@ -77,7 +77,7 @@ def test_multi_krum_selects_exactly_what_it_selects_in_the_clear(d: int, f: int,
     rows_ND = np.array([run.plain[site] for site in TEN.ids])
     clear = MultiKrum(f).judge(geometry(rows_ND), uniform(10)).selected
     assert run.collection.selected == tuple(TEN.ids[place] for place in clear)
-    np.testing.assert_array_equal(run.collection.judged.squared_PP, geometry(rows_ND).squared_PP)  # type: ignore[union-attr]
+    np.testing.assert_array_equal(run.collection.candidates.squared_PP, geometry(rows_ND).squared_PP)  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("rule", [GeometricMedian(f=1), CenteredClipping(clip=10.0 * 4096, iterations=3, f=1)])
@@ -105,10 +105,10 @@ def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Pha
     gone = TEN.ids[3]
     run.run({gone: phase})
     found = run.require_exact()
-    assert (gone in run.collection.came) == (phase not in PHASES[:2])
-    assert run.collection.judged is not None
+    assert (gone in run.collection.contributors) == (phase not in PHASES[:2])
+    assert run.collection.candidates is not None
     dealt = PHASES[:3]  # who has not proved its update short has dealt none
-    assert (gone in run.collection.judged.sites) == (phase not in dealt)
+    assert (gone in run.collection.candidates.sites) == (phase not in dealt)
     if phase in dealt:
         assert gone not in found.survivors
 
@@ -120,7 +120,7 @@ def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase:
 
     def finish() -> None:
         run.run(dict.fromkeys(TEN.ids[3:9], phase))
-        add_up_shares(run.collection)
+        reconstruct_sums(run.collection)
 
     with pytest.raises(SecureSumFailed) as caught:
         finish()
@@ -149,7 +149,7 @@ def test_whoever_leaves_or_lies_the_sum_is_exact_or_there_is_none(leaves: dict[i
         many = error.reason == "undecodable" and len(liars) > run.described.wrong_holders
         assert few or many
         return
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     said = {TEN.ids[place] for place in liars} & set(run.collection.products)
     assert not said & set(run.collection.selected)
@@ -171,7 +171,7 @@ def test_as_many_blocks_as_there_can_be(n: int, packing: int) -> None:
     run = share_server(made, described)
     run.run({made.ids[1]: Phase.PRODUCTS})
     run.require_exact()
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     np.testing.assert_array_equal(
         judged.squared_PP, geometry(np.array([run.plain[site] for site in judged.sites])).squared_PP
@@ -183,8 +183,8 @@ def test_as_many_blocks_as_there_can_be(n: int, packing: int) -> None:
 def test_long_updates_in_messages_and_in_files_of_several_chunks(
     make: Callable[..., ShareServer], num_values: int
 ) -> None:
-    described = shared(TEN, num_coordinates=num_values, scale=finest_shared_scale(40.0, num_values, 2))
-    assert apart(described) == (make is apart_server)
+    described = shared(TEN, num_coordinates=num_values, scale=choose_shares_scale(40.0, num_values, 2))
+    assert is_out_of_band(described) == (make is apart_server)
     run = make(TEN, described)
     run.run({TEN.ids[2]: Phase.SUMS})
     run.require_exact()
@@ -195,7 +195,7 @@ def test_without_the_weights_of_colluders_the_others_hide_as_many_less(
     weights: list[int], least: int, data: st.DataObject
 ) -> None:
     colluders = data.draw(st.sets(st.integers(0, len(weights) - 1), max_size=least))
-    assume(hides_enough(np.array(weights), least))
+    assume(has_effective_size(np.array(weights), least))
     left = [weight for place, weight in enumerate(weights) if place not in colluders]
     assert sum(left) ** 2 >= (least - len(colluders)) * sum(weight**2 for weight in left)
 
@@ -255,11 +255,11 @@ def test_a_rule_that_weighs_one_more_than_another_is_refused_before_anything_is_
 def test_the_finest_scale_is_the_finest(clip_norm: float, d: int) -> None:
     def at(scale: float) -> str | None:
         described = shared(TEN, num_coordinates=d, clip_norm=clip_norm, scale=scale, packing=2)
-        return share_fault(described)
+        return check_shares_session(described)
 
-    finest = finest_shared_scale(clip_norm, d, 2)
+    finest = choose_shares_scale(clip_norm, d, 2)
     assert at(finest) is None
     assert finest * clip_norm > 2.0**22 or at(2 * finest) is not None
     described = shared(TEN, num_coordinates=d, clip_norm=clip_norm, scale=finest)
-    width = (8 * bound_of(described) - 1).bit_length()
+    width = (8 * update_norm_bound(described) - 1).bit_length()
     assert d * 2 ** (2 * width + 2) < 2**60

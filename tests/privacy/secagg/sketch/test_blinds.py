@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from foedus.privacy.secagg.crypto.padding import NUM_BLINDS, blinded, blinded_bound, blinds_behind
+from foedus.privacy.secagg.crypto.padding import PADDING_VALUES, append_padding, count_padding, padded_norm_bound
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.parameters import descriptor
 from foedus.privacy.secagg.parameters.share_thresholds import MAX_HOLDERS
@@ -33,15 +33,15 @@ def judged() -> ShareServer:
 
 def products(run: ShareServer) -> list[list[int]]:
     """What the server knows: of each distance the square."""
-    assert run.collection.judged is not None
-    squared_PP = run.collection.judged.squared_PP.astype(np.int64)
+    assert run.collection.candidates is not None
+    squared_PP = run.collection.candidates.squared_PP.astype(np.int64)
     squares_N = squared_PP[-1, :-1]
     doubled_NN = squares_N[:, None] + squares_N - squared_PP[:-1, :-1]
     return [[int(value) // 2 for value in row] for row in doubled_NN]
 
 
 def test_control_without_blinds_the_server_alone_finds_every_update(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptor, "blinds_behind", lambda _: 0)
+    monkeypatch.setattr(descriptor, "count_padding", lambda _: 0)
     run = judged()
     found_ND = vectors_from(products(run), NUM_VALUES)
     assert found_ND is not None
@@ -52,14 +52,16 @@ def test_control_without_blinds_the_server_alone_finds_every_update(monkeypatch:
 def test_with_blinds_it_finds_none() -> None:
     run = judged()
     updates_ND = np.array([run.plain[site] for site in TEN.ids])
-    assert updates_ND.shape == (10, NUM_VALUES + NUM_BLINDS)
+    assert updates_ND.shape == (10, NUM_VALUES + PADDING_VALUES)
     assert vectors_from(products(run), NUM_VALUES) is None
 
 
 def test_products_are_off_by_several_steps_of_a_value_and_distances_hardly() -> None:
     draw, random = np.random.default_rng(1), np.random.default_rng(2)
     plain_ND = random.normal(0, 1e5, (200, 3)).astype("<i4")
-    rows_ND = np.array([blinded(row.view("<u4"), Ring.W32, draw.bytes).view("<i4") for row in plain_ND], np.int64)
+    rows_ND = np.array(
+        [append_padding(row.view("<u4"), Ring.W32, draw.bytes).view("<i4") for row in plain_ND], np.int64
+    )
     norms_N = np.linalg.norm(plain_ND, axis=1)
     off_NN = (rows_ND[:, 3:] @ rows_ND[:, 3:].T)[np.triu_indices(200, 1)]
     assert np.std(off_NN / np.sqrt(np.outer(norms_N, norms_N)[np.triu_indices(200, 1)])) == pytest.approx(5.4, rel=0.05)
@@ -75,10 +77,12 @@ def test_the_bound_holds_with_blinds(values: list[int]) -> None:
     for extreme in (b"\0\0\0\0", None):
         reach = int(np.sqrt(np.floor(np.linalg.norm(row_D.astype(float))))) + 1
         word = extreme or int(2 * reach).to_bytes(4, "little")
-        longest_D = blinded(row_D.view("<u4"), Ring.W32, lambda count, word=word: word * (count // 4)).view("<i4")
-        assert np.linalg.norm(longest_D.astype(float)) <= blinded_bound(norm, len(values))
+        longest_D = append_padding(row_D.view("<u4"), Ring.W32, lambda count, word=word: word * (count // 4)).view(
+            "<i4"
+        )
+        assert np.linalg.norm(longest_D.astype(float)) <= padded_norm_bound(norm, len(values))
 
 
 def test_longer_updates_have_none() -> None:
-    assert (blinds_behind(NUM_BLINDS - 1), blinds_behind(NUM_BLINDS)) == (NUM_BLINDS, 0)
-    assert NUM_BLINDS >= 4 * MAX_HOLDERS
+    assert (count_padding(PADDING_VALUES - 1), count_padding(PADDING_VALUES)) == (PADDING_VALUES, 0)
+    assert PADDING_VALUES >= 4 * MAX_HOLDERS

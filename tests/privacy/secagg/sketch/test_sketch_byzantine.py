@@ -10,10 +10,10 @@ import pytest
 from by_definition import geometry
 from foedus.privacy.secagg.client import sketching
 from foedus.privacy.secagg.crypto.prg import Words, stream
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
-from foedus.privacy.secagg.parameters.sketch import shift_of
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
+from foedus.privacy.secagg.parameters.sketch import sketch_shift
 from foedus.privacy.secagg.protocol.messages import Unmask
-from foedus.privacy.secagg.protocol.share_messages import Box, Deal, Products, SumAnswer, with_boxes
+from foedus.privacy.secagg.protocol.share_messages import Deal, EncryptedShare, Products, SumShares, attach_shares
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import P, Stream, add
@@ -49,7 +49,7 @@ def test_a_poisoned_update_behind_an_honest_sketch_is_found_out_and_the_round_lo
 
 def test_the_smallest_change_is_found_out_where_sketches_are_not_rounded() -> None:
     run = sketch_server(TEN, sketched(TEN, scale=1024.0))
-    assert shift_of(run.described) == 0
+    assert sketch_shift(run.described) == 0
     honest = as_steps(run, TEN.ids[5])
     poison = honest.copy()
     poison[7] += np.uint32(1)
@@ -125,7 +125,7 @@ def test_liars_and_drop_outs_are_named_and_the_distances_are_exact(
     run.to(Phase.AGREEMENTS, {THIRD: Phase.AGREEMENTS})
     run.send_changed({LIAR: lie(run, 5), OTHER: lie(run, P - 77)})
     run.to(Phase.ACKS)
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     assert set(judged.refused) == {LIAR, OTHER}
     assert len(judged.sites) == 8
@@ -152,11 +152,11 @@ def test_holders_that_lie_about_the_sum_are_named_and_the_check_still_holds() ->
     run.to(Phase.ACKS)
 
     def change(body: bytes) -> bytes:
-        answer = SumAnswer.from_bytes(body, ROWS)
-        return SumAnswer(answer.unmask, add(answer.sum_L, np.uint64(3))).to_bytes()
+        answer = SumShares.from_bytes(body, ROWS)
+        return SumShares(answer.unmask, add(answer.sum_L, np.uint64(3))).to_bytes()
 
     run.send_changed({LIAR: change, OTHER: change})
-    assert run.require_exact().liars == tuple(sorted((LIAR, OTHER)))
+    assert run.require_exact().faulty == tuple(sorted((LIAR, OTHER)))
 
 
 def test_a_wrong_share_spoils_no_sum_while_answers_are_awaited_that_put_it_right() -> None:
@@ -164,15 +164,15 @@ def test_a_wrong_share_spoils_no_sum_while_answers_are_awaited_that_put_it_right
     run.to(Phase.ACKS)
     late = TEN.ids[7:]
     run.send({LIAR, *late})
-    said = Signed.from_bytes(run.sites[LIAR].receive(run.outbox[LIAR]) or b"")
-    answer = SumAnswer.from_bytes(said.body, ROWS)
+    said = SignedMessage.from_bytes(run.sites[LIAR].receive(run.outbox[LIAR]) or b"")
+    answer = SumShares.from_bytes(said.body, ROWS)
     wrong = Unmask(tuple(replace(item, share=Secret(bytes(33))) for item in answer.unmask.shares))
-    body = SumAnswer(wrong, answer.sum_L).to_bytes()
+    body = SumShares(wrong, answer.sum_L).to_bytes()
     run.take(sign(run.sites[LIAR].member.key, said.kind, said.sid, body).to_bytes())
     assert fails(run.result, "too-few") == ()
     for site in late:
         run.take(run.sites[site].receive(run.outbox[site]))
-    assert LIAR in run.require_exact().liars
+    assert LIAR in run.require_exact().faulty
 
 
 def test_too_many_that_lie_about_the_sum_leave_nothing() -> None:
@@ -181,8 +181,8 @@ def test_too_many_that_lie_about_the_sum_leave_nothing() -> None:
 
     def change(by: int) -> Callable[[bytes], bytes]:
         def changed(body: bytes) -> bytes:
-            answer = SumAnswer.from_bytes(body, ROWS)
-            return SumAnswer(answer.unmask, add(answer.sum_L, np.uint64(by))).to_bytes()
+            answer = SumShares.from_bytes(body, ROWS)
+            return SumShares(answer.unmask, add(answer.sum_L, np.uint64(by))).to_bytes()
 
         return changed
 
@@ -197,9 +197,9 @@ def test_messages_out_of_turn_or_of_the_wrong_shape_are_refused() -> None:
     run = ready(TEN)
     site = run.sites[LIAR]
 
-    def says(kind: Kind, body: bytes, boxes: list[Box] | None = None) -> str:
+    def says(kind: Kind, body: bytes, boxes: list[EncryptedShare] | None = None) -> str:
         message = sign(site.member.key, kind, run.described.sid, body)
-        refusal = run.collection.receive(message.to_bytes() if boxes is None else with_boxes(message, boxes))
+        refusal = run.collection.receive(message.to_bytes() if boxes is None else attach_shares(message, boxes))
         assert refusal is not None
         assert refusal.blamed in ((LIAR,), ())
         return refusal.code
@@ -212,7 +212,7 @@ def test_messages_out_of_turn_or_of_the_wrong_shape_are_refused() -> None:
     assert says(Kind.DEAL, Deal(bytes(32), digests).to_bytes(), []) == "bad-list"
     assert says(Kind.DEAL, Deal(run.collection.view, {}).to_bytes(), []) == "bad-list"
     assert says(Kind.DEAL, Deal(run.collection.view, digests).to_bytes(), []) == "bad-message"
-    short = [Box(other, b"short") for other in others]
+    short = [EncryptedShare(other, b"short") for other in others]
     deal = Deal(run.collection.view, {box.other: box.digest for box in short})
     assert says(Kind.DEAL, deal.to_bytes(), short) == "bad-message"
     assert says(Kind.DEAL, deal.to_bytes()) == "bad-message"  # no list of boxes behind it

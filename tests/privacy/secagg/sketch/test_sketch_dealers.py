@@ -8,14 +8,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from foedus.privacy.secagg.crypto.signing import Kind, sign
-from foedus.privacy.secagg.parameters.sketch import shift_of
-from foedus.privacy.secagg.protocol.dealing import Dealing
-from foedus.privacy.secagg.protocol.share_messages import Box, Deal, split_boxes, with_boxes
+from foedus.privacy.secagg.parameters.sketch import sketch_shift
+from foedus.privacy.secagg.protocol.dealing import SharingScheme
+from foedus.privacy.secagg.protocol.share_messages import Deal, EncryptedShare, attach_shares, detach_shares
 from foedus.privacy.secagg.server import share_verification as judging
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.sharing.dealer_checks import Judgement
+from foedus.privacy.sharing.dealer_checks import DealerCheck
 from foedus.privacy.sharing.field import Elements, P, add
-from foedus.privacy.sharing.sketches import ROWS, unit_of
+from foedus.privacy.sharing.sketches import ROWS, squared_unit
 from secure_sums import federation, next_attempt
 from sketch_attacks import dealing_badly, estimates, fails, masking_and_not, ready, require_estimates
 from sketched_sums import SketchServer, sketch, sketch_server
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.adversarial
 TEN = federation(10)
 
 
-def too_high(column: int, degree: int) -> Callable[[Dealing, Elements], None]:
-    def tamper(dealing: Dealing, rows: Elements) -> None:
+def too_high(column: int, degree: int) -> Callable[[SharingScheme, Elements], None]:
+    def tamper(dealing: SharingScheme, rows: Elements) -> None:
         points = [pow(point, degree, P) for point in dealing.packing.holder_points()]
         rows[:, column] = add(rows[:, column], np.array(points, np.uint64))
 
@@ -39,9 +39,9 @@ def test_a_dealer_of_shares_of_too_high_a_degree_is_left_out_alone(monkeypatch: 
     dealing_badly(monkeypatch, [liar], too_high(5, run.described.privacy_threshold + 1))
     run.deal()
     run.to(Phase.SUMS)
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
-    assert (set(judged.refused), judged.num_liars) == ({liar}, 1)
+    assert (set(judged.refused), judged.num_faulty) == ({liar}, 1)
     require_estimates(run)
     run.require_exact()
 
@@ -70,24 +70,24 @@ def test_without_the_test_of_masks_a_liar_brings_together_whom_it_likes(monkeypa
     liar, _ = masking_and_not(run)
     offset = 1 << 32
 
-    def tamper(dealing: Dealing, rows: Elements) -> None:
+    def tamper(dealing: SharingScheme, rows: Elements) -> None:
         rows[:, ROWS + 1 + 5] = add(rows[:, ROWS + 1 + 5], np.uint64(offset))  # the mask of the sites 0 and 5
 
     dealing_badly(monkeypatch, [liar], tamper)
-    monkeypatch.setattr(judging, "judge_masks", lambda *_: Judgement((), ()))
+    monkeypatch.setattr(judging, "check_masks", lambda *_: DealerCheck((), ()))
     run.deal()
     run.to(Phase.ACKS)
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     assert not judged.refused
     expected_PP = estimates(run)
-    unit = unit_of(shift_of(run.described))
+    unit = squared_unit(sketch_shift(run.described))
     assert judged.squared_PP[0, 5] == pytest.approx(expected_PP[0, 5] - 2 * offset * unit)
     assert judged.squared_PP[0, 6] == pytest.approx(expected_PP[0, 6])
 
 
-def to_one_holder(place: int, column: int) -> Callable[[Dealing, Elements], None]:
-    def tamper(dealing: Dealing, rows: Elements) -> None:
+def to_one_holder(place: int, column: int) -> Callable[[SharingScheme, Elements], None]:
+    def tamper(dealing: SharingScheme, rows: Elements) -> None:
         rows[place, column] = add(rows[place : place + 1, column], np.uint64(1))[0]
 
     return tamper
@@ -100,9 +100,9 @@ def test_a_dealer_and_a_holder_that_contradict_each_other_are_both_left_out(monk
     dealing_badly(monkeypatch, [liar], to_one_holder(TEN.ids.index(victim), 9))
     run.deal()
     run.to(Phase.SUMS)
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
-    assert (set(judged.refused), judged.num_liars) == ({liar, victim}, 1)
+    assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
     assert all("one of them lies" in reason for reason in judged.refused.values())
     require_estimates(run)
     run.require_exact()
@@ -115,9 +115,9 @@ def test_a_box_that_does_not_open_is_a_contradiction_too() -> None:
     run.deal({liar})
     seals_badly(run, liar, victim)
     run.to(Phase.SUMS)
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
-    assert (set(judged.refused), judged.num_liars) == ({liar, victim}, 1)
+    assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
     run.require_exact()
 
 
@@ -125,12 +125,12 @@ def seals_badly(run: SketchServer, liar: bytes, victim: bytes) -> None:
     site = run.sites[liar]
     reply = sketch(site, run.updates[liar])
     assert reply is not None
-    honest, boxes = split_boxes(reply)
-    spoilt = [Box(box.other, bytes(len(box.ciphertext))) if box.other == victim else box for box in boxes]
+    honest, boxes = detach_shares(reply)
+    spoilt = [EncryptedShare(box.other, bytes(len(box.ciphertext))) if box.other == victim else box for box in boxes]
     deal = Deal(run.collection.view, {box.other: box.digest for box in spoilt})
     signed = sign(site.member.key, Kind.DEAL, honest.sid, deal.to_bytes())
-    site.stored = type(site.stored)(site.stored.reveal().replace(reply.hex(), with_boxes(signed, spoilt).hex()))
-    run.take(with_boxes(signed, spoilt))
+    site.stored = type(site.stored)(site.stored.reveal().replace(reply.hex(), attach_shares(signed, spoilt).hex()))
+    run.take(attach_shares(signed, spoilt))
 
 
 def test_masks_that_two_holders_were_dealt_otherwise_start_the_round_anew(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +138,7 @@ def test_masks_that_two_holders_were_dealt_otherwise_start_the_round_anew(monkey
     liar, _ = masking_and_not(run)
     victims = [place for place, site in enumerate(TEN.ids) if site != liar][:2]
 
-    def tamper(dealing: Dealing, rows: Elements) -> None:
+    def tamper(dealing: SharingScheme, rows: Elements) -> None:
         for place in victims:
             to_one_holder(place, ROWS + 5)(dealing, rows)
 
@@ -157,8 +157,8 @@ def test_masks_that_one_holder_was_dealt_otherwise_cost_both(monkeypatch: pytest
     dealing_badly(monkeypatch, [liar], to_one_holder(place, ROWS + 5))
     run.deal()
     run.to(Phase.SUMS)
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
-    assert (set(judged.refused), judged.num_liars) == ({liar, TEN.ids[place]}, 1)
+    assert (set(judged.refused), judged.num_faulty) == ({liar, TEN.ids[place]}, 1)
     require_estimates(run)
     run.require_exact()

@@ -9,17 +9,18 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-from foedus.privacy.secagg.crypto.signing import Kind, Signed
-from foedus.privacy.secagg.parameters.sketch import sketch_of
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
+from foedus.privacy.secagg.parameters.sketch import sketch_update
 from foedus.privacy.secagg.protocol.checks import view_digest
-from foedus.privacy.secagg.protocol.dealing import Dealing, dealing_of, dealt, products, proved
-from foedus.privacy.secagg.protocol.share_messages import (
-    Selection,
-    agreement_on,
-    agreement_on_proofs,
-    view_of_selection,
+from foedus.privacy.secagg.protocol.dealing import (
+    SharingScheme,
+    build_scheme,
+    compute_products,
+    deal_norm_proof,
+    deal_shares,
 )
-from foedus.privacy.secagg.protocol.share_sizes import proof_elements, width_of
+from foedus.privacy.secagg.protocol.share_messages import Selection, hash_deals, hash_proofs, hash_selection
+from foedus.privacy.secagg.protocol.share_sizes import proof_elements, proof_width
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import Elements, P
 from foedus.privacy.sharing.sketches import BUCKETS, ROWS, TABLES
@@ -43,8 +44,8 @@ def test_the_matrix_is_the_one_written_down_and_hangs_on_the_view() -> None:
     for place, value in enumerate(words_D.tolist()):
         for table in range(TABLES):
             expected[table, drawn[table, place]] += -value if drawn[8, place] >> table & 1 else value
-    assert np.array_equal(sketch_of(described, view, words_D.view("<u4")), expected.reshape(-1))
-    assert not np.array_equal(sketch_of(described, b"w" * 32, words_D.view("<u4")), expected.reshape(-1))
+    assert np.array_equal(sketch_update(described, view, words_D.view("<u4")), expected.reshape(-1))
+    assert not np.array_equal(sketch_update(described, b"w" * 32, words_D.view("<u4")), expected.reshape(-1))
 
 
 def test_the_view_hangs_on_everybodys_words() -> None:
@@ -60,22 +61,22 @@ def test_the_view_hangs_on_everybodys_words() -> None:
 
 
 def answers(
-    dealing: Dealing, boxes: dict[bytes, Elements], proofs: dict[bytes, Elements], *seeds: bytes
+    dealing: SharingScheme, boxes: dict[bytes, Elements], proofs: dict[bytes, Elements], *seeds: bytes
 ) -> list[Elements]:
     held = {dealer: rows[0] for dealer, rows in boxes.items()}
     proved_here = {dealer: rows[0] for dealer, rows in proofs.items()}
-    found = products(dealing, held, proved_here, *seeds)
+    found = compute_products(dealing, held, proved_here, *seeds)
     return [found.products_A, found.degrees_N, found.masks_Z, found.short_S]
 
 
 @pytest.mark.parametrize("strict", [False, True])
 def test_every_test_is_drawn_from_what_was_agreed_on_last(strict: bool) -> None:
     described = sketched(TEN, strict=strict)
-    dealing = dealing_of(described, TEN.ids)
+    dealing = build_scheme(described, TEN.ids)
     vector_L = np.arange(ROWS) - 1000
     agreement, challenge = b"a" * 32, b"c" * 32
-    boxes = {site: dealt(dealing, site, vector_L, os.urandom) for site in TEN.ids}
-    proofs = {site: proved(dealing, vector_L, agreement, os.urandom) for site in TEN.ids} if strict else {}
+    boxes = {site: deal_shares(dealing, site, vector_L, os.urandom) for site in TEN.ids}
+    proofs = {site: deal_norm_proof(dealing, vector_L, agreement, os.urandom) for site in TEN.ids} if strict else {}
     found = answers(dealing, boxes, proofs, agreement, challenge)
     others = answers(dealing, boxes, proofs, agreement, b"d" * 32)
     assert np.array_equal(found[0], others[0])
@@ -87,7 +88,7 @@ def test_every_test_is_drawn_from_what_was_agreed_on_last(strict: bool) -> None:
 
     # The degree test of one dealer, as it is defined.
     tested = [*boxes[TEN.ids[4]][0][:ROWS].tolist(), *(proofs[TEN.ids[4]][0].tolist() if strict else ())]
-    assert len(tested) == ROWS + proof_elements(width_of(described))
+    assert len(tested) == ROWS + proof_elements(proof_width(described))
     words = np.frombuffer(keystream(challenge + b"degrees", 8 * len(tested)), "<u8") & np.uint64(P)
     mask = int(boxes[TEN.ids[4]][0][ROWS])
     expected = (sum(a * b for a, b in zip(tested, words.tolist(), strict=True)) + mask) % P
@@ -97,20 +98,19 @@ def test_every_test_is_drawn_from_what_was_agreed_on_last(strict: bool) -> None:
 def test_mask_dealers_are_those_with_the_lowest_digests() -> None:
     described = sketched(TEN)
     digests = sorted((hashlib.sha256(described.sid + site).digest(), site) for site in TEN.ids)
-    assert dealing_of(described, TEN.ids).mask_dealers == tuple(sorted(site for _, site in digests[:4]))  # T + 1 + D
+    assert build_scheme(described, TEN.ids).mask_dealers == tuple(sorted(site for _, site in digests[:4]))  # T + 1 + D
 
 
 def test_agreements_are_about_all_that_was_sent() -> None:
     sid, view = b"s" * 32, b"v" * 32
-    messages = [Signed(Kind.DEAL, sid, site, b"body", bytes(64)) for site in TEN.ids]
+    messages = [SignedMessage(Kind.DEAL, sid, site, b"body", bytes(64)) for site in TEN.ids]
     listed = (10).to_bytes(4, "big") + b"".join(message.to_bytes() for message in messages)
     agreement = hashlib.sha256(b"fl-sa/v1/deals" + sid + view + listed).digest()
-    assert agreement_on(sid, view, messages) == agreement
+    assert hash_deals(sid, view, messages) == agreement
     assert (
-        agreement_on_proofs(sid, agreement, messages)
-        == hashlib.sha256(b"fl-sa/v1/proofs" + sid + agreement + listed).digest()
+        hash_proofs(sid, agreement, messages) == hashlib.sha256(b"fl-sa/v1/proofs" + sid + agreement + listed).digest()
     )
     selection = Selection({b"b" * 16: 1, b"a" * 16: 2})
     written = (2).to_bytes(4, "big") + b"a" * 16 + (2).to_bytes(4, "big") + b"b" * 16 + (1).to_bytes(4, "big")
     expected = hashlib.sha256(b"fl-sa/v1/select" + sid + agreement + written).digest()
-    assert view_of_selection(sid, agreement, selection) == expected
+    assert hash_selection(sid, agreement, selection) == expected

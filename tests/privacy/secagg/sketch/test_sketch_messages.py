@@ -7,19 +7,26 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 from foedus.errors import SecureSumFailed
-from foedus.privacy.secagg.crypto.signing import Kind, Signed
-from foedus.privacy.secagg.protocol.messages import Revealed, Unmask, Which, frame, max_message_bytes, signed_list
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
+from foedus.privacy.secagg.protocol.messages import (
+    RevealedShare,
+    SecretKind,
+    Unmask,
+    encode_signed_list,
+    frame,
+    max_message_bytes,
+)
 from foedus.privacy.secagg.protocol.share_messages import (
-    Box,
-    Boxes,
     Deal,
+    EncryptedShare,
     Products,
     Selection,
-    SumAnswer,
-    digests_of,
+    ShareDelivery,
+    SumShares,
+    attach_shares,
+    detach_shares,
+    hash_shares,
     max_session_message_bytes,
-    split_boxes,
-    with_boxes,
 )
 from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import P
@@ -34,7 +41,7 @@ IDS = st.binary(min_size=16, max_size=16)
 DIGESTS = st.binary(min_size=32, max_size=32)
 SID = b"s" * 32
 BOXES = st.dictionaries(IDS, st.binary(max_size=40), max_size=4).map(
-    lambda found: tuple(Box(other, found[other]) for other in sorted(found))
+    lambda found: tuple(EncryptedShare(other, found[other]) for other in sorted(found))
 )
 DEALS = st.builds(Deal, DIGESTS, st.dictionaries(IDS, DIGESTS, max_size=4))
 
@@ -43,8 +50,8 @@ def elements(count: int) -> st.SearchStrategy[np.ndarray]:
     return st.lists(st.integers(0, P - 1), min_size=count, max_size=count).map(lambda found: np.array(found, np.uint64))
 
 
-def signed(kind: Kind, sender: bytes, body: bytes) -> Signed:
-    return Signed(kind, SID, sender, body, bytes(64))
+def signed(kind: Kind, sender: bytes, body: bytes) -> SignedMessage:
+    return SignedMessage(kind, SID, sender, body, bytes(64))
 
 
 def refuses(read: Callable[[], object], code: str = "bad-message") -> None:
@@ -55,41 +62,44 @@ def refuses(read: Callable[[], object], code: str = "bad-message") -> None:
 
 @given(DEALS, BOXES, st.data())
 def test_a_deal_is_read_with_its_boxes_and_nothing_else(
-    deal: Deal, boxes: tuple[Box, ...], data: st.DataObject
+    deal: Deal, boxes: tuple[EncryptedShare, ...], data: st.DataObject
 ) -> None:
     assert Deal.from_bytes(deal.to_bytes()) == deal
     message = signed(Kind.DEAL, b"i" * 16, deal.to_bytes())
-    written = with_boxes(message, boxes)
-    assert split_boxes(written) == (message, boxes)
+    written = attach_shares(message, boxes)
+    assert detach_shares(written) == (message, boxes)
     cut = data.draw(st.integers(0, len(written) - 1))
-    refuses(lambda: split_boxes(written[:cut]))
-    refuses(lambda: split_boxes(written + b"\0"))
+    refuses(lambda: detach_shares(written[:cut]))
+    refuses(lambda: detach_shares(written + b"\0"))
     other = signed(Kind.CONFIRM, b"i" * 16, b"")
-    assert split_boxes(other.to_bytes()) == (other, ())
-    refuses(lambda: split_boxes(with_boxes(other, ())))
+    assert detach_shares(other.to_bytes()) == (other, ())
+    refuses(lambda: detach_shares(attach_shares(other, ())))
 
 
 def test_more_boxes_than_sites_are_not_read() -> None:
-    boxes = tuple(Box(place.to_bytes(16, "big"), b"") for place in range(65))
+    boxes = tuple(EncryptedShare(place.to_bytes(16, "big"), b"") for place in range(65))
     message = signed(Kind.DEAL, b"i" * 16, b"")
-    assert split_boxes(with_boxes(message, boxes[:64])) == (message, boxes[:64])
+    assert detach_shares(attach_shares(message, boxes[:64])) == (message, boxes[:64])
     with pytest.raises(SecureSumFailed, match="there are 65 boxes, expected one a site: at most 64"):
-        split_boxes(with_boxes(message, boxes))
+        detach_shares(attach_shares(message, boxes))
 
 
 @given(BOXES, BOXES, st.lists(IDS, max_size=3, unique=True))
 def test_boxes_are_read_as_they_are_written(
-    boxes: tuple[Box, ...], proofs: tuple[Box, ...], senders: list[bytes]
+    boxes: tuple[EncryptedShare, ...], proofs: tuple[EncryptedShare, ...], senders: list[bytes]
 ) -> None:
     agreements = tuple(signed(Kind.AGREE, sender, bytes(32)) for sender in sorted(senders))
-    written = Boxes(agreements, boxes, proofs).to_bytes()
-    assert Boxes.from_bytes(written, Kind.AGREE, SID) == Boxes(agreements, boxes, proofs)
-    refuses(lambda: Boxes.from_bytes(written[:-1], Kind.AGREE, SID))
+    written = ShareDelivery(agreements, boxes, proofs).to_bytes()
+    assert ShareDelivery.from_bytes(written, Kind.AGREE, SID) == ShareDelivery(agreements, boxes, proofs)
+    refuses(lambda: ShareDelivery.from_bytes(written[:-1], Kind.AGREE, SID))
     if agreements:
-        refuses(lambda: Boxes.from_bytes(written, Kind.AGREE, b"t" * 32), "bad-list")
-        refuses(lambda: Boxes.from_bytes(written, Kind.CONFIRM, SID), "bad-list")
+        refuses(lambda: ShareDelivery.from_bytes(written, Kind.AGREE, b"t" * 32), "bad-list")
+        refuses(lambda: ShareDelivery.from_bytes(written, Kind.CONFIRM, SID), "bad-list")
     if len(boxes) > 1:
-        refuses(lambda: Boxes.from_bytes(Boxes(agreements, boxes[::-1]).to_bytes(), Kind.AGREE, SID), "bad-list")
+        refuses(
+            lambda: ShareDelivery.from_bytes(ShareDelivery(agreements, boxes[::-1]).to_bytes(), Kind.AGREE, SID),
+            "bad-list",
+        )
 
 
 @given(st.dictionaries(IDS, st.integers(0, 2**32 - 1), max_size=5))
@@ -121,13 +131,13 @@ def test_products_are_read_as_they_are_written(n: int, z: int, proofs: int, data
 def test_answers_of_sums_are_read_as_they_are_written(shares: list[bytes], data: st.DataObject) -> None:
     length = data.draw(st.integers(0, 5))
     sum_L = data.draw(elements(length))
-    unmask = Unmask(tuple(Revealed(bytes(16), Which.SEED, Secret(share)) for share in shares))
-    written = SumAnswer(unmask, sum_L).to_bytes()
-    found = SumAnswer.from_bytes(written, length)
+    unmask = Unmask(tuple(RevealedShare(bytes(16), SecretKind.SEED, Secret(share)) for share in shares))
+    written = SumShares(unmask, sum_L).to_bytes()
+    found = SumShares.from_bytes(written, length)
     assert found.unmask == unmask
     assert np.array_equal(found.sum_L, sum_L)
-    refuses(lambda: SumAnswer.from_bytes(written[:-1], length))
-    refuses(lambda: SumAnswer.from_bytes(b"", 5))
+    refuses(lambda: SumShares.from_bytes(written[:-1], length))
+    refuses(lambda: SumShares.from_bytes(b"", 5))
 
 
 @pytest.mark.parametrize("strict", [False, True])
@@ -138,15 +148,15 @@ def test_the_longest_messages_are_within_the_bound_and_no_session_of_sums_has_it
     bound = max_session_message_bytes(described)
     box = bytes(8 * (ROWS + 1 + strict + pair_count(n) + 1) + 16)
     proof = bytes(8 * 128 * 23 + 16) if strict else b""
-    boxes, proofs = ([Box(other, sealed) for other in made.ids[1:]] for sealed in (box, proof))
-    deal = signed(Kind.DEAL, made.ids[0], Deal(SID, digests_of(boxes)).to_bytes())
+    boxes, proofs = ([EncryptedShare(other, sealed) for other in made.ids[1:]] for sealed in (box, proof))
+    deal = signed(Kind.DEAL, made.ids[0], Deal(SID, hash_shares(boxes)).to_bytes())
     deals = [signed(Kind.DEAL, site, deal.body) for site in made.ids]
     agreements = tuple(signed(Kind.CONFIRM, site, SID) for site in made.ids)
     longest = [
-        with_boxes(deal, boxes),
-        with_boxes(signed(Kind.AGREE, made.ids[0], deal.body), proofs),
-        frame(Kind.DEALS, SID, signed_list(deals)),
-        frame(Kind.BOXES, SID, Boxes(agreements, tuple(boxes), tuple(proofs) if strict else ()).to_bytes()),
+        attach_shares(deal, boxes),
+        attach_shares(signed(Kind.AGREE, made.ids[0], deal.body), proofs),
+        frame(Kind.DEALS, SID, encode_signed_list(deals)),
+        frame(Kind.BOXES, SID, ShareDelivery(agreements, tuple(boxes), tuple(proofs) if strict else ()).to_bytes()),
         signed(Kind.PRODUCTS, made.ids[0], bytes(8 * (pair_count(n) + 3 * n))).to_bytes(),
     ]
     assert max(len(message) for message in longest) <= bound

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from foedus.privacy.secagg.client import sketching
 from foedus.privacy.secagg.client.state import Stage
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
-from foedus.privacy.secagg.protocol.dealing import Dealing, proved
-from foedus.privacy.secagg.protocol.messages import frame, signed_list
-from foedus.privacy.secagg.protocol.share_messages import Box, Boxes, agreement_on_proofs, split_boxes
+from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_norm_proof
+from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
+from foedus.privacy.secagg.protocol.share_messages import EncryptedShare, ShareDelivery, detach_shares, hash_proofs
 from foedus.privacy.secagg.server import share_verification as judging
-from foedus.privacy.secagg.server.share_reconstruction import open_selected
+from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import Elements, Integers, P, Stream, add
 from foedus.privacy.sharing.sketches import ROWS
@@ -25,7 +25,7 @@ from sketched_sums import SketchServer
 pytestmark = pytest.mark.adversarial
 
 TEN = federation(10)
-Tamper = Callable[[Dealing, Elements], None]
+Tamper = Callable[[SharingScheme, Elements], None]
 
 
 def start(*, strict: bool = True) -> tuple[SketchServer, bytes]:
@@ -37,30 +37,30 @@ def start(*, strict: bool = True) -> tuple[SketchServer, bytes]:
 def proving_badly(monkeypatch: pytest.MonkeyPatch, run: SketchServer, liar: bytes, tamper: Tamper) -> None:
     sites = iter(run.collection.survivors)
 
-    def proves(dealing: Dealing, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
-        rows = proved(dealing, vector_L, agreement, draw)
+    def proves(dealing: SharingScheme, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
+        rows = deal_norm_proof(dealing, vector_L, agreement, draw)
         if next(sites) == liar:
             tamper(dealing, rows)
         return rows
 
-    monkeypatch.setattr(sketching, "proved", proves)
+    monkeypatch.setattr(sketching, "deal_norm_proof", proves)
 
 
 def refused(run: SketchServer) -> set[bytes]:
-    assert run.collection.judged is not None
-    return set(run.collection.judged.refused)
+    assert run.collection.candidates is not None
+    return set(run.collection.candidates.refused)
 
 
-def add_constant(dealing: Dealing, rows: Elements) -> None:
+def add_constant(dealing: SharingScheme, rows: Elements) -> None:
     """A bit that is none; or a projection with other bits."""
     rows[:, 17] = add(rows[:, 17], np.uint64(1))
 
 
-def add_to_one(dealing: Dealing, rows: Elements) -> None:
+def add_to_one(dealing: SharingScheme, rows: Elements) -> None:
     rows[9, 17] = add(rows[9:, 17], np.uint64(1))[0]
 
 
-def wrap_around(dealing: Dealing, rows: Elements) -> None:
+def wrap_around(dealing: SharingScheme, rows: Elements) -> None:
     """A value of the size of p in the sketch."""
     rows[:, 5] = add(rows[:, 5], np.uint64(P // 3))
 
@@ -94,8 +94,8 @@ def test_a_sketch_that_wraps_around_has_no_proof_and_is_implausible_without(
     run.deal()
     run.to(Phase.ACKS)
     assert refused(run) == {liar}
-    assert run.collection.judged is not None
-    reason = run.collection.judged.refused[liar]
+    assert run.collection.candidates is not None
+    reason = run.collection.candidates.refused[liar]
     assert ("contradicts all others" in reason) is strict
     assert ("none that sketches have" in reason) is not strict
     run.to(Phase.SUMS)
@@ -107,13 +107,13 @@ def test_were_it_plausible_the_sum_of_sketches_would_still_be_none_of_short_ones
 ) -> None:
     run, liar = start(strict=False)
     dealing_badly(monkeypatch, [liar], wrap_around)
-    monkeypatch.setattr(judging, "implausible", lambda *_: ())
-    monkeypatch.setattr(judging, "too_long", lambda *_: ())
+    monkeypatch.setattr(judging, "find_implausible", lambda *_: ())
+    monkeypatch.setattr(judging, "find_over_norm", lambda *_: ())
     run.collection.choose = lambda judged: judged.sites
     run.deal()
     run.to(Phase.SUMS)
     assert liar in run.collection.selected
-    open_selected(run.collection)
+    recover_selected_masks(run.collection)
     fails(run.result, "sketch-mismatch")
 
 
@@ -142,14 +142,14 @@ def shown_two_lists(run: SketchServer) -> list[bytes | None]:
     """Each half of the sites is shown the proofs without one site's; two colluders confirm everything."""
     sid, agreement = run.described.sid, agreement_of(run)
     colluders, honest, left_out = TEN.ids[:2], TEN.ids[2:8], TEN.ids[8:]
-    proofs = {site: split_boxes(last(run, site, Kind.AGREE))[0] for site in TEN.ids}
+    proofs = {site: detach_shares(last(run, site, Kind.AGREE))[0] for site in TEN.ids}
     answers: list[bytes | None] = []
     for gone, half in zip(left_out, (honest[:3], honest[3:]), strict=True):
         shown = [proofs[site] for site in TEN.ids if site != gone]
-        challenge = agreement_on_proofs(sid, agreement, shown)
+        challenge = hash_proofs(sid, agreement, shown)
         for site in half:
-            assert run.sites[site].receive(frame(Kind.PROOFS, sid, signed_list(shown))) is not None
-        confirmed = [Signed.from_bytes(last(run, site, Kind.CONFIRM)) for site in half]
+            assert run.sites[site].receive(frame(Kind.PROOFS, sid, encode_signed_list(shown))) is not None
+        confirmed = [SignedMessage.from_bytes(last(run, site, Kind.CONFIRM)) for site in half]
         confirmed += [sign(run.sites[site].member.key, Kind.CONFIRM, sid, challenge) for site in colluders]
         confirmed.sort(key=lambda message: message.sender)
         for site in half:
@@ -157,7 +157,7 @@ def shown_two_lists(run: SketchServer) -> list[bytes | None]:
             boxes, proved_boxes = (
                 tuple(box_for(run, dealer, site, kind) for dealer in dealers) for kind in (Kind.DEAL, Kind.AGREE)
             )
-            body = Boxes(tuple(confirmed), boxes, proved_boxes).to_bytes()
+            body = ShareDelivery(tuple(confirmed), boxes, proved_boxes).to_bytes()
             answers.append(run.sites[site].receive(frame(Kind.BOXES, sid, body)))
     return answers
 
@@ -172,9 +172,9 @@ def last(run: SketchServer, site: bytes, kind: Kind) -> bytes:
     return next(message for message in reversed(run.sites[site].sent) if message[0] == kind)
 
 
-def box_for(run: SketchServer, dealer: bytes, holder: bytes, kind: Kind) -> Box:
-    _, boxes = split_boxes(last(run, dealer, kind))
-    return Box(dealer, next(box.ciphertext for box in boxes if box.other == holder))
+def box_for(run: SketchServer, dealer: bytes, holder: bytes, kind: Kind) -> EncryptedShare:
+    _, boxes = detach_shares(last(run, dealer, kind))
+    return EncryptedShare(dealer, next(box.ciphertext for box in boxes if box.other == holder))
 
 
 @pytest.mark.parametrize("agreed", [True, False])
@@ -197,7 +197,7 @@ def test_products_are_not_answered_before_the_proofs_are_confirmed() -> None:
     run.to(Phase.AGREEMENTS)
     boxes = tuple(box_for(run, dealer, TEN.ids[0], Kind.DEAL) for dealer in TEN.ids[1:])
     site = run.sites[TEN.ids[0]]
-    assert site.receive(frame(Kind.BOXES, run.described.sid, Boxes((), boxes).to_bytes())) is None
+    assert site.receive(frame(Kind.BOXES, run.described.sid, ShareDelivery((), boxes).to_bytes())) is None
     assert site.refusal is not None
     assert site.refusal.code == "bad-message"
     assert "no boxes message is expected after agreed" in site.refusal.reason

@@ -7,17 +7,17 @@ import hashlib
 import numpy as np
 import pytest
 from foedus.errors import InvalidUpdate
-from foedus.privacy.secagg.abort import AbortCode, Refusal
-from foedus.privacy.secagg.client.state import ERASED, Stage, restored, stored
+from foedus.privacy.secagg.abort import AbortCode, Rejection
+from foedus.privacy.secagg.client.state import ERASED, Stage, deserialise_state, serialise_state
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.server.share_phases import SharingCollection
-from foedus.privacy.secagg.server.share_reconstruction import add_up_selected, open_selected
+from foedus.privacy.secagg.server.share_phases import SharingServer
+from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks, unmask_selected
 from foedus.privacy.secagg.server.state_machine import Phase
 from secure_sums import federation, local
 from sketched_sums import PHASES, PROVED_PHASES, SECRET, SketchServer, sketch, sketch_server, sketched
 
 TEN = federation(10)
-BECAUSE = Refusal(AbortCode.POLICY, "because", (b"a" * 16,))
+BECAUSE = Rejection(AbortCode.POLICY, "because", (b"a" * 16,))
 
 
 EVERY_PHASE = [(phase, False) for phase in PHASES] + [(phase, True) for phase in PROVED_PHASES[3:]]
@@ -34,11 +34,11 @@ def at(phase: Phase, *, strict: bool = False) -> SketchServer:
 def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(phase: Phase, strict: bool) -> None:
     for site in at(phase, strict=strict).sites.values():
         state = site.state
-        assert restored(stored(state)) == state
-        ended = restored(stored(state.ended(BECAUSE)))
+        assert deserialise_state(serialise_state(state)) == state
+        ended = deserialise_state(serialise_state(state.to_aborted(BECAUSE)))
         assert ended.stage is Stage.ENDED
         assert ended.sharing is None
-        assert state.remembered().sharing is None
+        assert state.to_tombstone().sharing is None
         assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
 
 
@@ -130,7 +130,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
     if killed_in in PHASES[5:]:  # with a liar, so that what is decided at random shows
         run.send_changed({TEN.ids[2]: lambda body: b"\1" + body[1:]})
         run.to(killed_in)
-    again = SharingCollection(run.described, TEN.roster, SECRET, run.collection.choose)
+    again = SharingServer(run.described, TEN.roster, SECRET, run.collection.choose)
     assert again.offer() == run.collection.offer()
     for phase in phases[: phases.index(killed_in) + 1]:
         for site in reversed(run.sites.values()):
@@ -150,7 +150,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
     assert again.selected == run.collection.selected
     if killed_in is Phase.SUMS:
         rows = [(site, run.rows[site]) for site in again.selected]
-        found = add_up_selected(again, open_selected(again), rows)
+        found = unmask_selected(again, recover_selected_masks(again), rows)
         assert np.array_equal(found.sum_D, run.require_exact().sum_D)
         assert TEN.ids[2] not in again.selected
 

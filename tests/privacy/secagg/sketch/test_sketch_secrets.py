@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus.privacy.secagg.crypto.signing import Kind, Signed
-from foedus.privacy.secagg.parameters.sketch import shift_of, sketch_of
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
+from foedus.privacy.secagg.parameters.sketch import sketch_shift, sketch_update
 from foedus.privacy.secagg.protocol.share_messages import Products
-from foedus.privacy.secagg.server.share_reconstruction import open_selected
+from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.sharing.sketches import coarse
+from foedus.privacy.sharing.sketches import round_sketch
 from secure_sums import federation
 from sketched_sums import PHASES, SECRET, SketchServer, sketch_server, sketched
 
@@ -50,9 +50,9 @@ def seen() -> tuple[SketchServer, set[bytes], str]:
     run.send_changed({TEN.ids[6]: lambda body: b"\1" + body[1:]})
     look(*run.collection.products.values())
     run.to(Phase.ACKS)
-    look(run.collection.judged, run.collection.dealing)
+    look(run.collection.candidates, run.collection.dealing)
     run.to(Phase.SUMS)
-    opening = open_selected(run.collection)
+    opening = recover_selected_masks(run.collection)
     secrets.update(seed.reveal_bytes() for seed in (*opening.plus, *opening.minus))
     look(opening, run.require_exact(), run.refusals)
     logger.removeHandler(handler)
@@ -78,10 +78,10 @@ def test_nothing_that_prints_shows_a_sketch_a_product_or_a_distance(
     seen: tuple[SketchServer, set[bytes], str],
 ) -> None:
     run, _, text = seen
-    judged, described = run.collection.judged, run.described
+    judged, described = run.collection.candidates, run.described
     assert judged is not None
     for site in judged.sites:
-        sketch_S = coarse(sketch_of(described, run.collection.view, run.plain[site]), shift_of(described))
+        sketch_S = round_sketch(sketch_update(described, run.collection.view, run.plain[site]), sketch_shift(described))
         assert repr(sketch_S[:3])[7:-2] not in text
         assert str(int(sketch_S @ sketch_S)) not in text
     for distance in judged.squared_PP[judged.squared_PP > 0]:
@@ -107,11 +107,13 @@ def test_before_the_sum_no_share_of_a_sketch_is_on_the_wire(seen: tuple[SketchSe
 
 def test_what_holders_answer_are_masked_products(seen: tuple[SketchServer, set[bytes], str]) -> None:
     run, _, _ = seen
-    judged, num_masking = run.collection.judged, len(run.collection.dealing.mask_dealers)
+    judged, num_masking = run.collection.candidates, len(run.collection.dealing.mask_dealers)
     assert judged is not None
     for site in run.sites.values():
         for message in site.sent:
             if message[0] == Kind.PRODUCTS:
-                answer = Products.from_bytes(Signed.from_bytes(message).body, len(run.collection.deals), num_masking, 0)
+                answer = Products.from_bytes(
+                    SignedMessage.from_bytes(message).body, len(run.collection.deals), num_masking, 0
+                )
                 assert np.unique(answer.products_A).size == answer.products_A.size
                 assert (answer.products_A > 1 << 50).mean() > 0.9  # sketches' products are below 2^38

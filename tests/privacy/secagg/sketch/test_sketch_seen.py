@@ -6,7 +6,13 @@ import os
 
 import numpy as np
 import pytest
-from foedus.privacy.secagg.protocol.dealing import Dealing, dealt, products, shares_of, sums
+from foedus.privacy.secagg.protocol.dealing import (
+    SharingScheme,
+    compute_products,
+    compute_sum_share,
+    deal_shares,
+    extract_vector_share,
+)
 from foedus.privacy.sharing.field import Elements, P, interpolation, matrix_product
 from foedus.privacy.sharing.packing import Packing
 from looks_alike import CRITICAL, chi_squared
@@ -27,22 +33,26 @@ DEALERS = MEMBERS[:4]
 
 def world(sketches_NL: np.ndarray, mask_dealers: tuple[bytes, ...]) -> np.ndarray:
     """Everything that the server has and can work out with the colluder's help, in each of many sessions."""
-    dealing = Dealing(MEMBERS, PACKING, LENGTH, mask_dealers)
+    dealing = SharingScheme(MEMBERS, PACKING, LENGTH, mask_dealers)
     seen = []
     for _ in range(RUNS):
         boxes = {
-            dealer: dealt(dealing, dealer, sketch_L, os.urandom)
+            dealer: deal_shares(dealing, dealer, sketch_L, os.urandom)
             for dealer, sketch_L in zip(DEALERS, sketches_NL, strict=True)
         }
         seen.append(transcript(dealing, boxes))
     return np.array(seen)
 
 
-def transcript(dealing: Dealing, boxes: dict[bytes, Elements]) -> Elements:
+def transcript(dealing: SharingScheme, boxes: dict[bytes, Elements]) -> Elements:
     """The answers, what the colluder holds, and an attempt at a holder's bare share of a product."""
-    answers = [products(dealing, held(boxes, place), {}, b"a" * 32, b"c" * 32) for place in range(5)]
+    answers = [compute_products(dealing, held(boxes, place), {}, b"a" * 32, b"c" * 32) for place in range(5)]
     summed = [
-        sums(dealing, {dealer: shares_of(dealing, box_B) for dealer, box_B in held(boxes, place).items()}, WEIGHTS)
+        compute_sum_share(
+            dealing,
+            {dealer: extract_vector_share(dealing, box_B) for dealer, box_B in held(boxes, place).items()},
+            WEIGHTS,
+        )
         for place in range(5)
     ]
     return np.concatenate(
@@ -62,7 +72,7 @@ def held(boxes: dict[bytes, Elements], place: int) -> dict[bytes, Elements]:
     return {dealer: rows[place] for dealer, rows in boxes.items()}
 
 
-def bare(dealing: Dealing, boxes: dict[bytes, Elements], products_A: Elements, place: int) -> int:
+def bare(dealing: SharingScheme, boxes: dict[bytes, Elements], products_A: Elements, place: int) -> int:
     """⟨own share, share of the site 1⟩ at a holder, less all that the colluder knows of it.
 
     The share of the site 1 lies on the line from its sketch through the colluder's share, and the colluder knows its
@@ -101,9 +111,9 @@ def test_with_the_colluders_masks_alone_they_do_not() -> None:
 
 @pytest.mark.parametrize("degree", [1, 2])
 def test_answers_lie_on_polynomials_of_their_degree_and_no_lower(degree: int) -> None:
-    dealing = Dealing(MEMBERS, PACKING, LENGTH, DEALERS[:2])
-    boxes = {dealer: dealt(dealing, dealer, WORLDS[0][0], os.urandom) for dealer in DEALERS}
-    answers = [products(dealing, held(boxes, place), {}, b"a" * 32, b"c" * 32) for place in range(5)]
+    dealing = SharingScheme(MEMBERS, PACKING, LENGTH, DEALERS[:2])
+    boxes = {dealer: deal_shares(dealing, dealer, WORLDS[0][0], os.urandom) for dealer in DEALERS}
+    answers = [compute_products(dealing, held(boxes, place), {}, b"a" * 32, b"c" * 32) for place in range(5)]
     values_HA = np.array([one.degrees_N if degree == 1 else one.products_A for one in answers])
     points = dealing.packing.holder_points()
     for used, fits in ((degree, False), (degree + 1, True)):

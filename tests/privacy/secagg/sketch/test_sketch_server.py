@@ -9,23 +9,23 @@ import numpy as np
 import pytest
 from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client import state_machine as site_module
-from foedus.privacy.secagg.crypto.signing import Kind, Signed, sign
+from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
-from foedus.privacy.secagg.parameters.sketch import shift_of, sketch_of
-from foedus.privacy.secagg.protocol.messages import Which, frame, signed_list
+from foedus.privacy.secagg.parameters.sketch import sketch_shift, sketch_update
+from foedus.privacy.secagg.protocol.messages import SecretKind, encode_signed_list, frame
 from foedus.privacy.secagg.protocol.share_messages import (
-    Box,
-    Boxes,
     Deal,
+    EncryptedShare,
     Selection,
-    SumAnswer,
-    agreement_on,
-    split_boxes,
-    view_of_selection,
+    ShareDelivery,
+    SumShares,
+    detach_shares,
+    hash_deals,
+    hash_selection,
 )
 from foedus.privacy.secagg.server.state_machine import Phase
 from foedus.privacy.sharing.field import to_integers
-from foedus.privacy.sharing.packing import at_data_points
+from foedus.privacy.sharing.packing import reconstruct_blocks
 from foedus.privacy.sharing.sketches import ROWS
 from lying_servers import requires
 from secure_sums import federation, local
@@ -47,7 +47,7 @@ def selecting(run: SketchServer, weights: Mapping[bytes, int]) -> bytes:
     return frame(Kind.SELECT, run.described.sid, Selection(weights).to_bytes())
 
 
-def signed_by(run: SketchServer, kind: Kind, sites: Sequence[bytes], body: bytes) -> list[Signed]:
+def signed_by(run: SketchServer, kind: Kind, sites: Sequence[bytes], body: bytes) -> list[SignedMessage]:
     """Colluders would sign anything."""
     return [sign(run.sites[site].member.key, kind, run.described.sid, body) for site in sorted(sites)]
 
@@ -105,14 +105,14 @@ def test_two_selections_shown_to_two_halves_are_opened_by_neither() -> None:
     agreement = run.sites[HONEST[0]].state.sharing.challenge  # type: ignore[union-attr]
     halves = (HONEST[:4], HONEST[4:])
     for selection, half in zip(selections, halves, strict=True):
-        view = view_of_selection(run.described.sid, agreement, selection)
+        view = hash_selection(run.described.sid, agreement, selection)
         for site in half:
             assert run.sites[site].receive(selecting(run, selection.weights)) is not None
-        acks = [Signed.from_bytes(run.sites[site].sent[-1]) for site in half]
+        acks = [SignedMessage.from_bytes(run.sites[site].sent[-1]) for site in half]
         assert {ack.body for ack in acks} == {view}
         everything = sorted([*acks, *signed_by(run, Kind.ACK, COLLUDERS, view)], key=lambda ack: ack.sender)
         assert len(everything) < run.described.needed_acks
-        message = frame(Kind.ACK_LIST, run.described.sid, signed_list(everything))
+        message = frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(everything))
         for site in half:
             requires(run.sites[site], message, "too-few")
 
@@ -121,7 +121,7 @@ def test_a_second_selection_is_refused_and_the_first_not_opened_either() -> None
     run = at(Phase.ACKS)
     requires(run.sites[HONEST[0]], selecting(run, dict.fromkeys(TEN.ids[:7], 1)), "bad-message")
     acks = [run.collection.masks.acks[site] for site in TEN.ids]
-    message = frame(Kind.ACK_LIST, run.described.sid, signed_list(acks))
+    message = frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks))
     assert run.sites[HONEST[0]].receive(message) is None
     assert run.sites[HONEST[1]].receive(message) is not None
 
@@ -131,9 +131,9 @@ def test_of_every_site_one_secret_is_opened_and_whose_seed_the_selection_says() 
     selected = set(run.collection.selected)
     assert 5 <= len(selected) < 10
     for site in run.sites.values():
-        shares = SumAnswer.from_bytes(Signed.from_bytes(site.sent[-1]).body, ROWS).unmask.shares
+        shares = SumShares.from_bytes(SignedMessage.from_bytes(site.sent[-1]).body, ROWS).unmask.shares
         assert [item.owner for item in shares] == list(TEN.ids)
-        assert {item.owner for item in shares if item.which is Which.SEED} == selected
+        assert {item.owner for item in shares if item.which is SecretKind.SEED} == selected
         assert site.receive(selecting(run, dict.fromkeys(TEN.ids[:7], 1))) is None
         assert site.refusal is not None
         assert site.refusal.code == "already-revealed"
@@ -144,7 +144,7 @@ def test_of_every_site_one_secret_is_opened_and_whose_seed_the_selection_says() 
 
 def deals_message(run: SketchServer, sites: Sequence[bytes]) -> bytes:
     deals = [run.collection.deals[site] for site in sorted(sites)]
-    return frame(Kind.DEALS, run.described.sid, signed_list(deals))
+    return frame(Kind.DEALS, run.described.sid, encode_signed_list(deals))
 
 
 def shown_two_lists(run: SketchServer) -> list[bytes | None]:
@@ -156,25 +156,25 @@ def shown_two_lists(run: SketchServer) -> list[bytes | None]:
     for gone, half in zip(left_out, (rest[:3], rest[3:]), strict=True):
         dealers = [site for site in TEN.ids if site != gone]
         deals = [run.collection.deals[site] for site in dealers]
-        agreement = agreement_on(run.described.sid, run.collection.view, deals)
+        agreement = hash_deals(run.described.sid, run.collection.view, deals)
         for site in half:
             assert run.sites[site].receive(deals_message(run, dealers)) is not None
-        agreements = [split_boxes(run.sites[site].sent[-1])[0] for site in half]
+        agreements = [detach_shares(run.sites[site].sent[-1])[0] for site in half]
         agreements = sorted(
             [*agreements, *signed_by(run, Kind.AGREE, COLLUDERS, Deal(agreement, {}).to_bytes())],
             key=lambda one: one.sender,
         )
         for site in half:
             boxes = tuple(box_for(run, dealer, site) for dealer in dealers if dealer != site)
-            message = frame(Kind.BOXES, run.described.sid, Boxes(tuple(agreements), boxes).to_bytes())
+            message = frame(Kind.BOXES, run.described.sid, ShareDelivery(tuple(agreements), boxes).to_bytes())
             answers.append(run.sites[site].receive(message))
     return answers
 
 
-def box_for(run: SketchServer, dealer: bytes, holder: bytes) -> Box:
+def box_for(run: SketchServer, dealer: bytes, holder: bytes) -> EncryptedShare:
     deal = next(message for message in run.sites[dealer].sent if message[0] == Kind.DEAL)
-    _, boxes = split_boxes(deal)
-    return Box(dealer, next(box.ciphertext for box in boxes if box.other == holder))
+    _, boxes = detach_shares(deal)
+    return EncryptedShare(dealer, next(box.ciphertext for box in boxes if box.other == holder))
 
 
 def test_two_lists_of_deals_are_answered_by_nobody() -> None:
@@ -207,7 +207,7 @@ def test_a_deal_of_another_view_is_refused() -> None:
     run = at(Phase.DEALS)
     deals = dict(run.collection.deals)
     (deals[COLLUDERS[0]],) = signed_by(run, Kind.DEAL, COLLUDERS[:1], bytes(32) + deals[COLLUDERS[0]].body[32:])
-    message = frame(Kind.DEALS, run.described.sid, signed_list([deals[site] for site in sorted(deals)]))
+    message = frame(Kind.DEALS, run.described.sid, encode_signed_list([deals[site] for site in sorted(deals)]))
     requires(run.sites[HONEST[0]], message, "bad-list")
 
 
@@ -216,16 +216,16 @@ def test_a_box_that_is_not_the_one_dealt_is_refused(what: str) -> None:
     """A mask that does not reach its holder would be missing in its answer, and the products bare."""
     run = at(Phase.AGREEMENTS)
     honest = run.collection.close()[HONEST[0]]
-    received = Boxes.from_bytes(honest[33:], Kind.AGREE, run.described.sid)
+    received = ShareDelivery.from_bytes(honest[33:], Kind.AGREE, run.described.sid)
     boxes = list(received.boxes)
     match what:
         case "spoilt":
-            boxes[3] = Box(boxes[3].other, bytes(len(boxes[3].ciphertext)))
+            boxes[3] = EncryptedShare(boxes[3].other, bytes(len(boxes[3].ciphertext)))
         case "of another holder":
             boxes[3] = box_for(run, boxes[3].other, HONEST[1])
         case _:
             del boxes[3]
-    message = frame(Kind.BOXES, run.described.sid, Boxes(received.agreements, tuple(boxes)).to_bytes())
+    message = frame(Kind.BOXES, run.described.sid, ShareDelivery(received.agreements, tuple(boxes)).to_bytes())
     requires(run.sites[HONEST[0]], message, "bad-list")
 
 
@@ -254,7 +254,7 @@ def test_two_selections_of_two_attempts_are_not_both_summed_unless_sites_forget(
 ) -> None:
     """One honest site stays in the first, and with the colluders opens its sum of sketches; the others go on."""
     if forgetful:
-        monkeypatch.setattr(site_module, "require_one_opening", lambda *_: None)
+        monkeypatch.setattr(site_module, "require_single_unmasking", lambda *_: None)
     staying, victim = HONEST[0], HONEST[5]
     others = tuple(site for site in TEN.ids if site != staying)
     first = sketch_server(TEN, sketched(TEN), choose=lambda _: [site for site in others if site != victim])
@@ -262,7 +262,7 @@ def test_two_selections_of_two_attempts_are_not_both_summed_unless_sites_forget(
     message, dealing, told = first.collection.close()[staying], first.collection.dealing, []
     for site in sorted((staying, *COLLUDERS)):
         before = first.sites[site].stored
-        told.append(Signed.from_bytes(first.sites[site].receive(message) or b"").body)
+        told.append(SignedMessage.from_bytes(first.sites[site].receive(message) or b"").body)
         if site in COLLUDERS:  # they take part in both
             first.sites[site].stored = before
     described = replace(first.described, attempt=2, participants=others, wrong_holders=1, byzantine=1)
@@ -275,14 +275,14 @@ def test_two_selections_of_two_attempts_are_not_both_summed_unless_sites_forget(
         requires(second.sites[victim], second.collection.close()[victim], "policy")
         return
     second.run()
-    said_HS = np.stack([SumAnswer.from_bytes(body, ROWS).sum_L for body in told])
-    places = dealing.places(sorted((staying, *COLLUDERS)))
-    opened_S = to_integers(at_data_points(dealing.packing, places, said_HS, dealing.packing.degree)[0])
+    said_HS = np.stack([SumShares.from_bytes(body, ROWS).sum_L for body in told])
+    places = dealing.indices(sorted((staying, *COLLUDERS)))
+    opened_S = to_integers(reconstruct_blocks(dealing.packing, places, said_HS, dealing.packing.degree)[0])
     summed_D = second.result().sum_D.astype("<i4").view("<u4")
     sketch_S, own_S = (
-        sketch_of(first.described, first.collection.view, words_D) for words_D in (summed_D, first.plain[victim])
+        sketch_update(first.described, first.collection.view, words_D) for words_D in (summed_D, first.plain[victim])
     )
-    left_S = sketch_S - (opened_S << shift_of(first.described))
+    left_S = sketch_S - (opened_S << sketch_shift(first.described))
     assert np.corrcoef(left_S, own_S)[0, 1] > 0.99  # the victim's own sketch, 2048 equations about it
 
 

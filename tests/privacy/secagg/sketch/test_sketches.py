@@ -12,9 +12,9 @@ from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.parameters.sketch import MAX_BOUND, bound_of
+from foedus.privacy.secagg.parameters.sketch import MAX_BOUND, update_norm_bound
 from foedus.privacy.secagg.server.state_machine import Phase
-from foedus.privacy.secagg.server.unmasking import SecureSum
+from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from secure_sums import federation, local
@@ -33,11 +33,11 @@ def test_the_sum_of_the_selected_is_exact_and_everybody_is_judged(strict: bool) 
     run = sketch_server(TEN, sketched(TEN, strict=strict))
     run.run()
     found = run.require_exact()
-    assert found.liars == ()
+    assert found.faulty == ()
     assert run.refusals == []
-    assert run.collection.judged is not None
-    assert run.collection.judged.sites == TEN.ids
-    assert not run.collection.judged.refused
+    assert run.collection.candidates is not None
+    assert run.collection.candidates.sites == TEN.ids
+    assert not run.collection.candidates.refused
     assert len(found.survivors) == 10 - 2 - 2  # n - f - 2
     assert run.collection.waiting == frozenset()
     assert run.collection.revealing
@@ -54,14 +54,14 @@ def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Pha
     run.run({gone: phase})
     found = run.require_exact()
     assert (gone in run.collection.survivors) == (phase not in PHASES[:3])
-    assert run.collection.judged is not None
+    assert run.collection.candidates is not None
     dealt = PHASES[: 5 if strict else 4]  # who has not proved its sketch short has dealt none
-    assert (gone in run.collection.judged.sites) == (phase not in dealt)
+    assert (gone in run.collection.candidates.sites) == (phase not in dealt)
     if phase in dealt:
         assert gone not in found.survivors
 
 
-def finish(run: SketchServer, leaves: dict[bytes, Phase]) -> SecureSum:
+def finish(run: SketchServer, leaves: dict[bytes, Phase]) -> UnmaskedSum:
     run.run(leaves)
     return run.result()
 
@@ -113,7 +113,7 @@ def test_whoever_leaves_or_lies_the_sum_is_exact_or_there_is_none(
         many = error.reason == "undecodable" and len(liars) > run.described.wrong_holders
         assert few or many
         return
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     said = {TEN.ids[place] for place in liars} & set(run.collection.products)
     assert not said & set(found.survivors)
@@ -167,7 +167,7 @@ def test_multi_krum_selects_as_by_the_updates_themselves(attack: Callable[[Rows,
 def test_a_rule_is_shown_estimates_of_the_distances() -> None:
     run = sketch_server(TEN, sketched(TEN, num_coordinates=3000))
     run.to(Phase.ACKS)
-    judged = run.collection.judged
+    judged = run.collection.candidates
     assert judged is not None
     exact_PP = geometry(whole(run, judged.sites)).squared_PP
     off = judged.squared_PP[exact_PP > 0] / exact_PP[exact_PP > 0] - 1
@@ -179,11 +179,11 @@ def test_an_update_longer_than_allowed_is_told_by_its_sketch_and_left_out() -> N
     """A site that does not clip; the server cannot see its update."""
     run = sketch_server(TEN, sketched(TEN))
     long_D = run.updates[TEN.ids[4]].astype(np.float64)
-    long_D = np.rint(long_D * (1.4 * bound_of(run.described) / np.linalg.norm(long_D))).astype("<i4")
+    long_D = np.rint(long_D * (1.4 * update_norm_bound(run.described) / np.linalg.norm(long_D))).astype("<i4")
     run.attack({TEN.ids[4]: long_D.view("<u4")})
     run.to(Phase.SUMS)
-    assert run.collection.judged is not None
-    assert "longer than the clip norm" in run.collection.judged.refused[TEN.ids[4]]
+    assert run.collection.candidates is not None
+    assert "longer than the clip norm" in run.collection.candidates.refused[TEN.ids[4]]
     assert TEN.ids[4] not in run.require_exact().survivors
 
 
@@ -227,8 +227,8 @@ def test_a_site_takes_part_in_sketches_only_if_it_allows_them() -> None:
 
 def test_the_bound_is_the_norm_that_quantising_keeps_to() -> None:
     described = sketched(TEN)
-    assert bound_of(described) <= MAX_BOUND
+    assert update_norm_bound(described) <= MAX_BOUND
     run = sketch_server(TEN, described)
     run.to(Phase.MASKED)
     lengths = np.linalg.norm(whole(run, TEN.ids).astype(float), axis=1)
-    assert lengths.max() <= bound_of(described)
+    assert lengths.max() <= update_norm_bound(described)

@@ -8,15 +8,15 @@ from contextlib import aclosing
 
 from ...errors import ConfigError, SecureSumFailed, TooFewSites
 from ...plan import Cohort, Protection
-from ...privacy.mechanisms.central_dp import rest_between, sampling_probability
+from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probability
 from ..federation import Federation
 from ..notice_sources.metrics import format_choices
-from ..rounds.peers import keeper
-from ..rounds.sampling import Selection, select, select_each
-from ..storage.records import Round, Run, under
-from .asynchronous import give_up_outdated
-from .secure import eligible, named_by_the_roster, unfit
-from .secure_recovery import GO_ON, SittingOut, plan_for_the_others, protection_after, sitting_out
+from ..rounds.peers import find_model_holder
+from ..rounds.sampling import Selection, sample_poisson, sample_uniform
+from ..storage.records import Round, Run, with_protection
+from .asynchronous import cancel_outdated
+from .secure import describe_ineligible, filter_eligible, list_roster_sites
+from .secure_recovery import RESTART_HINT, Exclusions, find_exclusions, reduce_plan, select_next_mode
 
 
 async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round:
@@ -27,9 +27,9 @@ async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round
         SecureSumFailed: the previous round is spent, and its model must not be trained from once more.
     """
     number = previous.number + 1 if previous else 1
-    protection = protection_after(fed, run, previous)
+    protection = select_next_mode(fed, run, previous)
     base, optimizer, aggregator = previous.latest if previous else (run.initial_sha256, None, None)
-    give_up_outdated(fed, run, number)
+    cancel_outdated(fed, run, number)
     if run.plan.buffer is None or not fed.available(run.plan.task):  # asynchronous: after the server's restart alone
         await _returned(fed, run, previous.available if previous else frozenset())
     return await _record(
@@ -71,10 +71,10 @@ async def _returned(fed: Federation, run: Run, expected: frozenset[str]) -> None
     since = fed.clock.monotonic() if run.plan.gossip is None else fed.started
     until = since + run.plan.cohort.deadline_seconds
     while missing := (expected & fed.registry.active_sites()) - set(fed.available(run.plan.task)):
-        fed.runs.explain(run.id, f"waiting for {', '.join(sorted(missing))} to come back")
+        fed.runs.set_reason(run.id, f"waiting for {', '.join(sorted(missing))} to come back")
         try:
             async with asyncio.timeout(_remaining(until, fed)):
-                await fed.sessions.change()
+                await fed.sessions.wait_for_change()
         except TimeoutError:
             return
 
@@ -90,8 +90,8 @@ async def _record(
     base_optimizer_sha256: str | None,
     base_aggregator_sha256: str | None,
 ) -> Round:
-    available, selection = await _draw(fed, under(run, protection), number, attempt, base_sha256)
-    fed.runs.explain(run.id, "")
+    available, selection = await _draw(fed, with_protection(run, protection), number, attempt, base_sha256)
+    fed.runs.set_reason(run.id, "")
     round = fed.rounds.open(
         run.id,
         number,
@@ -117,8 +117,8 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
         TooFewSites: they were not for as long as the plan has patience.
         SecureSumFailed: sites of a spent sum rest, and those that are left can never be enough.
     """
-    plan, rest = run.plan, rest_between(run.plan)
-    reference = plan.aggregator.reference or keeper(fed, run, number)
+    plan, rest = run.plan, count_rest_rounds(run.plan)
+    reference = plan.aggregator.reference or find_model_holder(fed, run, number)
     patience = fed.clock.monotonic() + (plan.cohort.patience_seconds or float("inf"))
     announced = False
     while True:
@@ -126,15 +126,19 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
         if plan.buffer is not None:
             cohorts = [plan.cohort.model_copy(update={"minimum": max(plan.cohort.minimum, plan.fewest_updates)})]
         if plan.protection != "none":
-            out = sitting_out(fed, run, number)
-            available = eligible(fed, run, available, out)
+            out = find_exclusions(fed, run, number)
+            available = filter_eligible(fed, run, available, out)
             cohorts += _lowered(fed, run, number, base_sha256, out)
         if rest:
-            available = sorted(set(available) - fed.participations.counted_in(run.id, range(number - rest, number)))
+            available = sorted(
+                set(available) - fed.participations.list_contributors(run.id, range(number - rest, number))
+            )
         for cohort in cohorts:
-            selection = select(cohort, available, seed=plan.seed, round=number, attempt=attempt, always=reference)
+            selection = sample_uniform(
+                cohort, available, seed=plan.seed, round=number, attempt=attempt, always=reference
+            )
             if selection is not None and sampling_probability(plan) < 1:
-                selection = select_each(available, sampling_probability(plan), secrets.SystemRandom())
+                selection = sample_poisson(available, sampling_probability(plan), secrets.SystemRandom())
             if selection is not None and plan.buffer is not None:
                 selection = Selection((), plan.buffer.size, plan.fewest_updates)  # asked one by one, as they may begin
             if selection is not None and plan.gossip is not None:
@@ -144,7 +148,7 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
         among = f" ({reference} among them)" if reference else ""
         lack = f"waiting for {cohorts[0].sites_needed} sites{among} with task {plan.task!r}, {len(available)} connected"
         if plan.protection != "none":
-            lack += unfit(fed, out)
+            lack += describe_ineligible(fed, out)
         if plan.gossip is not None and (aloof := sorted({*fed.available(plan.task)} - {*available})):
             lack += f"; {', '.join(aloof)} would exchange models with nobody ([peers] in a site's policy.toml)"
         if rest:
@@ -153,7 +157,7 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
             who = "1 connected site offers" if len(others) == 1 else f"{len(others)} connected sites offer"
             offered = set[str]().union(*others)
             lack += f"; {who} " + (f"only {format_choices(plan.task, offered)}" if offered else "no task")
-        fed.runs.explain(run.id, lack)
+        fed.runs.set_reason(run.id, lack)
         if others and len(others) == len(fed.sessions) and not announced:  # probably a misspelt task
             fed.feed.publish("task_not_offered", run=run.id, detail=lack)
             announced = True
@@ -164,7 +168,7 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
             raise TooFewSites(f"round {number}: {lack} after {plan.cohort.patience_seconds} s") from None
 
 
-def _lowered(fed: Federation, run: Run, number: int, base_sha256: str, out: SittingOut) -> list[Cohort]:
+def _lowered(fed: Federation, run: Run, number: int, base_sha256: str, out: Exclusions) -> list[Cohort]:
     """What is asked of those that are left where some sit out, if that can be.
 
     Raises:
@@ -175,14 +179,14 @@ def _lowered(fed: Federation, run: Run, number: int, base_sha256: str, out: Sitt
     asynchronous, why = run.plan.buffer is not None, ""
     try:
         if not asynchronous:  # else as few are asked of any
-            return [plan_for_the_others(fed, run, base_sha256, out).cohort]
+            return [reduce_plan(fed, run, base_sha256, out).cohort]
     except ConfigError as error:
         why = f": {error}"
-    left, needed = eligible(fed, run, named_by_the_roster(fed), out), run.plan.cohort.sites_needed
+    left, needed = filter_eligible(fed, run, list_roster_sites(fed), out), run.plan.cohort.sites_needed
     if out.resting and len(left) < (run.plan.fewest_updates if asynchronous else needed):
-        (spent, *_) = fed.rounds.spent_before(run.id, number)
+        (spent, *_) = fed.rounds.list_aborted_before(run.id, number)
         told = f"{len(out.all)} sites sit out, and the {len(left)} that are left are too few{why}"
-        raise SecureSumFailed(f"{spent.reason}; of the next round {told}; {GO_ON}")
+        raise SecureSumFailed(f"{spent.reason}; of the next round {told}; {RESTART_HINT}")
     return []
 
 
