@@ -1,14 +1,13 @@
-# One image for servers and sites. From the repository's root:
+# Image for both servers and sites. Build it from the repository root:
 #   docker build -f deploy/Dockerfile -t foedus:0.1.0 .
-# A server that trains nothing needs no torch: --build-arg EXTRAS=server
-# For production pin the base by digest: --build-arg BASE=python:3.11.7-slim-bookworm@sha256:…
-# (No registry could be asked for the digest when this file was written, so none is given.)
+# For a server-only image without torch: --build-arg EXTRAS=server
+# In production, pin the base image by digest: --build-arg BASE=python:3.11.7-slim-bookworm@sha256:…
 ARG BASE=python:3.11.7-slim-bookworm
 
 FROM ${BASE} AS build
 ARG EXTRAS=server,torch
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
-# For the compiled kernel; without a compiler foedus combines updates with numpy, several times slower.
+# gcc builds the aggregation kernel. Without it, foedus falls back to numpy, which is several times slower.
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev
 RUN python -m venv /opt/foedus
 WORKDIR /source

@@ -1,4 +1,4 @@
-# Prometheus alerting rules. docs/operations.md says what each metric means and what to do.
+# Prometheus alerting rules. See docs/operations/monitoring.md and docs/reference/metrics.md.
 groups:
   - name: foedus
     rules:
@@ -8,14 +8,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No foedus server has been scraped for five minutes.
-          action: Look at the unit's log; the server resumes its runs when it starts.
+          action: Check the service's log and restart it. Unfinished runs resume automatically.
 
       - alert: FoedusRoundsFail
         expr: increase(foedus_rounds_total{outcome="failed"}[1h]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} rounds have failed within an hour."
-          action: Look at the participations of the last round; too few sites, or a deadline too short.
+          action: Check the last round in 'foedus run show'. Usually too few sites respond or the deadline is too short.
 
       - alert: FoedusUpdatesRejected
         expr: >-
@@ -25,7 +25,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than a fifth of the updates were rejected within an hour.
-          action: The label reason names the error class; docs/errors.md explains it.
+          action: Look up the error code from the reason label in docs/reference/errors.md.
 
       - alert: FoedusSiteRejected
         expr: >-
@@ -34,24 +34,24 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Nearly every update of site {{ $labels.site }} is rejected, and far more than of the others."
-          action: Compare its scores in the report of the run; ask its administrator about data and task, or suspend it.
+          summary: "The rejection rate of site {{ $labels.site }} is above 80% and more than twice the average."
+          action: Check its scores in 'foedus run report'. Ask its administrator to check data and task, or suspend it.
 
       - alert: FoedusSiteSilent
         expr: time() - foedus_site_last_seen_timestamp_seconds > 3600
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Site {{ $labels.site }} has given no sign of life for an hour."
-          action: Ask its administrator to run the doctor there.
+          summary: "Site {{ $labels.site }} has not been seen for an hour."
+          action: Ask its administrator to run 'foedus site doctor'.
 
       - alert: FoedusCertificateEndsSoon
         expr: foedus_certificate_expiry_timestamp_seconds - time() < 86400
         for: 1h
         labels: {severity: critical}
         annotations:
-          summary: "The certificate of {{ $labels.site }} ends within a day, although it should have renewed itself."
-          action: Check that the site is up and its clock right; after the end it must join again.
+          summary: "The certificate of {{ $labels.site }} was not renewed and expires within a day."
+          action: Check that the site is running and its clock is correct. After expiry it must join again.
 
       - alert: FoedusSitesPending
         expr: foedus_sites{state="pending"} > 0
@@ -59,4 +59,4 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $value }} sites have waited for approval for a day."
-          action: Compare the key's fingerprint by telephone, then approve or revoke.
+          action: Verify the key fingerprint out of band, then approve or revoke the site.

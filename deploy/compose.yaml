@@ -1,5 +1,5 @@
-# A federation on one machine, to try out: a server and three sites, each with a volume of its own.
-# deploy/README.md has the steps; the sites start once they have joined.
+# A trial federation on one machine: a server and three sites, each with its own volume.
+# Sites must join before they can start. See deploy/README.md.
 name: foedus
 
 x-foedus: &foedus
@@ -14,7 +14,7 @@ x-foedus: &foedus
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   pids_limit: 512
-  # Longer than drain_seconds, so that transfers under way end.
+  # Longer than drain_seconds, so that transfers in progress can finish.
   stop_grace_period: 60s
 
 x-site: &site

@@ -1,4 +1,4 @@
-"""The server's life: assemble, become ready, serve, drain, stop."""
+"""Server lifecycle: start-up, serving and graceful shutdown (draining)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 import os
 import signal
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 
 import grpc
@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Server:
-    """A running server. ``port`` is the one that was bound, ``web_port`` that of the health pages."""
+    """A running server, bound to ``port`` for gRPC and to ``web_port`` for health checks and metrics."""
 
     federation: Federation
     runs: RunManager
@@ -68,33 +68,30 @@ class Server:
     _drain: asyncio.Event
 
     def drain(self) -> None:
-        """Begin to drain; ``drained`` returns, and leaving ``running`` completes it."""
+        """Request a drain. It takes place when the ``open_server`` block exits."""
         self._drain.set()
 
     async def wait_for_drain(self) -> None:
-        """Wait until somebody asks for a drain."""
+        """Wait until a drain is requested."""
         await self._drain.wait()
 
 
 @asynccontextmanager
 async def open_server(home: ServerHome, config: ServerConfig, clock: Clock) -> AsyncIterator[Server]:
-    """Serve until the block ends; then drain, leaving every run where a restart takes it up.
+    """Serve until the block exits, then drain. Unfinished runs resume at the next start.
 
     Raises:
-        ConfigError: an address cannot be listened on.
-        StoreError: the state cannot be opened, or another server has it open.
+        ConfigError: An address cannot be bound.
+        StoreError: The state cannot be opened, or another server holds its lock.
     """
-    guard = home.lock()
+    lock_fd = home.lock()
     try:
-        store = Store(home.database)
-        try:
+        with closing(Store(home.database)) as store:
             fed = build_federation(home, config, clock, store)
             async with _serving(home, fed) as server:
                 yield server
-        finally:
-            store.close()
     finally:
-        os.close(guard)
+        os.close(lock_fd)
 
 
 async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
@@ -129,12 +126,12 @@ async def _serving(home: ServerHome, fed: Federation) -> AsyncIterator[Server]:
     operations = OperationsService(fed, runs, queries, authority, draining.set)
     grpc_server = grpc.aio.server(interceptors=[AccessInterceptor(access, fed.metrics)], options=list(SERVER_OPTIONS))
     enrolment_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(fed, authority), grpc_server)
-    conversation = SessionHandler(fed, queries, relay)
-    session_pb2_grpc.add_SessionServicer_to_server(SessionService(conversation, access), grpc_server)
+    handler = SessionHandler(fed, queries, relay)
+    session_pb2_grpc.add_SessionServicer_to_server(SessionService(handler, access), grpc_server)
     TransferService(fed, intake, relay).add_to(grpc_server)
     RelayService(relay).add_to(grpc_server)
     operations_pb2_grpc.add_OperationsServicer_to_server(operations, grpc_server)
-    # A new HealthServicer says SERVING at once; we are not until everything below has worked.
+    # A new HealthServicer reports SERVING, but the server is not ready until recovery has succeeded.
     healthy = health.HealthServicer()
     await healthy.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(healthy, grpc_server)
@@ -164,19 +161,22 @@ async def _serving(home: ServerHome, fed: Federation) -> AsyncIterator[Server]:
         fed.sessions.end_all("the server is draining")
         fed.feed.close()
         await grpc_server.stop(config.drain_seconds)
-        # On another thread: a page under way may be waiting for this one.
+        # Stop on another thread: a /metrics request in progress may be waiting for the event loop.
         await asyncio.to_thread(pages.stop)
         log_event(log, "server_stopped")
 
 
 def _bind(server: grpc.aio.Server, listen: str, authority: Authority) -> int:
-    split_address(listen) if not listen.endswith(":0") else None
+    if not listen.endswith(":0"):
+        split_address(listen)
     try:
         port = server.add_secure_port(listen, authority.server_credentials())
     except RuntimeError:
         port = 0
     if not port:
-        raise ConfigError(f"the address {listen} cannot be listened on", hint="is another server running there?")
+        raise ConfigError(
+            f"cannot listen on {listen}", hint="stop the process that uses it, or change listen in server.toml"
+        )
     return int(port)
 
 

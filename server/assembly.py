@@ -1,4 +1,4 @@
-"""The server's state, put together: records, files, and what is live."""
+"""Construction of the server's shared state at start-up."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ from .storage.secagg import SecAggRecords
 
 
 def build_federation(home: ServerHome, config: ServerConfig, clock: Clock, store: Store) -> Federation:
-    """What a server begins with: its records as the last one left them, checked against its files; nobody connected.
+    """Open the stored state and reconcile it with the files on disk.
 
     Raises:
-        StoreError: a folder cannot be made, or the records cannot be read.
+        StoreError: A folder cannot be created, or the database cannot be read.
     """
     registry = Registry(store, clock)
     rosters = Rosters(store, clock, registry, config.federation)
     runs = RunRecords(store, clock)
 
-    def choose(run: str, session: SessionDescriptor, judged: Candidates) -> Collection[bytes]:
-        return select_sites(runs.find(run).plan, session, judged)
+    def choose(run: str, session: SessionDescriptor, verified: Candidates) -> Collection[bytes]:
+        return select_sites(runs.find(run).plan, session, verified)
 
     fed = Federation(
         config=config,

@@ -1,8 +1,7 @@
-"""One collection, as pure state: who was asked, who has answered, and whether it is over.
+"""Collection of site responses for one phase of a round.
 
-Events in (asked, progress, settled, the passing of time), a decision out; no sockets, no clock.
-
-The collections that are open, and the waiting for them.
+``Collection`` is a pure state machine that applies the quorum and the deadlines. ``Collector`` routes incoming messages
+to the open collections and lets coordinators await the result.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from ..protos.messages import Delivery, Evaluation, Work
 
 
 class CollectionState(Enum):
-    """What a collection has come to."""
+    """State of a collection: still open, or closed with its quorum met or missed."""
 
     OPEN = auto()
     MET = auto()
@@ -28,7 +27,7 @@ class CollectionState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CollectionDecision:
-    """``wait_until`` is when an open collection must be looked at again, in monotonic seconds."""
+    """A collection's state, the sites that timed out, and the next deadline in monotonic seconds."""
 
     state: CollectionState
     silent: frozenset[str]
@@ -37,12 +36,14 @@ class CollectionDecision:
 
 @dataclass(slots=True)
 class Collection:
-    """Collects from a cohort until ``target`` accepted answers, or until everybody still open is silent.
+    """Responses of one cohort, collected until the target is reached or all pending sites have timed out.
 
-    Progress is life: a site is silent once nothing of it has moved for ``deadline_seconds``, and
-    whatever it says once the time is ``ends``. An ended collection is met if at least ``quorum``
-    answers were accepted. It does not close before that of the site ``indispensable`` is, if there is such
-    a site, and is missed once that cannot come.
+    Attributes:
+        target: Number of accepted responses that closes the collection immediately.
+        quorum: Minimum number of accepted responses for success.
+        deadline_seconds: A site times out (is silent) after this long without progress.
+        ends: Time at which every pending site times out, regardless of progress.
+        indispensable: A site whose response is required. The collection fails once it can no longer arrive.
     """
 
     target: int
@@ -51,36 +52,36 @@ class Collection:
     ends: float = float("inf")
     indispensable: str | None = None
     accepted: set[str] = field(default_factory=set)
-    _last_life: dict[str, float] = field(default_factory=dict)
+    _last_active: dict[str, float] = field(default_factory=dict)
 
     def ask(self, sites: Iterable[str], now: float) -> None:
-        """Sites have been asked."""
+        """Mark sites as pending and start their timeouts."""
         for site in sites:
-            record_activity(self._last_life, site, now)
+            record_activity(self._last_active, site, now)
 
     @property
     def open_sites(self) -> frozenset[str]:
-        """Sites asked that have not settled."""
-        return frozenset(self._last_life)
+        """Sites whose response is pending."""
+        return frozenset(self._last_active)
 
     def keep_alive(self, site: str, now: float) -> None:
-        """Something of a site has moved."""
-        if site in self._last_life:
-            record_activity(self._last_life, site, now)
+        """Restart the timeout of a pending site."""
+        if site in self._last_active:
+            record_activity(self._last_active, site, now)
 
     def settle(self, site: str, *, accepted: bool) -> None:
-        """A site's answer was accepted, or it is out of this collection."""
-        self._last_life.pop(site, None)
+        """Stop waiting for a site, and count its response if it was accepted."""
+        self._last_active.pop(site, None)
         if accepted:
             self.accepted.add(site)
 
     def decide(self, now: float) -> CollectionDecision:
-        """Whether the collection is over at time ``now``."""
-        silent, wait_until = find_silent(self._last_life, self.deadline_seconds, self.ends, now)
-        waiting = len(self._last_life) - len(silent)
+        """Return the state of the collection at time ``now``."""
+        silent, wait_until = find_silent(self._last_active, self.deadline_seconds, self.ends, now)
+        waiting = len(self._last_active) - len(silent)
         count = len(self.accepted)
         lacking = self.indispensable is not None and self.indispensable not in self.accepted
-        if lacking and self.indispensable not in self._last_life.keys() - silent:
+        if lacking and self.indispensable not in self._last_active.keys() - silent:
             return CollectionDecision(CollectionState.MISSED, silent)
         if (count >= self.target and not lacking) or waiting == 0:
             return CollectionDecision(CollectionState.MET if count >= self.quorum else CollectionState.MISSED, silent)
@@ -89,23 +90,23 @@ class Collection:
         return CollectionDecision(CollectionState.OPEN, silent, wait_until)
 
 
-def record_activity(last_life: dict[str, float], site: str, now: float) -> None:
-    """Something of a site has moved; who moved last comes last."""
-    last_life.pop(site, None)
-    last_life[site] = now
+def record_activity(last_active: dict[str, float], site: str, now: float) -> None:
+    """Update a site's time of last activity, keeping the dictionary sorted by that time."""
+    last_active.pop(site, None)
+    last_active[site] = now
 
 
 def find_silent(
-    last_life: Mapping[str, float], deadline_seconds: float, ends: float, now: float
+    last_active: Mapping[str, float], deadline_seconds: float, ends: float, now: float
 ) -> tuple[frozenset[str], float]:
-    """Who has been silent for too long, or until the end, and when the next one will have been.
+    """Return the sites that have timed out, and the time of the next timeout.
 
-    Nobody after that one is looked at: this is asked after every message, of a thousand sites too.
+    This runs after every message, so it relies on the order of ``last_active`` to stop at the first live site.
     """
     silent: set[str] = set()
-    for site, life in last_life.items():
-        # The very sum until which one waits: a difference might be rounded to just below the deadline.
-        if now < (until := min(life + deadline_seconds, ends)):
+    for site, active_at in last_active.items():
+        # Compare with the sum that the caller waits for. A difference could round to just below the deadline.
+        if now < (until := min(active_at + deadline_seconds, ends)):
             return frozenset(silent), until
         silent.add(site)
     return frozenset(silent), float("inf")
@@ -124,19 +125,19 @@ class GossipCollection(ABC):
     def settle(self, site: str, *, accepted: bool) -> None: ...
 
     @abstractmethod
-    def record_report(self, site: str, said: Evaluation | Delivery, now: float) -> bool: ...
+    def record_report(self, site: str, report: Evaluation | Delivery, now: float) -> bool: ...
 
 
-def _nothing() -> None: ...
+def _noop() -> None: ...
 
 
 class Collector:
-    """Services deliver what sites send; coordinators await the decision."""
+    """Registry of open collections. Services report responses to it, and coordinators await the decisions."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._open: dict[Work, Collection | GossipCollection] = {}
-        self._news: dict[Work, asyncio.Event] = {}
+        self._wakeups: dict[Work, asyncio.Event] = {}
         self._progress: dict[str, int] = {}
 
     async def collect(
@@ -144,60 +145,60 @@ class Collector:
         work: Work,
         collection: Collection | GossipCollection,
         earlier: Iterable[Work] = (),
-        turn: Callable[[], None] = _nothing,
+        turn: Callable[[], None] = _noop,
     ) -> CollectionDecision:
-        """Wait until the collection is over; answers to the ``earlier`` work count in it too.
+        """Wait until the collection closes. Responses to ``earlier`` work also count towards it.
 
-        Whenever something is new, ``turn`` may ask others before that is decided.
+        ``turn`` is called before each decision and may add sites to the collection.
         """
-        works, news = {work, *earlier}, asyncio.Event()
+        works, wakeup = {work, *earlier}, asyncio.Event()
         self._open |= dict.fromkeys(works, collection)
-        self._news |= dict.fromkeys(works, news)
+        self._wakeups |= dict.fromkeys(works, wakeup)
         try:
             while True:
                 turn()
                 decision = collection.decide(self._clock.monotonic())
                 if decision.state is not CollectionState.OPEN:
                     return decision
-                news.clear()
+                wakeup.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(0.0, decision.wait_until - self._clock.monotonic())):
-                        await news.wait()
+                        await wakeup.wait()
         finally:
             for each in works:
-                del self._open[each], self._news[each]
+                del self._open[each], self._wakeups[each]
 
     def wake(self, work: Work) -> None:
-        """Something that is no answer may matter to the collection for a piece of work."""
+        """Re-evaluate the collection for ``work`` after a change other than a response."""
         if work in self._open:
-            self._news[work].set()
+            self._wakeups[work].set()
 
     def record_progress(self, site: str, progress: int) -> None:
-        """A site reported progress; only growth counts as life. A site that was restarted counts from 0 again."""
+        """Restart a site's timeouts if its progress counter grew. The counter resets when the site restarts."""
         grown = progress > self._progress.get(site, -1)
         self._progress[site] = progress
         if grown:
             self.keep_alive(site)
 
     def keep_alive(self, site: str) -> None:
-        """Something of a site has moved: a sign of life in all it was asked for, since it does one thing at a time."""
+        """Restart a site's timeout in every collection, because a site executes its assignments one at a time."""
         for collection in self._open.values():
             collection.keep_alive(site, self._clock.monotonic())
 
     def settle(self, site: str, work: Work, *, accepted: bool) -> None:
-        """A site's answer is recorded; it counts or it does not."""
+        """Pass a site's recorded response to the collection for ``work``, if one is open."""
         if work in self._open:
             self._open[work].settle(site, accepted=accepted)
-            self._news[work].set()
+            self._wakeups[work].set()
 
-    def record_report(self, site: str, said: Evaluation | Delivery) -> bool:
-        """What a site says while models are exchanged or made one; nothing of it is recorded before that is over.
+    def record_report(self, site: str, report: Evaluation | Delivery) -> bool:
+        """Pass a gossip report to its collection. Reports are not stored until the phase closes.
 
         Returns:
-            Whether it is the first time that a site has trained, or has the model of all.
+            Whether this is the site's first report of a trained or globally merged model.
         """
-        exchange = self._open.get(said.work)
+        exchange = self._open.get(report.work)
         if not isinstance(exchange, GossipCollection):
             return False
-        self._news[said.work].set()
-        return exchange.record_report(site, said, self._clock.monotonic())
+        self._wakeups[report.work].set()
+        return exchange.record_report(site, report, self._clock.monotonic())

@@ -1,4 +1,4 @@
-"""The server's settings and the layout of its home directory."""
+"""Server settings (``server.toml``) and the layout of the server's home folder."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ DAY_SECONDS = 86_400.0
 
 
 class Limits(Settings):
-    """Bounds that hold whatever a caller asks for.
+    """Resource limits that the server enforces on every caller.
 
     Attributes:
-        max_model_bytes: the largest initial model.
-        calls_per_second: calls and session messages of one caller, a stranger's by its address.
-        burst: how many of them may come at once.
-        open_calls: how many calls of one caller may be open at once.
-        relayed_parcels: how many parcels of one site may lie here until other sites have fetched them.
+        max_model_bytes: Maximum size of an initial model.
+        calls_per_second: Rate limit on a caller's calls and session messages, per IP address if it is not enrolled.
+        burst: Number of calls and messages that a caller may send at once before the rate limit applies.
+        open_calls: Maximum number of concurrent calls per caller.
+        relayed_parcels: Maximum number of gossip messages per sender that wait at the server for their receivers.
     """
 
     max_model_bytes: PositiveInt = 64 << 30
@@ -34,13 +34,13 @@ class Limits(Settings):
 
 
 class Reputation(Settings):
-    """What is remembered of rejected updates, and how many of them are too many.
+    """Tracking of rejected updates per site, and automatic suspension.
 
     Attributes:
-        memory: after each round that judged a site, its rejection rate is ``memory`` times what it was,
-            plus 1 - ``memory`` if its update was rejected.
-        suspend_above: the server suspends a site whose rate exceeds this; unset, it suspends none.
-        after_rounds: so many rounds must have judged a site since it was last approved.
+        memory: Decay of the rejection rate. Each round that scores a site multiplies its rate by ``memory``, and adds 1
+            - ``memory`` if its update was rejected.
+        suspend_above: Suspend a site whose rejection rate exceeds this value. If unset, the server never does.
+        after_rounds: Number of rounds that must have scored a site since its last approval before it is suspended.
     """
 
     memory: Decay = 0.9
@@ -49,14 +49,13 @@ class Reputation(Settings):
 
 
 class Aggregation(Settings):
-    """Where updates are combined.
+    """Compute resources for aggregation.
 
     Attributes:
-        engine: "threads" of the server itself, or a "ray" cluster whose machines see the server's
-            home under the same path; the model is the same bit for bit.
-        threads: how many threads; unset, one per core, eight at most.
-        ray_address: of the cluster, as for ``ray.init``; unset, the one that RAY_ADDRESS names, or
-            one started on this machine.
+        engine: "threads" aggregates in the server process. "ray" uses a Ray cluster whose machines mount the server's
+            home at the same path. Both produce bit-identical models.
+        threads: Number of threads. If unset, one per core, up to eight.
+        ray_address: Cluster address for ``ray.init``. If unset, Ray uses ``RAY_ADDRESS`` or starts a local cluster.
     """
 
     engine: Literal["threads", "ray"] = "threads"
@@ -65,19 +64,22 @@ class Aggregation(Settings):
 
 
 class ServerConfig(Settings):
-    """``server.toml``.
+    """Contents of ``server.toml``.
 
     Attributes:
-        federation: the name in every certificate.
-        listen: the one address sites and operators dial.
-        address: the same as they see it; it goes into invitations.
-        hostnames: further names or IP addresses for the server's certificate.
-        web: where /livez, /readyz and /metrics listen, in the clear: keep it on loopback.
-        heartbeat_seconds: how often sites give a sign of life.
-        certificate_seconds: life of site, operator and server certificates; they renew themselves
-            after two thirds of it.
-        drain_seconds: how long SIGTERM waits for transfers that are under way.
-        reflection: serve gRPC reflection (to operators).
+        federation: Name of the federation, included in every certificate.
+        listen: ``HOST:PORT`` that the gRPC server binds, for both sites and operators.
+        address: ``HOST:PORT`` that sites and operators connect to, included in invitations.
+        hostnames: Additional DNS names or IP addresses for the server's certificate.
+        web: ``HOST:PORT`` for ``/livez``, ``/readyz`` and ``/metrics``. These use plain HTTP, so keep it on loopback.
+        heartbeat_seconds: Interval between a site's heartbeats.
+        certificate_seconds: Lifetime of site, operator and server certificates. They renew after two thirds of it.
+        drain_seconds: Time that a graceful shutdown (SIGTERM) waits for transfers in progress.
+        reflection: Enable gRPC server reflection for operators.
+        log_level: Minimum severity of logged events.
+        limits: Size and rate limits.
+        reputation: Automatic suspension of sites whose updates are often rejected.
+        aggregation: Compute resources for aggregation.
     """
 
     federation: Name
@@ -97,49 +99,43 @@ class ServerConfig(Settings):
 
 @dataclass(frozen=True, slots=True)
 class ServerHome:
-    """Where everything of one server is."""
+    """Paths within a server's home folder."""
 
     folder: Path
 
     @property
     def config(self) -> Path:
-        """The settings."""
         return self.folder / "server.toml"
 
     def lock(self) -> int:
-        """Keep the home for this process until the descriptor returned is closed.
-
-        Raises:
-            StoreError: another process works in it.
-        """
-        return lock_folder(self.folder, hint="stop the foedus server that runs in this home, or name another home")
+        """Lock the home until the returned descriptor is closed. Raise StoreError if another process holds the lock."""
+        return lock_folder(self.folder, hint="stop the foedus server that runs in this home, or use another home")
 
     @property
     def authority_key(self) -> Path:
-        """The federation's signing key."""
+        """Private key of the federation's certificate authority."""
         return self.folder / "authority.key"
 
     @property
     def authority(self) -> Path:
-        """The federation's root certificate."""
+        """Root certificate of the federation."""
         return self.folder / "authority.pem"
 
     @property
     def database(self) -> Path:
-        """The SQLite file."""
         return self.folder / "state" / "foedus.db"
 
     @property
     def blobs(self) -> Path:
-        """Models."""
+        """Folder of models and of optimizer and aggregator states."""
         return self.folder / "state" / "blobs"
 
     @property
     def inbox(self) -> Path:
-        """Updates received."""
+        """Folder of received updates."""
         return self.folder / "state" / "inbox"
 
     @property
     def operator(self) -> Path:
-        """The first operator's credentials."""
+        """Folder with the first operator's credentials."""
         return self.folder / "operator"

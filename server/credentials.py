@@ -1,4 +1,4 @@
-"""An operator's folder: address, key, certificate and the federation's root."""
+"""Operator credentials: server address, private key, certificate and root certificate."""
 
 from __future__ import annotations
 
@@ -17,37 +17,41 @@ from ..protos.channel import secure_channel
 
 @dataclass(frozen=True, slots=True)
 class OperatorHome:
-    """Where an operator's credentials are."""
+    """A folder with an operator's credentials.
+
+    Args:
+        folder: Path of the folder. ``foedus server init`` creates the first one at ``HOME/operator``.
+    """
 
     folder: Path
 
     @property
     def key(self) -> Path:
-        """The private key."""
+        """Path of the operator's private key."""
         return self.folder / "key.pem"
 
     @property
     def certificate(self) -> Path:
-        """The certificate, renewed by the commands that use it."""
+        """Path of the operator's certificate. Commands renew it when it is due."""
         return self.folder / "certificate.pem"
 
     @property
     def authority(self) -> Path:
-        """The federation's root certificate."""
+        """Path of the federation's root certificate."""
         return self.folder / "authority.pem"
 
     @property
     def address(self) -> Path:
-        """One line: where the server is."""
+        """Path of the file that holds the server's ``HOST:PORT``."""
         return self.folder / "address"
 
     @property
     def roster_key(self) -> Path:
-        """The operator's Ed25519 key that signs rosters, unless it is kept elsewhere."""
+        """Default path of the Ed25519 key that signs rosters."""
         return self.folder / "roster.key"
 
     def write(self, *, address: str, authority_pem: bytes, key_pem: bytes, certificate_pem: bytes) -> None:
-        """Write all four."""
+        """Create the folder and store the server's address and the PEM-encoded credentials."""
         private_folder(self.folder)
         write_private(self.key, key_pem)
         write(self.authority, authority_pem)
@@ -65,15 +69,15 @@ class OperatorHome:
     def _missing_error(self, path: Path) -> ConfigError:
         return ConfigError(
             f"there are no operator credentials in {self.folder} ({path.name} is missing)",
-            hint="name the folder with --operator or FOEDUS_OPERATOR; 'foedus server init' makes the first one",
+            hint="set --operator or FOEDUS_OPERATOR to their folder; 'foedus server init' creates the first one",
         )
 
     def channel(self) -> grpc.aio.Channel:
-        """A channel to the server as this operator.
+        """Open a mutual TLS channel to the server as this operator.
 
         Raises:
-            ConfigError: the folder holds no credentials.
-            CertificateExpired: the certificate is past its end.
+            ConfigError: The credentials are missing or malformed.
+            CertificateExpired: The operator's certificate has expired.
         """
         address = read_text(self.address, missing=self._missing_error(self.address)).strip()
         certificate = self.read_certificate()

@@ -1,4 +1,4 @@
-"""Everything the server's parts share: built once at start, passed to whoever needs it."""
+"""State shared by all server components."""
 
 from __future__ import annotations
 
@@ -27,20 +27,18 @@ from .storage.rounds import RoundRecords
 from .storage.runs import RunRecords
 
 
-def _nothing_to_hold(_run: str, _reason: str) -> None: ...
+def _ignore_hold(_run: str, _reason: str) -> None: ...
 
 
 @dataclass(slots=True, kw_only=True)
 class Federation:
-    """The server's state: what is recorded (runs, rounds, participations, gossip, queries, registry, blobs,
-    inbox) and what is live.
+    """Persistent records and in-memory state of one server, built once at start-up.
 
-    ``workers`` compute the blocks of an aggregation.
-
-    ``hold`` pauses a run because the server itself cannot go on with it (a full disk). ``held`` are
-    the runs, with the reason, for which not even that could be recorded; a restart takes them up.
-
-    ``started`` is when the server did, in monotonic seconds.
+    Attributes:
+        workers: Executor for the blocks of an aggregation.
+        hold: Callback that pauses a run after a server-side failure, such as a full disk.
+        held: Reason for each held run whose pause could not be stored. These runs resume after a restart.
+        started: Start time of the server, in monotonic seconds.
     """
 
     config: ServerConfig
@@ -60,7 +58,7 @@ class Federation:
     metrics: Metrics
     secagg: SecAggSessions
     workers: Workers = field(default_factory=Threads)
-    hold: Callable[[str, str], None] = field(default=_nothing_to_hold)
+    hold: Callable[[str, str], None] = field(default=_ignore_hold)
     held: dict[str, str] = field(default_factory=dict)
     started: float = field(init=False)
 
@@ -68,11 +66,11 @@ class Federation:
         self.started = self.clock.monotonic()
 
     def layout(self, model_sha256: str) -> Layout:
-        """The layout of a stored model."""
+        """Return the tensor layout of a stored model."""
         return _layout(self.blobs.path(model_sha256))
 
     def available(self, task: str, *, peers: bool = False) -> list[str]:
-        """Sites that are connected and offer a task; of ``peers`` those that exchange models with other sites."""
+        """Return the connected sites that offer a task. With ``peers``, return only those set up for gossip."""
         return self.sessions.list_offering(task, peers=peers)
 
 

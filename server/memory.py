@@ -1,8 +1,7 @@
-"""Memory that is no longer used, back to the system.
+"""glibc allocator tuning that keeps the server's resident memory low.
 
-Chunks and blocks of a megabyte come from many threads. glibc gives each thread a heap that hardly
-ever shrinks and soon serves even large blocks from it: after a hundred rounds the server would be
-nearly twice its size, with next to nothing in use. Another C library has its own ways.
+Many threads allocate megabyte-sized chunks. glibc gives each thread an arena that rarely shrinks, which would nearly
+double the server's size within a hundred rounds. These calls are skipped if the C library lacks them.
 """
 
 from __future__ import annotations
@@ -14,12 +13,12 @@ M_ARENA_MAX = -8
 
 
 def share_one_heap() -> None:
-    """For the whole process, before it has threads: one heap for all of them."""
+    """Make all threads use one malloc arena. Call this before starting any thread."""
     with suppress(AttributeError, OSError):
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
 def trim_heap() -> None:
-    """Return what lies free in every heap."""
+    """Return free heap memory to the operating system."""
     with suppress(AttributeError, OSError):
         ctypes.CDLL(None).malloc_trim(0)

@@ -1,4 +1,4 @@
-"""An operator's calls to the server, from a command line or a script."""
+"""Client for the server's Operations service, used by the command line and by scripts."""
 
 from __future__ import annotations
 
@@ -37,16 +37,19 @@ from .credentials import OperatorHome
 
 T = TypeVar("T")
 
-WAIT_SECONDS = 30.0  # for which one call waits for a query
-MAX_LISTED_REFUSALS = 3  # refusals in one sentence
+WAIT_SECONDS = 30.0  # timeout of one long poll for a query
+MAX_LISTED_REFUSALS = 3  # per error message
 
 
 @asynccontextmanager
 async def operations(home: OperatorHome) -> AsyncIterator[operations_pb2_grpc.OperationsStub]:
-    """The Operations service as this operator; errors arrive typed, as the server raised them.
+    """Connect to the Operations service and yield its stub. gRPC errors are converted to foedus errors.
+
+    Args:
+        home: The operator's credentials. The certificate is renewed if it is due.
 
     Raises:
-        ServerUnreachable: nothing answers at the server's address.
+        ServerUnreachable: The server does not respond.
     """
     channel = home.channel()
     try:
@@ -59,19 +62,19 @@ async def operations(home: OperatorHome) -> AsyncIterator[operations_pb2_grpc.Op
 
 
 def ask(folder: Path, question: Callable[[operations_pb2_grpc.OperationsStub], Awaitable[T]]) -> T:
-    """One question and its answer, with the credentials in ``folder``, for code without an event loop."""
+    """Connect with the credentials in ``folder`` and run ``question(stub)`` from synchronous code."""
 
-    async def asking() -> T:
+    async def call() -> T:
         async with operations(OperatorHome(folder)) as stub:
             return await question(stub)
 
-    return asyncio.run(asking())
+    return asyncio.run(call())
 
 
 async def invite(
     stub: operations_pb2_grpc.OperationsStub, request: operations_pb2.InviteRequest, roster_key: bytes = b""
 ) -> tuple[Invitation, float]:
-    """An invitation, and when it expires; it names this operator's roster key, whatever the server put there."""
+    """Create an invitation and return it with its expiry. The roster key comes from the caller, never the server."""
     reply = await stub.Invite(request)
     invitation = Invitation.decode(reply.invitation)
     if request.role != "site":
@@ -80,26 +83,18 @@ async def invite(
 
 
 def read_plan(path: Path) -> tuple[Plan, Path]:
-    """A plan file and the initial model that it names.
-
-    Raises:
-        ConfigError: the plan is malformed, or names no model.
-    """
+    """Return the plan in a file and the path of its initial model. Raise ConfigError if it is invalid or has none."""
     plan = validate(Plan, read_toml(path), str(path))
     if not plan.model:
         raise ConfigError(
             f"{path}: model is missing",
-            hint="name the initial model's file there, or with --model; 'foedus task init TASK FILE' writes one",
+            hint="set model in the plan or pass --model; 'foedus task init TASK FILE' writes an initial model",
         )
     return plan, path.parent / plan.model
 
 
 async def submit(stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path) -> operations_pb2.Run:
-    """Upload the initial model with its plan; the run that was created.
-
-    Raises:
-        ConfigError: the model is no usable safetensors file.
-    """
+    """Upload a plan and its initial model, and return the new run. Raise ConfigError if the model file is invalid."""
     size = await asyncio.to_thread(lambda: ModelFile.open(model).path.stat().st_size)
     sha256 = await asyncio.to_thread(sha256_file, model)
     plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
@@ -120,83 +115,94 @@ async def submit(stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Pa
 
 
 async def show(stub: operations_pb2_grpc.OperationsStub, run: str) -> operations_pb2.Run:
-    """A run with its rounds, which are never older than the run's state."""
-    shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run))
-    async for message in stub.ListRounds(operations_pb2.RunRequest(run=shown.id)):
-        if shown.rounds and shown.rounds[-1].number == message.number:
-            shown.rounds[-1].MergeFrom(message)
+    """Return a run with its rounds, which are at least as recent as the run's state.
+
+    Args:
+        stub: A connection from ``operations``.
+        run: The run's id, or a unique prefix of it.
+    """
+    result: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run))
+    async for message in stub.ListRounds(operations_pb2.RunRequest(run=result.id)):
+        if result.rounds and result.rounds[-1].number == message.number:
+            result.rounds[-1].MergeFrom(message)
         else:
-            shown.rounds.append(message)
-    return shown
+            result.rounds.append(message)
+    return result
 
 
 async def show_query(
     stub: operations_pb2_grpc.OperationsStub, id: str, wait_seconds: float = 0.0
 ) -> operations_pb2.Query:
-    """A query with its answer and who was asked; once it has ended, if that is within so long."""
-    shown = operations_pb2.Query()
+    """Return a query with its results and participants, waiting up to ``wait_seconds`` for it to end."""
+    result = operations_pb2.Query()
     request = operations_pb2.QueryRequest(query=id, wait_seconds=wait_seconds, with_unmatched=True)
     async for message in stub.ShowQuery(request):
-        shown.MergeFrom(message)
-    return shown
+        result.MergeFrom(message)
+    return result
 
 
 async def run_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> operations_pb2.Query:
-    """Put a query to the sites and wait until it has ended, in an answer or not.
+    """Submit a query and wait until it is answered or has failed.
 
     Raises:
-        ConnectionFailed: the server was stopped meanwhile; it goes on with the query after its restart.
+        ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json())
-    shown: operations_pb2.Query = await stub.SubmitQuery(request)
+    result: operations_pb2.Query = await stub.SubmitQuery(request)
     try:
-        while shown.state not in ("answered", "failed"):
-            shown = await show_query(stub, shown.id, WAIT_SECONDS)
+        while result.state not in ("answered", "failed"):
+            result = await show_query(stub, result.id, WAIT_SECONDS)
     except grpc.aio.AioRpcError as error:
         typed = from_rpc_error(error)
         if isinstance(typed, ConnectionFailed):
-            hint = f"the query goes on after the server's restart: 'foedus analytics show {shown.id}'"
+            hint = f"the query resumes when the server restarts: 'foedus analytics show {result.id}'"
             raise ConnectionFailed(str(typed), hint=hint) from None
         raise typed from None
-    return shown
+    return result
 
 
 def read_answers(shown: operations_pb2.Query) -> Answers:
-    """The answers of a query that has ended.
+    """Return the results of a query.
 
     Raises:
-        PolicyRefused: it failed, and sites refused it.
-        RoundFailed: it failed, or has not ended.
+        PolicyRefused: The query failed and a site's policy refused it.
+        RoundFailed: The query failed for another reason, or has not ended.
     """
     if shown.state == "answered":
         return Answers.from_json(shown.answer_json)
     refused = [site for site in shown.sites if site.verdict == "refused"]
-    told = "".join(f"; {site.site}: {site.reason} ({site.code})" for site in refused[:MAX_LISTED_REFUSALS])
+    refusals = "".join(f"; {site.site}: {site.reason} ({site.code})" for site in refused[:MAX_LISTED_REFUSALS])
     if len(refused) > MAX_LISTED_REFUSALS:
-        told += f"; and {len(refused) - MAX_LISTED_REFUSALS} more: 'foedus analytics show {shown.id}'"
-    message = f"query {shown.id} {shown.state}: {shown.reason}{told}"
+        refusals += f"; and {len(refused) - MAX_LISTED_REFUSALS} more: 'foedus analytics show {shown.id}'"
+    message = f"query {shown.id} {shown.state}: {shown.reason}{refusals}"
     if any(issubclass(error_classes().get(site.code, FoedusError), PolicyRefused) for site in refused):
         raise PolicyRefused(message)
     raise RoundFailed(message)
 
 
 async def ask_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> Answers:
-    """Put a query to the sites; the answers.
+    """Run a federated analytics query and return its results.
+
+    Args:
+        stub: A connection from ``operations``.
+        query: The statistics to compute.
 
     Raises:
-        PolicyRefused, RoundFailed, ConnectionFailed: as ``answers_of`` and ``run_query``.
+        PolicyRefused: The query failed and a site's policy refused it.
+        RoundFailed: The query failed for another reason.
+        ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
     return read_answers(await run_query(stub, query))
 
 
 async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path) -> str:
-    """Download a model to ``path``, whole or not at all; its digest.
+    """Download a run's "last", "best" or "initial" model to ``path`` atomically, and return its SHA-256.
 
     Raises:
-        CorruptTransfer: what came is not the model that the run names.
+        CorruptTransfer: The download does not match the digest recorded for the run.
     """
-    shown = await stub.ShowRun(operations_pb2.RunRequest(run=run))
-    expected = {"last": shown.last_sha256, "best": shown.best_sha256, "initial": shown.initial_sha256}.get(which, "")
+    status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
+    expected = {"last": status.last_sha256, "best": status.best_sha256, "initial": status.initial_sha256}.get(which, "")
     digest = hashlib.sha256()
     with atomic_write(path) as file:
         async for chunk in stub.FetchModel(operations_pb2.FetchModelRequest(run=run, which=which)):

@@ -1,11 +1,10 @@
-"""Server optimizers: how a round's mean update moves the model.
+"""Server optimizers, which apply a round's aggregated update to the global model.
 
-Each acts on one block of coordinates at a time and keeps nothing between calls. Its states are
-float32 at rest like the model itself: half the disk of float64, and their rounding (6e-8 of
-their value) fades as β does. Arithmetic inside a step is float64. Because a state always passes
-through its stored form between two rounds, a resumed run repeats an uninterrupted one bit for bit.
+An optimizer processes one block of coordinates per call, and the caller stores its state. Steps are computed in
+float64. State is stored in float32, which halves its size; the relative rounding error of 6e-8 decays with β. State
+passes through its stored form between all rounds, so a resumed run is bit-identical to an uninterrupted one.
 
-Shape suffix: C the coordinates of one block. w parameters, Δ mean update, η learning rate.
+Notation: w parameters, Δ aggregated update, η learning rate. The shape suffix C is the coordinates of one block.
 """
 
 from __future__ import annotations
@@ -24,46 +23,54 @@ States = tuple[Block, ...]
 
 
 class ServerOptimizer(Protocol):
-    """One way to move the model."""
+    """Interface of a server optimizer."""
 
     @property
     def name(self) -> str:
-        """As in the plan; also stored with the states."""
+        """Name used in plans and stored with the optimizer's state."""
         ...
 
     @property
     def initial_states(self) -> tuple[float, ...]:
-        """What each state holds everywhere before the first round; empty for no state."""
+        """Initial fill value of each state vector. Empty for a stateless optimizer."""
         ...
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
-        """The new parameters and states of one block; the arguments stay as they were.
+        """Return the new parameters and states of one block, without modifying the arguments.
 
-        A result beyond float32 comes back as infinity or NaN: the caller refuses it.
+        A float32 overflow yields infinity or NaN, which the caller rejects.
+
+        Args:
+            params_C: Current parameters.
+            mean_C: Aggregated update.
+            states: One block per entry of ``initial_states``.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class FedAvg:
-    """w ← w + ηΔ (McMahan et al. 2017, algorithm 1, with η = 1)."""
+    """Federated averaging: w ← w + ηΔ (McMahan et al. 2017, algorithm 1, where η = 1)."""
 
     name: ClassVar[str] = "fedavg"
     learning_rate: float = 1.0
 
     @property
     def initial_states(self) -> tuple[float, ...]:
-        """None."""
         return ()
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
-        """As ``ServerOptimizer.step``."""
-        return _moved(params_C, self.learning_rate, _wide(mean_C)), states
+        return _apply_step(params_C, self.learning_rate, _to_float64(mean_C)), states
 
 
 @dataclass(frozen=True, slots=True)
 class FedAvgM:
-    """u ← βu + Δ, w ← w + ηu (Hsu et al. 2019, section 4.2)."""
+    """Federated averaging with server momentum: u ← βu + Δ, w ← w + ηu (Hsu et al. 2019, section 4.2).
+
+    Args:
+        learning_rate: Server learning rate η.
+        momentum: Decay β of the momentum buffer u.
+    """
 
     name: ClassVar[str] = "fedavgm"
     learning_rate: float = 1.0
@@ -71,22 +78,21 @@ class FedAvgM:
 
     @property
     def initial_states(self) -> tuple[float, ...]:
-        """u = 0."""
+        """Initial value of the momentum buffer."""
         return (0.0,)
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
-        """As ``ServerOptimizer.step``; states (u,)."""
+        """Return the new parameters and momentum buffer of one block."""
         (u_C,) = states
-        new_u_C = self.momentum * _wide(u_C) + _wide(mean_C)
-        return _moved(params_C, self.learning_rate, new_u_C), (_narrow(new_u_C),)
+        new_u_C = self.momentum * _to_float64(u_C) + _to_float64(mean_C)
+        return _apply_step(params_C, self.learning_rate, new_u_C), (_to_float32(new_u_C),)
 
 
 @dataclass(frozen=True, slots=True)
 class FedAdam:
-    """Reddi et al. 2021, algorithm 2, FEDADAM: v ← β₂v + (1−β₂)Δ².
+    """Adam on the server (Reddi et al. 2021, algorithm 2), with states (m, v) and no bias correction.
 
-    m ← β₁m + (1−β₁)Δ, w ← w + ηm/(√v + τ); no bias correction, v starts at τ². Δ is squared,
-    not m as in the paper's first print.
+    m ← β₁m + (1−β₁)Δ, v ← β₂v + (1−β₂)Δ², w ← w + ηm/(√v + τ). The first version of the paper squares m instead of Δ.
     """
 
     name: ClassVar[str] = "fedadam"
@@ -97,19 +103,17 @@ class FedAdam:
 
     @property
     def initial_states(self) -> tuple[float, ...]:
-        """m = 0, v = τ²."""
         return (0.0, self.tau**2)
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
-        """As ``ServerOptimizer.step``; states (m, v)."""
-        square_C = np.square(_wide(mean_C))
-        v_C = self.beta2 * _wide(states[1]) + (1 - self.beta2) * square_C
-        return _adaptive(params_C, mean_C, states[0], v_C, self.beta1, self.learning_rate, self.tau)
+        square_C = np.square(_to_float64(mean_C))
+        v_C = self.beta2 * _to_float64(states[1]) + (1 - self.beta2) * square_C
+        return _apply_adaptive_step(params_C, mean_C, states[0], v_C, self.beta1, self.learning_rate, self.tau)
 
 
 @dataclass(frozen=True, slots=True)
 class FedYogi:
-    """Reddi et al. 2021, algorithm 2, FEDYOGI: v ← v − (1−β₂)Δ² sign(v − Δ²); else as FedAdam."""
+    """FedAdam with Yogi's second moment: v ← v − (1−β₂)Δ² sign(v − Δ²) (Reddi et al. 2021, algorithm 2)."""
 
     name: ClassVar[str] = "fedyogi"
     learning_rate: float = 0.1
@@ -119,20 +123,18 @@ class FedYogi:
 
     @property
     def initial_states(self) -> tuple[float, ...]:
-        """m = 0, v = τ²."""
         return (0.0, self.tau**2)
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
-        """As ``ServerOptimizer.step``; states (m, v)."""
-        square_C = np.square(_wide(mean_C))
-        v_C = _wide(states[1])
+        square_C = np.square(_to_float64(mean_C))
+        v_C = _to_float64(states[1])
         v_C = v_C - (1 - self.beta2) * square_C * np.sign(v_C - square_C)
-        return _adaptive(params_C, mean_C, states[0], v_C, self.beta1, self.learning_rate, self.tau)
+        return _apply_adaptive_step(params_C, mean_C, states[0], v_C, self.beta1, self.learning_rate, self.tau)
 
 
 @dataclass(frozen=True, slots=True)
 class FedAdagrad:
-    """Reddi et al. 2021, algorithm 2, FEDADAGRAD: v ← v + Δ²; else as FedAdam, with β₁ = 0."""
+    """FedAdam with Adagrad's second moment, v ← v + Δ², and β₁ = 0 (Reddi et al. 2021, algorithm 2)."""
 
     name: ClassVar[str] = "fedadagrad"
     learning_rate: float = 0.1
@@ -141,13 +143,11 @@ class FedAdagrad:
 
     @property
     def initial_states(self) -> tuple[float, ...]:
-        """m = 0, v = τ²."""
         return (0.0, self.tau**2)
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
-        """As ``ServerOptimizer.step``; states (m, v)."""
-        v_C = _wide(states[1]) + np.square(_wide(mean_C))
-        return _adaptive(params_C, mean_C, states[0], v_C, self.beta1, self.learning_rate, self.tau)
+        v_C = _to_float64(states[1]) + np.square(_to_float64(mean_C))
+        return _apply_adaptive_step(params_C, mean_C, states[0], v_C, self.beta1, self.learning_rate, self.tau)
 
 
 _OPTIMIZERS: dict[str, type[FedAvg | FedAvgM | FedAdam | FedYogi | FedAdagrad]] = {
@@ -156,25 +156,28 @@ _OPTIMIZERS: dict[str, type[FedAvg | FedAvgM | FedAdam | FedYogi | FedAdagrad]] 
 
 
 def build_optimizer(plan: ServerOptimizerPlan) -> ServerOptimizer:
-    """The optimizer a plan asks for."""
+    """Create the optimizer that a plan specifies."""
     return _OPTIMIZERS[plan.name](**plan.model_dump(exclude={"name"}))
 
 
-def _adaptive(
+def _apply_adaptive_step(
     params_C: Block, mean_C: Block, m_C: Block, v_C: Wide, beta1: float, learning_rate: float, tau: float
 ) -> tuple[Block, States]:
-    new_m_C = beta1 * _wide(m_C) + (1 - beta1) * _wide(mean_C)
-    return _moved(params_C, learning_rate, new_m_C / (np.sqrt(v_C) + tau)), (_narrow(new_m_C), _narrow(v_C))
+    new_m_C = beta1 * _to_float64(m_C) + (1 - beta1) * _to_float64(mean_C)
+    return _apply_step(params_C, learning_rate, new_m_C / (np.sqrt(v_C) + tau)), (
+        _to_float32(new_m_C),
+        _to_float32(v_C),
+    )
 
 
-def _moved(params_C: Block, learning_rate: float, direction_C: Wide) -> Block:
-    return _narrow(_wide(params_C) + learning_rate * direction_C)
+def _apply_step(params_C: Block, learning_rate: float, direction_C: Wide) -> Block:
+    return _to_float32(_to_float64(params_C) + learning_rate * direction_C)
 
 
-def _wide(block_C: Block) -> Wide:
+def _to_float64(block_C: Block) -> Wide:
     return block_C.astype(np.float64)
 
 
-def _narrow(block_C: Wide) -> Block:
+def _to_float32(block_C: Wide) -> Block:
     with np.errstate(over="ignore"):
         return block_C.astype(np.float32)

@@ -1,4 +1,4 @@
-"""Runs: rounds until the plan is done, each run driven by one task that may be interrupted anywhere."""
+"""Run lifecycle. One asyncio task drives each run and may be cancelled at any point."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 class RunManager:
-    """Starts, pauses, resumes and stops runs. What a run has reached is in the records alone."""
+    """Manager that starts, pauses, resumes and stops runs. All progress is kept in the database."""
 
     def __init__(self, fed: Federation) -> None:
         self._fed = fed
@@ -41,21 +41,17 @@ class RunManager:
         fed.hold = self.hold
 
     def recover(self) -> None:
-        """Take up every run that was alive when the server ended."""
+        """Resume the runs that were queued or running when the server last exited."""
         upgrade_best_models(self._fed)
         for run in self._fed.runs.all((RunState.QUEUED, RunState.RUNNING)):
             self._drive(run.id)
 
     def start(self, run: Run) -> None:
-        """Begin a run that was just created."""
+        """Start a newly created run."""
         self._drive(run.id)
 
     async def pause(self, id: str, reason: str = "paused by an operator") -> Run:
-        """Stop advancing; work in progress at the sites is still accepted.
-
-        Raises:
-            RunStateError: the run is not running.
-        """
+        """Pause a running run, or raise RunStateError. Work in progress at the sites is still accepted."""
         run = self._fed.runs.move(id, RunState.PAUSED, allowed=(RunState.RUNNING,), reason=reason)
         self._fed.held.pop(id, None)
         await self._interrupt(id)
@@ -63,11 +59,7 @@ class RunManager:
         return run
 
     def resume(self, id: str) -> Run:
-        """Go on where a paused run was left.
-
-        Raises:
-            RunStateError: the run is not paused.
-        """
+        """Resume a paused run, or raise RunStateError."""
         if self._fed.held.pop(id, None) is not None:
             run = self._fed.runs.find(id)
         else:
@@ -77,11 +69,7 @@ class RunManager:
         return run
 
     async def stop(self, id: str) -> Run:
-        """End a run for good; its last model stays.
-
-        Raises:
-            RunStateError: it has already ended.
-        """
+        """Stop a run permanently and keep its last model. Raise RunStateError if it has already ended."""
         run = self._fed.runs.move(id, RunState.STOPPED, allowed=ALIVE, reason="stopped by an operator")
         self._fed.held.pop(id, None)
         await self._interrupt(id)
@@ -90,7 +78,7 @@ class RunManager:
         return run
 
     def hold(self, id: str, reason: str) -> None:
-        """Pause a run that the server itself cannot go on with, such as on a full disk."""
+        """Pause a run after a server-side failure, such as a full disk."""
         task = self._tasks.pop(id, None)
         if task is not None and task is not asyncio.current_task():
             task.cancel()
@@ -99,7 +87,7 @@ class RunManager:
         except RunStateError:
             return
         except StoreError as error:
-            # Not even the pause could be recorded: after a restart the run goes on by itself.
+            # The pause could not be stored, so the run resumes automatically after a restart.
             self._fed.held[id] = reason
             log_event(log, "run_held", logging.ERROR, error, run=id, cause=reason)
             return
@@ -107,18 +95,18 @@ class RunManager:
         self._publish(run)
 
     async def drain(self) -> None:
-        """Stop driving every run, leaving each where a restart takes it up."""
+        """Cancel every run's task without changing its state, so that it resumes after a restart."""
         for id in list(self._tasks):
             await self._interrupt(id)
 
     async def wait(self, id: str) -> None:
-        """Wait until a run is not driven any more: it has ended, or is paused."""
+        """Wait until a run has ended or is paused."""
         if (task := self._tasks.get(id)) is not None:
             await asyncio.wait([task])
 
     @property
     def num_active(self) -> int:
-        """How many runs are being driven."""
+        """Number of runs with an active task."""
         return len(self._tasks)
 
     def _drive(self, id: str) -> None:
@@ -144,16 +132,16 @@ class RunManager:
                 run = self._fed.runs.move(id, RunState.RUNNING, allowed=(RunState.QUEUED,))
                 self._publish(run)
             else:
-                await asyncio.to_thread(self._require_intact, self._models_of(run))
+                await asyncio.to_thread(self._require_intact, self._list_current_blobs(run))
             await self._advance(run)
         except RunStateError:
-            return  # somebody decided otherwise meanwhile, and that stands
+            return  # a concurrent pause or stop takes precedence
         except (StoreError, NotFound) as error:
             self.hold(id, str(error))
         except SecureSumFailed as error:
-            # Shares were given away, so no other attempt can be opened: the sites' answers are still to come.
+            # Unmasking has begun, which rules out another attempt. The missing responses can still arrive.
             if error.reason == AbortCode.TOO_FEW:
-                self.hold(id, f"{error}; resume once more sites are back")
+                self.hold(id, f"{error}; resume the run once more sites have reconnected")
             else:
                 self._fail(id, error)
         except FoedusError as error:
@@ -171,24 +159,24 @@ class RunManager:
                     run.id, RunState.FINISHED, "; ".join(filter(None, (early, describe_unmerged(self._fed, run, last))))
                 )
                 return
-            begun = self._fed.clock.monotonic()
+            started = self._fed.clock.monotonic()
             try:
                 round = await run_round(self._fed, run)
             except RoundFailed as error:
-                self._fed.metrics.record_round("failed", self._fed.clock.monotonic() - begun)
-                self._after_failure(run, error)
+                self._fed.metrics.record_round("failed", self._fed.clock.monotonic() - started)
+                self._require_retryable(run, error)
             else:
                 outcome = "failed" if round.state is RoundState.SPENT else "committed"
-                self._fed.metrics.record_round(outcome, self._fed.clock.monotonic() - begun)
+                self._fed.metrics.record_round(outcome, self._fed.clock.monotonic() - started)
             run = self._fed.runs.find(run.id)
 
-    def _after_failure(self, run: Run, error: RoundFailed) -> None:
-        """Let a round that missed its quorum be tried again; whatever else failed would fail again."""
+    def _require_retryable(self, run: Run, error: RoundFailed) -> None:
+        """Re-raise unless the round missed its quorum and has attempts left. Any other failure would recur."""
         failed = self._fed.rounds.last(run.id)
         if not isinstance(error, QuorumNotMet) or failed is None or failed.attempt > run.plan.max_failed_rounds:
             raise error
 
-    def _models_of(self, run: Run) -> list[str]:
+    def _list_current_blobs(self, run: Run) -> list[str]:
         round = self._fed.rounds.last(run.id)
         if round is None:
             return [run.initial_sha256]
@@ -203,8 +191,8 @@ class RunManager:
             self._end(id, RunState.FAILED, str(error))
         except RunStateError:
             return
-        except StoreError as full:
-            self.hold(id, f"{full}; before that: {error}")
+        except StoreError as store_error:
+            self.hold(id, f"{store_error}; original error: {error}")
 
     def _end(self, id: str, state: RunState, reason: str) -> None:
         run = self._fed.runs.move(id, state, allowed=(RunState.RUNNING,), reason=reason)
@@ -214,7 +202,7 @@ class RunManager:
     def _release(self, run: Run, outcome: Outcome, reason: str) -> None:
         round = self._fed.rounds.last(run.id)
         self._fed.inbox.forget_run(run.id)
-        self._fed.blobs.keep_only(self._fed.runs.blobs_in_use())  # sites at work had models of earlier rounds
+        self._fed.blobs.keep_only(self._fed.runs.blobs_in_use())  # frees the older models that sites were training from
         if round is not None:
             self._fed.secagg.forget(run.id, round.number)
         for number, part in (*list_training(self._fed, run), *list_buffered(self._fed, run)):
@@ -223,7 +211,7 @@ class RunManager:
             for number in range(1, round.number + 1 if round else 1):
                 close_session(self._fed, Work(run.id, number, Phase.EVALUATE))
         works = list_open_work(self._fed, run)
-        if run.plan.gossip is not None and round is not None:  # who has mixed keeps its part for the next round
+        if run.plan.gossip is not None and round is not None:  # sites keep their mixed model for the next round
             works.add(Work(run.id, round.number, Phase.MIX))
         for work in works:
             for part in self._fed.participations.in_phase(run.id, work.round, work.phase):
@@ -235,17 +223,16 @@ class RunManager:
 
 
 def verify_inbox(fed: Federation) -> None:
-    """Make records and files agree after a crash: what was lost is asked for again.
+    """Reconcile the database with the update files after a crash, and request lost updates again.
 
-    An update is durable at its site until the round is committed, so the server need not force
-    every update to the disk; here it finds out whether one went missing.
+    Sites keep an update until its round is committed, so the server does not fsync unmasked updates and may lose some.
     """
     kept: set[tuple[str, int]] = set()
     for run in fed.runs.all(ALIVE):
         if run.plan.buffer is not None and run.plan.protection == "none":
             kept |= _verify_buffer(fed, run)
             continue
-        if run.plan.gossip is not None:  # what lies here are parcels that sites have yet to fetch
+        if run.plan.gossip is not None:  # the inbox holds relayed messages that sites have yet to fetch
             kept |= {(run.id, round.number) for round in fed.rounds.all(run.id)[-1:]}
             continue
         open = True  # whether the round after this one has yet to be committed
@@ -258,12 +245,12 @@ def verify_inbox(fed: Federation) -> None:
                 if not part.sha256 or (path.is_file() and sha256_file(path) == part.sha256):
                     continue
                 if run.plan.protection != "none":
-                    path.unlink(missing_ok=True)  # forced to the disk, so the disk has lost it: the run will be held
+                    path.unlink(missing_ok=True)  # it was fsynced, so the disk is at fault; the run will be held
                 elif open and part.verdict is Verdict.ACCEPTED:
                     fed.rounds.ask_again(work, part.site)
                 elif late_counts and part.verdict is Verdict.LATE:
                     fed.participations.settle(
-                        work, part.site, Verdict.LATE, code=Corrupt.__name__, reason="it was lost"
+                        work, part.site, Verdict.LATE, code=Corrupt.__name__, reason="the server lost the update file"
                     )
     for run_id, number in list(fed.inbox.rounds()):
         if (run_id, number) not in kept:
@@ -271,7 +258,7 @@ def verify_inbox(fed: Federation) -> None:
 
 
 def _verify_buffer(fed: Federation, run: Run) -> set[tuple[str, int]]:
-    """As ``verify_inbox`` of an asynchronous run; the rounds of which anything is needed."""
+    """Request the lost updates of an asynchronous run again, and return the rounds whose files are still needed."""
     for number, part in list_buffered(fed, run):
         path = fed.inbox.update(run.id, number, part.site)
         if not path.is_file() or sha256_file(path) != part.sha256:

@@ -1,4 +1,4 @@
-"""The sites that are connected right now, and the line to each of them."""
+"""Sessions of the connected sites and their outgoing message queues."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_QUEUED = 256
 
 @dataclass(slots=True, eq=False)
 class LiveSession:
-    """One site's open session. ``outgoing`` is drained by its stream; None in it ends the stream."""
+    """A site's open session. Its gRPC stream sends the messages in ``outgoing`` and closes at a None."""
 
     site: str
     hello: Hello
@@ -23,14 +23,14 @@ class LiveSession:
     closing: str = ""
 
     def send(self, message: ServerMessage) -> None:
-        """Queue a message; a site that lets too many pile up is cut off and must reconnect."""
+        """Queue a message. If the queue is full, disconnect the site."""
         try:
             self.outgoing.put_nowait(message)
         except asyncio.QueueFull:
             self.end("the site does not read its messages")
 
     def end(self, reason: str) -> None:
-        """Close the stream after what is queued."""
+        """Close the stream once the queued messages are sent."""
         self.closing = self.closing or reason
         if self.outgoing.full():
             self.outgoing.get_nowait()
@@ -38,7 +38,7 @@ class LiveSession:
 
 
 class Sessions:
-    """At most one live session per site: a newer one replaces the older."""
+    """Open sessions by site name. A site's new session replaces its previous one."""
 
     def __init__(self) -> None:
         self._live: dict[str, LiveSession] = {}
@@ -53,19 +53,18 @@ class Sessions:
         self._announce_change()
 
     def close(self, session: LiveSession) -> None:
-        """Forget a session, unless a newer one has taken its place."""
+        """Remove a session, unless a newer one has replaced it."""
         if self._live.get(session.site) is session:
             del self._live[session.site]
             self._announce_change()
 
     def get(self, site: str) -> LiveSession | None:
-        """A site's live session."""
         return self._live.get(site)
 
     def list_offering(self, task: str, *, peers: bool = False) -> list[str]:
-        """Connected sites that can do a task, by name; one whose stream is about to end would not hear of it.
+        """Return the sorted names of the sites that offer a task, skipping sessions that are closing.
 
-        With ``peers`` those alone that have sent a card for other sites.
+        With ``peers``, return only sites that have sent a signed peer record.
         """
         return sorted(
             session.site
@@ -81,19 +80,18 @@ class Sessions:
         return [names for names in offers if task not in names]
 
     def send(self, site: str, message: ServerMessage) -> None:
-        """Send to a site if it is connected; if not, it hears when it connects again."""
+        """Send a message if the site is connected. Otherwise drop it: the site catches up when it reconnects."""
         session = self._live.get(site)
         if session is not None:
             session.send(message)
 
     def send_peers(self, message: ServerMessage) -> None:
-        """Send to every site that exchanges models with others."""
+        """Send a message to every connected site that is set up for gossip."""
         for session in self._live.values():
             if session.hello.peer_card:
                 session.send(message)
 
     def end_all(self, reason: str) -> None:
-        """End every session."""
         for session in list(self._live.values()):
             session.end(reason)
 

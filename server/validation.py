@@ -1,9 +1,4 @@
-"""Whether a run can be begun: its plan and its initial model, asked when it is submitted.
-
-Whether a plan can be done asynchronously: asked when it is submitted.
-
-Whether a plan can be done by gossip: asked when it is submitted.
-"""
+"""Validation of a run's plan and initial model at submission."""
 
 from __future__ import annotations
 
@@ -20,47 +15,46 @@ from ..privacy.secagg.planning.validation import min_rule_inputs, validate_secag
 from .model_update.staleness import tabulate_staleness_weights
 from .notice_sources.evaluation import validate_evaluation
 
+MAX_COUNT = (1 << 32) - 1
+_SAMPLING_KEYS = ("fraction", "count", "over_selection", "late")
+
 
 def validate_plan(plan: Plan) -> None:
-    """Refuse a plan whose rule does not exist, or does not fit the number of updates, the reference or the privacy.
+    """Check that a plan's coordinator, aggregation rule, cohort size and privacy settings are compatible.
+
+    Args:
+        plan: The plan to check.
 
     Raises:
-        ConfigError: with what to change.
+        ConfigError: The plan cannot be run. The message names the setting to change.
     """
     validate_asynchronous_plan(plan)
     validate_gossip_plan(plan)
     validate_evaluation(plan)
     validate_central_dp(plan)
-    wanted, aggregator = plan.aggregator, aggregator_for(plan.aggregator)
-    if (aggregator.rule.reference == "required") != (wanted.reference is not None):
-        verb = "needs" if wanted.reference is None else "has no use for"
+    settings, aggregator = plan.aggregator, aggregator_for(plan.aggregator)
+    if (aggregator.rule.reference == "required") != (settings.reference is not None):
+        verb = "needs" if settings.reference is None else "does not use"
         raise ConfigError(
-            f"aggregator {wanted.name!r} {verb} a reference site",
-            hint="aggregator.reference names the site whose update the others are measured by",
+            f"aggregator {settings.name!r} {verb} a reference site",
+            hint="aggregator.reference names the trusted site whose update the others are compared with",
         )
     if plan.protection != "none":
         validate_secagg_plan(plan)
-    fewest = min_rule_inputs(plan) - (wanted.reference is not None)
+    fewest = min_rule_inputs(plan) - (settings.reference is not None)
     try:
         aggregator.require(fewest)
     except TooFewUpdates as error:
         raise ConfigError(
             f"a round may close with {fewest} {'groups' if plan.protection == 'groups' else 'updates'}: {error}",
-            hint="raise cohort.quorum (or minimum), or lower f",
+            hint="raise cohort.quorum or cohort.minimum, or lower aggregator.f",
         ) from None
     if (fallback := make_fallback_plan(plan)) is not None:
         validate_plan(fallback)
 
 
-MAX_COUNT = (1 << 32) - 1
-
-
 def prepare_plan(plan: Plan) -> Plan:
-    """The plan as it is run: with a cohort that can be masked, and the noise that its privacy asks for.
-
-    Raises:
-        ConfigError: it asks for what cannot be done.
-    """
+    """Fit the cohort to secure aggregation, validate the plan and calibrate its DP noise, or raise ConfigError."""
     _check_counts(plan)
     plan = fit_cohort_to_masks(plan)
     validate_plan(plan)
@@ -76,11 +70,7 @@ def _check_counts(plan: Plan) -> None:
 
 
 def validate_initial_model(plan: Plan, path: Path) -> None:
-    """Refuse a run with this initial model.
-
-    Raises:
-        ConfigError: the file is no model, or not one for this plan, or holds what is not finite.
-    """
+    """Raise ConfigError unless the file holds a model that suits the plan and has only finite values."""
     try:
         model = ModelFile.open(path)
         validate_secagg_model(plan, model.layout)
@@ -91,97 +81,87 @@ def validate_initial_model(plan: Plan, path: Path) -> None:
 
 
 def validate_asynchronous_plan(plan: Plan) -> None:
-    """Refuse an asynchronous plan with what hangs on a cohort that is named before it trains.
-
-    Raises:
-        ConfigError: with the first such thing, and what to do about it.
-    """
+    """Raise ConfigError for the first setting that asynchronous training does not support."""
     if plan.buffer is None:
         return
-    wanted, cohort = plan.aggregator, plan.cohort
-    drawn = ("fraction", "count", "over_selection", "late")
-    refused = (
+    settings, cohort = plan.aggregator, plan.cohort
+    checks = (
         (
             plan.protection in ("groups", "shares"),
-            f"protection {plan.protection!r} is for sites that are named before they train: take masks or sketch",
+            f"protection {plan.protection!r} needs a cohort that is fixed before training: use masks or sketch",
         ),
         (
             plan.protection != "none" and plan.buffer.algorithm == "fedasync",
-            "FedAsync mixes the models of single sites, which the server does not see: take buffer.algorithm fedbuff",
+            'FedAsync needs individual updates, which secure aggregation hides: set buffer.algorithm = "fedbuff"',
         ),
         (
             plan.protection != "none" and min(tabulate_staleness_weights(plan.buffer)) == 0,
-            f"an update {plan.buffer.max_staleness} models old weighs less than 1/1024 of a fresh one, and in a secure "
-            "sum nothing: lower buffer.max_staleness",
+            f"an update with staleness {plan.buffer.max_staleness} has less than 1/1024 of the weight of a fresh one, "
+            "which secure aggregation rounds to zero: lower buffer.max_staleness",
         ),
         (
             plan.protection != "none" and plan.secure.fallback not in (None, "none"),
-            "after a sum that came to nothing the others go on as before: leave secure.fallback out",
+            "training continues in the same mode after a failed secure aggregation: remove secure.fallback",
         ),
         (
             plan.site_privacy is not None,
-            "noise at the server is made for updates that weigh the same, and its account for rounds with a cohort: "
-            'take privacy.unit "example"',
+            "central DP needs equally weighted updates, and a cohort in each round for its accounting: "
+            'set privacy.unit = "example"',
         ),
         (
-            wanted.reference is not None,
-            f"aggregator {wanted.name!r} needs the update of {wanted.reference} for every model, and nobody waits for "
-            "one site: take another rule",
+            settings.reference is not None,
+            f"aggregator {settings.name!r} needs an update from {settings.reference} in every round, but asynchronous "
+            "rounds do not wait for a particular site: choose another aggregator",
         ),
         (
             plan.fewest_updates > plan.buffer.size,
             f"cohort.quorum is {cohort.quorum}, above buffer.size {plan.buffer.size}",
         ),
         (
-            any(getattr(cohort, name) != getattr(Cohort(), name) for name in drawn),
-            f"every idle site is asked, and a late update counts: leave cohort.{', '.join(drawn)} out",
+            any(getattr(cohort, name) != getattr(Cohort(), name) for name in _SAMPLING_KEYS),
+            f"every idle site trains and late updates count: remove cohort.{', '.join(_SAMPLING_KEYS)}",
         ),
     )
-    for wrong, reason in refused:
-        if wrong:
+    for unsupported, reason in checks:
+        if unsupported:
             raise ConfigError(f"coordinator asynchronous: {reason}")
 
 
 def validate_gossip_plan(plan: Plan) -> None:
-    """Refuse a gossip plan with what hangs on the server having models.
-
-    Raises:
-        ConfigError: with the first such thing, and what to do about it.
-    """
+    """Raise ConfigError for the first setting that gossip does not support, since the server holds no model."""
     if plan.gossip is None:
         return
-    drawn = ("fraction", "count", "over_selection", "late")
-    refused = (
+    checks = (
         (
             plan.protection != "none",
-            f"protection {plan.protection!r} hides updates from the server, which sees none here: leave protection out",
+            f"protection {plan.protection!r} hides updates from the server, which receives none: remove protection",
         ),
         (
             plan.site_privacy is not None,
-            'the server has no model to which it could add noise: take privacy.unit "example"',
+            'central DP needs a model at the server: set privacy.unit = "example"',
         ),
         (
             plan.gossip.topology != "leader" and plan.aggregator != AggregatorPlan(),
-            'sites mix models themselves, and the server has none: leave [aggregator] out; gossip.mixing "clipped" '
-            "withstands liars",
+            'sites mix models with their neighbours: remove [aggregator], and set gossip.mixing = "clipped" '
+            "to tolerate Byzantine sites",
         ),
         (
             aggregator_for(plan.aggregator).rule.reference in ("required", "history"),
-            f"{plan.aggregator.name} measures updates by others that no leader has: choose another aggregator",
+            f"{plan.aggregator.name} needs a reference update, which the leader lacks: choose another aggregator",
         ),
         (
             plan.aggregator.buffers == "local",
-            'all end with one model, buffers included: leave aggregator.buffers = "local" out',
+            'all sites end with the same model, including its buffers: remove aggregator.buffers = "local"',
         ),
         (
             plan.server_optimizer != FedAvg(),
-            "there is no model at the server that it could optimize: leave [server_optimizer] out",
+            "the server has no model to optimize: remove [server_optimizer]",
         ),
         (
-            any(getattr(plan.cohort, name) != getattr(Cohort(), name) for name in drawn),
-            f"every site that is there takes part: leave cohort.{', '.join(drawn)} out",
+            any(getattr(plan.cohort, name) != getattr(Cohort(), name) for name in _SAMPLING_KEYS),
+            f"every connected site takes part: remove cohort.{', '.join(_SAMPLING_KEYS)}",
         ),
     )
-    for wrong, reason in refused:
-        if wrong:
+    for unsupported, reason in checks:
+        if unsupported:
             raise ConfigError(f"coordinator gossip: {reason}")

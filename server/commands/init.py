@@ -1,9 +1,10 @@
-"""A new server's home: the federation's authority, the settings, the first operator."""
+"""Creation of a server home: certificate authority, ``server.toml`` and the first operator."""
 
 from __future__ import annotations
 
 import json
 import os
+from contextlib import closing
 from pathlib import Path
 
 from ...core.clock import Clock
@@ -24,15 +25,15 @@ OPERATOR = "operator"
 
 
 def initialise(folder: Path, *, federation: str, address: str, listen: str | None, clock: Clock) -> ServerHome:
-    """Make a server's home.
+    """Create a server home.
 
     Raises:
-        ConfigError: the folder already holds one, or a name or address cannot be used.
-        StoreError: it cannot be written.
+        ConfigError: The folder is already a server home, or the name or an address is invalid.
+        StoreError: The folder cannot be written.
     """
     home = ServerHome(folder)
     if home.config.exists():
-        raise ConfigError(f"{folder} already is a server's home", hint="start it with 'foedus server up'")
+        raise ConfigError(f"{folder} is already a server home", hint="start it with 'foedus server up'")
     _, port = split_address(address)
     listen = listen or f"0.0.0.0:{port}"
     split_address(listen)
@@ -46,32 +47,32 @@ def initialise(folder: Path, *, federation: str, address: str, listen: str | Non
     key, certificate = new_authority(federation, now, AUTHORITY_SECONDS)
     write_private(home.authority_key, key)
     write(home.authority, certificate)
-    _first_operator(home, config, key, certificate, clock)
-    # Last: a home without settings is no home yet, and init can be run again.
-    write(home.config, _settings(config))
+    _issue_first_operator(home, config, key, certificate, clock)
+    # Write server.toml last: until it exists, an interrupted init can be repeated.
+    write(home.config, _format_config(config))
     return home
 
 
 def reissue_operator(folder: Path, clock: Clock) -> OperatorHome:
-    """New credentials for the first operator, for when the old ones have expired or leaked.
+    """Replace the first operator's expired or leaked credentials.
 
     Raises:
-        ConfigError: the folder is no server's home.
-        StoreError: the server is up.
+        ConfigError: The folder is not a server home.
+        StoreError: The server is running.
     """
     home = ServerHome(folder)
     config = load(ServerConfig, home.config)
-    guard = home.lock()
+    lock_fd = home.lock()
     try:
-        _first_operator(
+        _issue_first_operator(
             home, config, read_pem(home.authority_key, "PRIVATE KEY"), read_pem(home.authority, "CERTIFICATE"), clock
         )
     finally:
-        os.close(guard)
+        os.close(lock_fd)
     return OperatorHome(home.operator)
 
 
-def _first_operator(
+def _issue_first_operator(
     home: ServerHome, config: ServerConfig, authority_key: bytes, authority: bytes, clock: Clock
 ) -> None:
     key = new_key_pem()
@@ -82,22 +83,19 @@ def _first_operator(
     OperatorHome(home.operator).write(
         address=config.address, authority_pem=authority, key_pem=key, certificate_pem=certificate
     )
-    store = Store(home.database)
-    try:
+    with closing(Store(home.database)) as store:
         Registry(store, clock).add(
             OPERATOR, "operator", key_sha256=certificate_key_sha256(certificate), expires=expires(certificate)
         )
-    finally:
-        store.close()
 
 
-def _settings(config: ServerConfig) -> str:
-    lines = ["# The settings of this federation's server; 'foedus server up' reads them.\n"]
+def _format_config(config: ServerConfig) -> str:
+    lines = ["# Server settings, read by 'foedus server up'. See docs/reference/server-config.md for all keys.\n"]
     for key in ("federation", "listen", "address"):
         lines.append(f"{key} = {json.dumps(getattr(config, key))}\n")
+    lines.append(f"# web = {json.dumps(config.web)}         # health and metrics, plain HTTP: keep on loopback\n")
     lines.append(
-        f"# web = {json.dumps(config.web)}          # /livez, /readyz and /metrics, in the clear: keep it local\n"
+        "# hostnames = []                 # additional DNS names or IP addresses for the server's certificate\n"
     )
-    lines.append("# hostnames = []                 # further names or addresses for the server's certificate\n")
-    lines.append(f"# certificate_seconds = {config.certificate_seconds:.0f}   # renewed after two thirds of it\n")
+    lines.append(f"# certificate_seconds = {config.certificate_seconds:.0f}   # lifetime; renewed after two thirds\n")
     return "".join(lines)

@@ -1,7 +1,4 @@
-"""One self-contained HTML page about a run: for a board to read and an archive to keep.
-
-A run's scores as a picture: a row for each site, a cell for each round.
-"""
+"""Self-contained HTML report of a run, with learning curves and a heat map of update scores."""
 
 from __future__ import annotations
 
@@ -19,13 +16,15 @@ from ..monitoring.refusals import group_sites
 from ..storage.records import EXCLUDED
 from .run_format import format_notice
 
-FULL_SHADE = 100.0  # times the round's median score
-FAINTEST = 0.08  # a cell that is there can be seen
+WIDTH, HEIGHT = 640, 200
+CELL, CELLS_WIDTH = 14, 460
+FULL_SHADE = 100.0  # multiple of the round's median score at which a cell is darkest
+FAINTEST = 0.08  # minimum shade, which keeps every cell visible
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """What became of one update. ``shade`` is in [0, 1]; ``place`` is that of its round among the run's."""
+    """Heat map cell for one update. ``place`` is the index of its round, and ``shade`` is in [0, 1]."""
 
     place: int
     shade: float
@@ -35,7 +34,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One site: how often it was left out, its median score (None without scores), and its cells."""
+    """Heat map row for one site. ``median_score`` is None if the rule assigns no scores."""
 
     site: str
     num_excluded: int
@@ -44,22 +43,19 @@ class Row:
 
 
 def score_map(rounds: Sequence[Mapping[str, Any]]) -> list[Row]:
-    """The rows by site name, from the rounds of ``foedus run show --json``.
-
-    There are none where the rule gave no scores and left nobody out.
-    """
+    """Build the heat map from ``run show --json`` rounds. It is empty if no update was scored or excluded."""
     cells: dict[str, list[Cell]] = {}
     scores: dict[str, list[float]] = {}
     for place, round in enumerate(rounds):
-        judged = [p for p in round["participations"] if p["phase"] == "train" and _judged(p)]
-        all_scores = [p["score"] for p in judged if p["score"] is not None]
-        for part in judged:
-            score, left_out = part["score"], part["verdict"] == "rejected"
-            told = f"round {round['number']}: " + ("left out" if left_out else "counted")
+        scored = [p for p in round["participations"] if p["phase"] == "train" and _reached_rule(p)]
+        all_scores = [p["score"] for p in scored if p["score"] is not None]
+        for part in scored:
+            score, excluded = part["score"], part["verdict"] == "rejected"
+            tooltip = f"round {round['number']}: " + ("excluded" if excluded else "counted")
             if score is not None:
-                told += f", score {score:.3g}"
+                tooltip += f", score {score:.3g}"
                 scores.setdefault(part["site"], []).append(score)
-            cells.setdefault(part["site"], []).append(Cell(place, _shade(score, all_scores), left_out, told))
+            cells.setdefault(part["site"], []).append(Cell(place, _shade(score, all_scores), excluded, tooltip))
     if not scores and not any(cell.excluded for row in cells.values() for cell in row):
         return []
     return [
@@ -73,12 +69,12 @@ def score_map(rounds: Sequence[Mapping[str, Any]]) -> list[Row]:
     ]
 
 
-def _judged(part: Mapping[str, Any]) -> bool:
+def _reached_rule(part: Mapping[str, Any]) -> bool:
     return part["verdict"] == "accepted" or part["score"] is not None or part["code"] == EXCLUDED
 
 
 def _shade(score: float | None, all_scores: Sequence[float]) -> float:
-    """Logarithmic from the round's median score to ``FULL_SHADE`` times that; linear where the median is 0."""
+    """Scale a score logarithmically from the round's median to ``FULL_SHADE`` times it, or linearly if that is 0."""
     if score is None:
         return FAINTEST
     median, most = statistics.median(all_scores), max(all_scores)
@@ -89,12 +85,8 @@ def _shade(score: float | None, all_scores: Sequence[float]) -> float:
     return min(1.0, max(FAINTEST, share))
 
 
-WIDTH, HEIGHT = 640, 200
-CELL, CELLS_WIDTH = 14, 460
-
-
 def render(run: Mapping[str, Any]) -> str:
-    """The page for a run as ``foedus run show --json`` gives it. Every text in it is escaped."""
+    """Render the report from the output of ``foedus run show --json``, escaping all text."""
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("foedus.server.commands", "."), autoescape=True, undefined=jinja2.StrictUndefined
     )
@@ -105,14 +97,16 @@ def render(run: Mapping[str, Any]) -> str:
     curves = [
         (
             name,
-            *_curve([(r["number"], r["evaluation_metrics"][name]) for r in rounds if name in r["evaluation_metrics"]]),
+            *_plot_curve(
+                [(r["number"], r["evaluation_metrics"][name]) for r in rounds if name in r["evaluation_metrics"]]
+            ),
         )
         for name in names
     ]
     return environment.get_template("report.html").render(
         run=run,
         curves=curves,
-        sites=_sites(run["rounds"]),
+        sites=_summarise_sites(run["rounds"]),
         refusals=_group_refusals(run["rounds"]),
         scores=score_map(run["rounds"]),
         across=min(CELL, CELLS_WIDTH / max(1, len(run["rounds"]))),
@@ -137,17 +131,19 @@ def _group_refusals(rounds: Sequence[Mapping[str, Any]]) -> list[tuple[str, dict
     ]
 
 
-def _curve(points: Sequence[tuple[int, float]]) -> tuple[str, float, float, float]:
-    """SVG polyline points, and the least, greatest and last value."""
+def _plot_curve(points: Sequence[tuple[int, float]]) -> tuple[str, float, float, float]:
+    """Return SVG polyline points, and the minimum, maximum and last value."""
     xs, ys = [x for x, _ in points], [y for _, y in points]
     low, high = min(ys), max(ys)
-    across, up = max(xs[-1] - xs[0], 1), (high - low) or 1.0
-    line = " ".join(f"{(x - xs[0]) / across * WIDTH:.1f},{HEIGHT - (y - low) / up * HEIGHT:.1f}" for x, y in points)
+    x_range, y_range = max(xs[-1] - xs[0], 1), (high - low) or 1.0
+    line = " ".join(
+        f"{(x - xs[0]) / x_range * WIDTH:.1f},{HEIGHT - (y - low) / y_range * HEIGHT:.1f}" for x, y in points
+    )
     return line, low, high, ys[-1]
 
 
-def _sites(rounds: Sequence[Mapping[str, Any]]) -> list[tuple[str, int, int, int]]:
-    """(name, rounds asked, rounds counted, examples last reported) of each site."""
+def _summarise_sites(rounds: Sequence[Mapping[str, Any]]) -> list[tuple[str, int, int, int]]:
+    """Return (name, rounds assigned, rounds counted, latest example count) for each site."""
     found: dict[str, tuple[int, int, int]] = {}
     for round in rounds:
         for part in round["participations"]:

@@ -1,4 +1,4 @@
-"""``foedus roster``: the operator's own list of the sites' keys, which the server cannot change."""
+"""``foedus roster``: the operator-signed list of site keys, which the server cannot alter."""
 
 from __future__ import annotations
 
@@ -21,13 +21,15 @@ def file_option(command: Callable[..., Any]) -> Callable[..., Any]:
         "--file",
         type=click.Path(path_type=Path, dir_okay=False),
         envvar="FOEDUS_ROSTER_KEY",
-        help="The roster key; default: roster.key in the operator's folder.",
+        help="Roster key file. Default: roster.key in the operator folder.",
     )(command)
 
 
 @click.group()
 def roster() -> None:
-    """Say which sites may take part in secure sums (operators).
+    """Manage the signed list of site keys (operators).
+
+    Only sites on the roster can take part in secure aggregation and gossip.
 
     \b
     foedus roster key --file roster.key
@@ -38,56 +40,56 @@ def roster() -> None:
 
 @roster.command()
 @file_option
-@click.option("--on-server-anyway", is_flag=True, help="Allow a place inside a server's home: for trials only.")
+@click.option("--on-server-anyway", is_flag=True, help="Allow a key file inside a server home (for testing only).")
 @operator_option
 @json_option
 def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool) -> None:
-    """Make the key that signs rosters, unless there is one, and print its public half.
+    """Create the roster key if needed and print its public key.
 
-    Whoever holds it and the server can invent sites, so it must lie where the server cannot read it.
+    Store it where the server cannot read it: anyone who controls both can add fake sites.
     """
     from .roster_signing import make_roster_key, read_roster_key
 
-    path = file or _default(operator)
-    made = make_roster_key(path, on_server_anyway=on_server_anyway)
+    path = file or _default_key_path(operator)
+    created = make_roster_key(path, on_server_anyway=on_server_anyway)
     public = read_roster_key(path).public_key().public_bytes_raw().hex()
-    emit({"file": str(path), "public_key": public, "made": made}, public, as_json=as_json)
-    echo(f"{path} is {'new; keep a copy of it apart' if made else 'the key that was there'}", err=True)
+    emit({"file": str(path), "public_key": public, "made": created}, public, as_json=as_json)
+    echo(f"created {path}; keep a backup elsewhere" if created else f"using the existing key {path}", err=True)
     echo(f"sites that joined without it can run: foedus site pin-roster-key {public}", err=True)
 
 
 @roster.command()
 @file_option
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @operator_option
 @json_option
 def sign(file: Path | None, yes: bool, operator: Path, as_json: bool) -> None:
-    """Show the active sites' keys, sign them as the next version, and publish it.
+    """Sign and publish a roster of the active sites' keys.
 
-    Compare each new key's id by telephone with what 'foedus site status' shows at that site.
+    Compare each new key id out of band, for example by phone, with 'foedus site status' at that site.
     """
     from ..credentials import OperatorHome
     from .roster_signing import draft, publish, read_roster_key
 
-    secret = read_roster_key(file or _default(operator))
+    secret = read_roster_key(file or _default_key_path(operator))
     public = secret.public_key().public_bytes_raw()
-    drawn = ask_server(operator, lambda stub: draft(stub, OperatorHome(operator), public))
+    pending = ask_server(operator, lambda stub: draft(stub, OperatorHome(operator), public))
     data = {
-        "federation": drawn.federation,
-        "version": drawn.version,
-        "sites": [{"name": s.name, "key_id": s.key_id, "change": s.change} for s in drawn.listed],
-        "without_key": list(drawn.without_key),
+        "federation": pending.federation,
+        "version": pending.version,
+        "sites": [{"name": s.name, "key_id": s.key_id, "change": s.change} for s in pending.listed],
+        "without_key": list(pending.without_key),
     }
-    if not drawn.changes:
-        version = drawn.version - 1
-        text = f"roster {version} lists these very keys: there is nothing to sign"
+    if not pending.changes:
+        version = pending.version - 1
+        text = f"roster {version} is up to date: there is nothing to sign"
         emit({**data, "version": version, "signed": False}, text, as_json=as_json)
         return
-    echo(_described(drawn), err=True)
+    echo(_format_draft(pending), err=True)
     if not yes:
-        click.confirm(f"Have you compared every new key? Sign roster {drawn.version}?", abort=True, err=True)
-    ask_server(operator, lambda stub: publish(stub, drawn, secret))
-    text = f"roster {drawn.version} of {drawn.federation} is published, with {len(drawn.public_keys)} keys"
+        click.confirm(f"Have you compared every new key? Sign roster {pending.version}?", abort=True, err=True)
+    ask_server(operator, lambda stub: publish(stub, pending, secret))
+    text = f"roster {pending.version} of {pending.federation} is published, with {len(pending.public_keys)} keys"
     emit({**data, "signed": True}, text, as_json=as_json)
 
 
@@ -96,7 +98,7 @@ def sign(file: Path | None, yes: bool, operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
-    """The roster in force: its keys, and whether your own roster key has signed it."""
+    """Show the current roster and verify its signature."""
     from ...errors import NotFound
     from ...privacy.pki.certificates import read_identity
     from ...privacy.secagg.crypto.signing import site_id
@@ -104,41 +106,43 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
     from ..credentials import OperatorHome
     from .roster_signing import is_signed_by, parse_claims, public_roster_key, show
 
-    found = ask_server(operator, show)
-    if found is None:
-        raise NotFound("no roster was published yet", hint="'foedus roster sign' makes the first one")
+    current = ask_server(operator, show)
+    if current is None:
+        raise NotFound("no roster has been published", hint="create one with 'foedus roster sign'")
     sites = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
     federation = read_identity(OperatorHome(operator).read_certificate()).federation
     members = {claim.public_key: (claim.name, claim.state.value) for claim in parse_claims(federation, sites)}
     own = public_roster_key(file, OperatorHome(operator))
-    signed = is_signed_by(found, own, federation) if own else None
-    rows = [(*members.get(public, ("?", "unknown")), site_id(public).hex()) for public in found.public_keys]
-    verdict = {
+    signed = is_signed_by(current, own, federation) if own else None
+    rows = [(*members.get(public, ("?", "unknown")), site_id(public).hex()) for public in current.public_keys]
+    signature = {
         True: "signed by your key",
         False: "NOT signed by your key",
         None: "signature not checked: no roster key",
     }
     data = {
-        "federation": found.federation,
-        "version": found.version,
-        "sha256": found.digest.hex(),
+        "federation": current.federation,
+        "version": current.version,
+        "sha256": current.digest.hex(),
         "signed_by_you": signed,
         "sites": [{"name": name, "state": state, "key_id": id} for name, state, id in rows],
     }
-    head = f"roster {found.version} of {found.federation}, {verdict[signed]}"
+    head = f"roster {current.version} of {current.federation}, {signature[signed]}"
     emit(data, f"{head}\n{table(('SITE', 'STATE', 'KEY'), rows)}", as_json=as_json)
 
 
-def _default(operator: Path) -> Path:
+def _default_key_path(operator: Path) -> Path:
     from ..credentials import OperatorHome
 
     return OperatorHome(operator).roster_key
 
 
-def _described(drawn: Draft) -> str:
-    lines = [table(("SITE", "KEY", "CHANGE"), [(s.name, s.key_id, s.change or "as before") for s in drawn.listed])]
-    if drawn.without_key:
-        lines.append(f"without a signing key, so in no secure sum and no gossip run: {', '.join(drawn.without_key)}")
-    if drawn.version > 1 and not drawn.in_force:
-        lines.append(f"roster {drawn.version - 1} is NOT signed by this key: nothing in it is taken over")
+def _format_draft(pending: Draft) -> str:
+    lines = [table(("SITE", "KEY", "CHANGE"), [(s.name, s.key_id, s.change or "unchanged") for s in pending.listed])]
+    if pending.without_key:
+        lines.append(
+            f"no signing key, so excluded from secure aggregation and gossip: {', '.join(pending.without_key)}"
+        )
+    if pending.version > 1 and not pending.in_force:
+        lines.append(f"roster {pending.version - 1} is NOT signed by this key, so every site is listed as new")
     return "\n".join(lines)

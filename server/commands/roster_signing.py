@@ -1,10 +1,7 @@
-"""What an operator signs: the keys that the server lists, beside the roster that is in force.
+"""Roster drafting and signing on the operator's machine. The roster key must never be stored on the server.
 
-The server is not believed here: ids are worked out from the keys, names must be names, and the roster
-in force counts only if this operator's key has signed it. That a key is the site's own, only people can
-tell, who compare its id by telephone.
-
-The operator's key that signs rosters. It belongs on the operator's machine and never on the server's.
+The server is untrusted here: key ids are derived locally, names are validated, and the current roster counts only if
+this operator signed it. Only an out-of-band comparison of key ids shows that a key belongs to its site.
 """
 
 from __future__ import annotations
@@ -36,7 +33,7 @@ MAX_VERSION: Final = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What the server says of a site; it may have no key."""
+    """A site as reported by the server. ``public_key`` may be empty."""
 
     name: str
     public_key: bytes
@@ -45,7 +42,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class DraftEntry:
-    """A key, the site that the server says has it, and how it stands to the roster in force."""
+    """A key, its owner according to the server, and its change since the current roster."""
 
     name: str
     public_key: bytes
@@ -53,19 +50,18 @@ class DraftEntry:
 
     @property
     def key_id(self) -> str:
-        """What people compare by telephone."""
+        """Fingerprint to compare out of band."""
         return site_id(self.public_key).hex()
 
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A roster before it is signed.
+    """An unsigned roster.
 
     Attributes:
-        federation, version: as they will be signed.
-        listed: every active site with a key, by name, and the keys that are in force and will be gone.
-        without_key: the active sites that have none, and take no part in secure sums.
-        in_force: whether the roster before it is signed by this operator's key.
+        listed: Active sites with a key, sorted by name, followed by the keys to be removed.
+        without_key: Active sites without a signing key, which cannot take part in secure aggregation or gossip.
+        in_force: Whether this operator's key signed the current roster.
     """
 
     federation: str
@@ -76,21 +72,17 @@ class Draft:
 
     @property
     def public_keys(self) -> tuple[bytes, ...]:
-        """The keys that will be signed."""
+        """Keys to sign."""
         return tuple(listed.public_key for listed in self.listed if listed.change != "gone")
 
     @property
     def changes(self) -> bool:
-        """Whether there is anything to sign."""
+        """True if there is anything to sign."""
         return not self.in_force or any(listed.change for listed in self.listed)
 
 
 async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, operator_key: bytes) -> Draft:
-    """The next roster, from what the server lists now; the federation is that of the operator's certificate.
-
-    Raises:
-        ProtocolError: the server's list cannot be signed.
-    """
+    """Draft the next roster with ``compare``, taking the federation name from the operator's certificate."""
     federation = read_identity(home.read_certificate()).federation
     published = await show(stub)
     reply = await stub.ListSites(operations_pb2.ListSitesRequest())
@@ -98,41 +90,37 @@ async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, op
 
 
 async def show(stub: operations_pb2_grpc.OperationsStub) -> Roster | None:
-    """The published roster, if there is one; its signature is not checked.
-
-    Raises:
-        ProtocolError: what the server shows is no roster.
-    """
+    """Fetch the current roster, if any, without verifying its signature. Raise ProtocolError if it is malformed."""
     reply = await stub.ShowRoster(operations_pb2.ShowRosterRequest())
     try:
         return Roster.from_bytes(reply.signed) if reply.signed else None
     except SecureSumFailed as error:
-        raise ProtocolError(f"the server shows something that is no roster: {error}") from None
+        raise ProtocolError(f"the server returned an invalid roster: {error}") from None
 
 
 async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: Ed25519PrivateKey) -> Roster:
-    """Sign a draft and publish it. The same draft gives the same bytes, so that this may be repeated.
+    """Sign and publish a draft. Signing is deterministic, so the call is safe to retry.
 
     Raises:
-        RunStateError: the members, or the roster, have changed meanwhile.
-        ProtocolError: the server answers with another roster.
+        RunStateError: The members or the roster changed after drafting.
+        ProtocolError: The server returned a different roster.
     """
     roster = create_roster(key, drawn.federation, drawn.version, drawn.public_keys)
     signed = roster.to_bytes()
     reply = await stub.PublishRoster(operations_pb2.Roster(version=roster.version, signed=signed))
     if reply.signed != signed:
-        raise ProtocolError(f"the server answers with another roster than version {roster.version} just signed")
+        raise ProtocolError(f"the server returned a roster that differs from the signed version {roster.version}")
     return roster
 
 
 def compare(
     federation: str, operator_key: bytes, sites: Iterable[operations_pb2.Site], published: Roster | None
 ) -> Draft:
-    """A draft from the server's members and its newest roster.
+    """Build a draft from the server's member list and its current roster.
 
     Raises:
-        ProtocolError: a key or a version cannot be right.
-        ConfigError: a name cannot be one.
+        ProtocolError: A key or the version is invalid.
+        ConfigError: A site name is invalid.
     """
     version = published.version + 1 if published else 1
     if version > MAX_VERSION:
@@ -143,7 +131,7 @@ def compare(
     active = [member for member in members if member.state is MemberState.ACTIVE]
     now = [member.public_key for member in active if member.public_key]
     if len(set(now)) < len(now):
-        raise ProtocolError("the server lists one key for two sites, expected each site's own")
+        raise ProtocolError("the server lists the same key for two sites")
     listed = [DraftEntry(m.name, m.public_key, "" if m.public_key in before else "new") for m in active if m.public_key]
     names = {member.public_key: member.name for member in members}
     listed += [DraftEntry(names.get(key, "?"), key, "gone") for key in sorted(before - set(now), key=site_id)]
@@ -151,25 +139,27 @@ def compare(
 
 
 def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[Claim]:
-    """The sites among the members that the server lists, by name.
+    """Validate the sites in the server's member list, and return them sorted by name.
 
     Raises:
-        ProtocolError: a key or a state cannot be one.
-        ConfigError: a name cannot be one.
+        ProtocolError: A key or a state is invalid.
+        ConfigError: A site name is invalid.
     """
-    found = []
+    claims = []
     for site in sites:
         if site.role != "site":
             continue
         name, key = Identity(federation, "site", site.name).name, site.signing_key
         if len(key) not in (0, KEY_BYTES) or site.state not in set(MemberState):
-            raise ProtocolError(f"the server lists {name} with a key of {len(key)} bytes, {site.state!r:.40}")
-        found.append(Claim(name, key, MemberState(site.state)))
-    return sorted(found, key=lambda claim: claim.name)
+            raise ProtocolError(
+                f"the server lists {name} with an invalid key ({len(key)} bytes) or state ({site.state!r:.40})"
+            )
+        claims.append(Claim(name, key, MemberState(site.state)))
+    return sorted(claims, key=lambda claim: claim.name)
 
 
 def is_signed_by(roster: Roster, operator_key: bytes, federation: str) -> bool:
-    """Whether an operator's key has signed a roster of this federation."""
+    """Return whether ``operator_key`` signed the roster for this federation."""
     try:
         roster.verify(operator_key, federation=federation, at_least=0)
     except SecureSumFailed:
@@ -178,18 +168,18 @@ def is_signed_by(roster: Roster, operator_key: bytes, federation: str) -> bool:
 
 
 def make_roster_key(path: Path, *, on_server_anyway: bool = False) -> bool:
-    """Make the key, unless there is one; whether it was made.
+    """Create the roster key unless it exists, and return whether it was created.
 
     Raises:
-        ConfigError: ``path`` is inside a server's home.
-        StoreError: it cannot be written.
+        ConfigError: ``path`` is inside a server home.
+        StoreError: The file cannot be written.
     """
     for folder in path.absolute().resolve().parents:
         if ServerHome(folder).config.exists() and not on_server_anyway:
             raise ConfigError(
-                f"{path} is inside the server's home {folder}, expected a place that the server cannot read: "
-                "whoever holds this key and the server can invent sites and learn what one site sent",
-                hint="name another place with --file, best on another machine; for a trial, add --on-server-anyway",
+                f"{path} is inside the server's home {folder}: "
+                "a server that can read the roster key can add fake sites and learn a single site's update",
+                hint="choose another path with --file, ideally on another machine; for testing, add --on-server-anyway",
             )
     if path.exists():
         return False
@@ -199,11 +189,7 @@ def make_roster_key(path: Path, *, on_server_anyway: bool = False) -> bool:
 
 
 def public_roster_key(given: Path | None, operator: OperatorHome) -> bytes:
-    """The public half of the operator's key; empty if none is named and none lies in its folder.
-
-    Raises:
-        ConfigError: the file named is not there, or holds something else.
-    """
+    """Return the public roster key, or empty bytes if no path is given and the operator folder has no key."""
     path = given or operator.roster_key
     if given is None and not path.exists():
         return b""
@@ -211,13 +197,9 @@ def public_roster_key(given: Path | None, operator: OperatorHome) -> bytes:
 
 
 def read_roster_key(path: Path) -> Ed25519PrivateKey:
-    """The operator's key.
-
-    Raises:
-        ConfigError: there is none, or the file holds something else.
-    """
+    """Read the private roster key, or raise ConfigError if the file is missing or malformed."""
     missing = ConfigError(
         f"there is no roster key {path}",
-        hint="make one with 'foedus roster key', or name it with --file or FOEDUS_ROSTER_KEY",
+        hint="create one with 'foedus roster key', or give its path with --file or FOEDUS_ROSTER_KEY",
     )
     return read_signing_key(read_text(path, missing=missing, lossy=True).encode(), str(path))

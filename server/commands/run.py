@@ -1,4 +1,4 @@
-"""``foedus run``: submit, follow and steer runs."""
+"""``foedus run``: submission, monitoring and control of training runs."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def run() -> None:
 @run.command()
 @click.argument("plan", type=click.Path(path_type=Path, dir_okay=False))
 @click.option(
-    "--model", type=click.Path(path_type=Path, dir_okay=False), help="The initial model, instead of the plan's."
+    "--model", type=click.Path(path_type=Path, dir_okay=False), help="Initial model. Overrides model in the plan."
 )
 @click.option("--watch", "watching", is_flag=True, help="Follow the run until it ends.")
 @operator_option
 @json_option
 def submit(plan: Path, model: Path | None, watching: bool, operator: Path, as_json: bool) -> None:
-    """Check PLAN, upload its initial model and start the run."""
+    """Validate PLAN, upload its initial model and start the run."""
     from ...core.configuration import load
     from ...plan import Plan
     from ..operator import read_plan
@@ -65,7 +65,7 @@ def submit(plan: Path, model: Path | None, watching: bool, operator: Path, as_js
 @operator_option
 @json_option
 def ls(operator: Path, as_json: bool) -> None:
-    """Every run, oldest first."""
+    """List all runs, oldest first."""
     from ...protos.v1 import operations_pb2
 
     reply = ask_server(operator, lambda stub: stub.ListRuns(operations_pb2.ListRunsRequest()))
@@ -82,9 +82,9 @@ def ls(operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def show(id: str, operator: Path, as_json: bool) -> None:
-    """One run with its rounds: who took part, what was refused and why."""
-    found = _show(operator, id)
-    emit(describe_run(found), format_run(found), as_json=as_json)
+    """Show a run's rounds, metrics and excluded sites."""
+    result = _fetch_run(operator, id)
+    emit(describe_run(result), format_run(result), as_json=as_json)
 
 
 @run.command()
@@ -92,29 +92,32 @@ def show(id: str, operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def watch(id: str, operator: Path, as_json: bool) -> None:
-    """Follow a run until it ends; exit 0 if it finished. With --json, one object per line."""
+    """Follow a run until it ends.
+
+    Exits with 0 if the run finished. With --json, prints one object per line.
+    """
     _follow(operator, id, as_json)
 
 
-def _change(action: str, text: str) -> None:
+def _add_action_command(action: str, text: str) -> None:
     @run.command(action, help=text)
     @click.argument("id")
-    @click.option("--yes", is_flag=True, help="Do not ask.")
+    @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
     @operator_option
     @json_option
     def command(id: str, yes: bool, operator: Path, as_json: bool) -> None:
         from ...protos.v1 import operations_pb2
 
         if action == "stop" and not yes:
-            click.confirm(f"run {id} will end for good, keeping its last model. Stop it?", abort=True, err=True)
+            click.confirm(f"run {id} will end permanently, keeping its last model. Stop it?", abort=True, err=True)
         request = operations_pb2.ChangeRunRequest(run=id, action=action)
         changed = ask_server(operator, lambda stub: stub.ChangeRun(request))
         emit(summarise_run(changed), f"run {changed.id} is {changed.state}", as_json=as_json)
 
 
-_change("pause", "Advance no further; work in progress at the sites is still accepted.")
-_change("resume", "Go on where a paused run was left.")
-_change("stop", "End a run for good; its last model stays.")
+_add_action_command("pause", "Pause a run. Work in progress at the sites is still accepted.")
+_add_action_command("resume", "Resume a paused run.")
+_add_action_command("stop", "Stop a run permanently and keep its last model.")
 
 
 @run.command()
@@ -124,15 +127,15 @@ _change("stop", "End a run for good; its last model stays.")
 @operator_option
 @json_option
 def fetch(id: str, which: str, path: Path, operator: Path, as_json: bool) -> None:
-    """Download a run's last, best or initial model as a safetensors file."""
+    """Download a run's last, best or initial model (safetensors)."""
     from ...protos.v1 import operations_pb2
     from ..operator import fetch as download
 
     async def fetch_with_run(stub: Any) -> tuple[Any, str]:
         return await stub.ShowRun(operations_pb2.RunRequest(run=id)), await download(stub, id, which, path)
 
-    found, sha256 = ask_server(operator, fetch_with_run)
-    notices = [notice for notice in found.notices if which == "best" and notice.code.startswith("metric_")]
+    result, sha256 = ask_server(operator, fetch_with_run)
+    notices = [notice for notice in result.notices if which == "best" and notice.code.startswith("metric_")]
     _emit_with_notices({"path": str(path), "sha256": sha256}, f"{path}: {which} model {sha256}", notices, as_json)
 
 
@@ -141,11 +144,11 @@ def fetch(id: str, which: str, path: Path, operator: Path, as_json: bool) -> Non
 @click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default=Path("report.html"))
 @operator_option
 def report(id: str, path: Path, operator: Path) -> None:
-    """Write one self-contained HTML page about a run."""
+    """Write a self-contained HTML report of a run."""
     from ...core.files import write
     from .report import render
 
-    write(path, render(describe_run(_show(operator, id))))
+    write(path, render(describe_run(_fetch_run(operator, id))))
     echo(str(path))
 
 
@@ -157,16 +160,16 @@ def _emit_with_notices(data: dict[str, Any], text: str, notices: Iterable[Any], 
             echo(format_notice(notice), err=True)
 
 
-def _show(operator: Path, id: str) -> Any:
-    from ..operator import show as ask_for
+def _fetch_run(operator: Path, id: str) -> Any:
+    from ..operator import show as show_run
 
-    return ask_server(operator, lambda stub: ask_for(stub, id))
+    return ask_server(operator, lambda stub: show_run(stub, id))
 
 
 def _follow(operator: Path, id: str, as_json: bool) -> None:
     from ...protos.v1 import operations_pb2
 
-    async def following(stub: Any) -> Any:
+    async def print_events(stub: Any) -> Any:
         last = None
         shown: set[str] = set()
         refusals = RefusalFilter()
@@ -185,11 +188,11 @@ def _follow(operator: Path, id: str, as_json: bool) -> None:
                 echo(format_notice(notice))
         return last
 
-    last = ask_server(operator, following)
+    last = ask_server(operator, print_events)
     if last.state in ("failed", "stopped"):
         raise RoundFailed(f"run {last.id} {last.state}: {last.reason}")
     if last.state != "finished":
         raise ConnectionFailed(
             f"the server ended the watch while run {last.id} was {last.state}",
-            hint=f"it goes on after the server's restart: 'foedus run watch {last.id}'",
+            hint=f"once the server has restarted, run 'foedus run watch {last.id}'",
         )

@@ -1,7 +1,4 @@
-"""What commands say of a run: in words, and as ``--json`` prints it.
-
-A run's privacy statement, as ``run show`` and the report print it.
-"""
+"""Text and JSON formatting of runs, their events and their privacy statements."""
 
 from __future__ import annotations
 
@@ -52,12 +49,12 @@ def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
 def describe_privacy(
     plan: Mapping[str, Any], accounts: Sequence[str], guarantees: Mapping[str, Guarantee | None] | None = None
 ) -> str:
-    """Return the statement, or "" if the run uses no differential privacy.
+    """Return a run's privacy statement, or "" if it uses no differential privacy.
 
     Args:
-        plan: the run's plan as JSON.
-        accounts: the site-level account of each round, "" where the model has no noise.
-        guarantees: the result of ``read_guarantees``.
+        plan: The run's plan as JSON.
+        accounts: Site-level privacy account of each round, "" if its model has no noise.
+        guarantees: Result of ``read_guarantees``.
     """
     records = _describe_ledgers(guarantees or {}) or _describe_targets(plan)
     return ". ".join(filter(None, (_describe_site_level(plan, accounts), records)))
@@ -73,7 +70,7 @@ def _describe_site_level(plan: Mapping[str, Any], accounts: Sequence[str]) -> st
             text += "; it does not hold against the server, so the sites' ledgers do not count it"
         return text
     if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
-        return "each site is protected; no round has cost anything yet"
+        return "central (site-level) DP; no privacy budget has been spent yet"
     return ""
 
 
@@ -114,15 +111,15 @@ def _describe_targets(plan: Mapping[str, Any]) -> str:
 
 
 def format_run(found: Any) -> str:
-    """A run with its rounds, as ``foedus run show`` prints it."""
-    shown = describe_run(found)
-    gossip = shown["plan"]["gossip"] is not None
+    """Format a run and its rounds for ``foedus run show``."""
+    data = describe_run(found)
+    gossip = data["plan"]["gossip"] is not None
     printed: set[str] = set()
     lines = [
         f"run {found.id} ({found.name}) is {found.state}" + (f": {escape(found.reason)}" if found.reason else ""),
-        *_models_told(found, gossip=gossip),
-        *([f"privacy {told}"] if (told := shown["privacy"]) else []),
-        *map(format_notice, shown["notices"]),
+        *_format_models(found, gossip=gossip),
+        *([f"privacy {privacy}"] if (privacy := data["privacy"]) else []),
+        *map(format_notice, data["notices"]),
         "",
         table(
             (
@@ -142,7 +139,7 @@ def format_run(found: Any) -> str:
                     *((r.num_deliveries, r.num_models) if gossip else ()),
                     format_metrics(dict(r.training_metrics)),
                     format_metrics(dict(r.evaluation_metrics)),
-                    _not_counted(r, found.reason, printed),
+                    _format_excluded(r, found.reason, printed),
                 )
                 for r in found.rounds
             ],
@@ -167,41 +164,41 @@ def format_notice(notice: Mapping[str, Any]) -> str:
     return f"{label}{when}: {notice['text']}"
 
 
-def _models_told(found: Any, *, gossip: bool) -> list[str]:
+def _format_models(run: Any, *, gossip: bool) -> list[str]:
     if not gossip:
-        return [f"last model {found.last_sha256}", f"best model {found.best_sha256 or '-'}"]
-    last = f"the same at all sites, {found.last_sha256}" if found.last_sha256 else "each site has its own"
-    return [f"last model {last}; there 'foedus site model {found.id}' writes it"]
+        return [f"last model {run.last_sha256}", f"best model {run.best_sha256 or '-'}"]
+    last = f"the same at all sites, {run.last_sha256}" if run.last_sha256 else "each site has its own"
+    return [f"last model {last}; export it at a site with 'foedus site model {run.id}'"]
 
 
-def _not_counted(round: Any, run_reason: str, printed: set[str]) -> str:
-    """Who of a round was not counted and why, with the score that the rule gave it beside the worst that counted.
+def _format_excluded(round: Any, run_reason: str, printed: set[str]) -> str:
+    """Describe the sites not counted in a round, each with its reason, its score and the highest accepted score.
 
-    Of a round that is spent, also whose updates are in its sum and cannot be told apart. A refusal that is part of
-    ``run_reason`` or in ``printed`` is not spelled out again; new ones are added to ``printed``.
+    For a round aborted after unmasking, also list the sites in its aggregate. A refusal that appears in ``run_reason``
+    or ``printed`` is abbreviated; new ones are added to ``printed``.
     """
     counted = [p.score for p in round.participations if p.verdict == "accepted" and p.HasField("score")]
-    told, excluded = [], []
+    entries, excluded = [], []
     if round.state == "spent":
         summed = [p.site for p in round.participations if p.verdict == "accepted" and p.code]
-        told.append(f"{round.reason}; in its sum: {', '.join(summed)}")
+        entries.append(f"{round.reason}; sites in the aggregate: {', '.join(summed)}")
     for p in round.participations:
         if p.verdict in ("accepted", "asked"):
             continue
-        why = [": ".join(filter(None, (p.code, p.reason)))] if p.reason else []
+        reasons = [": ".join(filter(None, (p.code, p.reason)))] if p.reason else []
         if p.HasField("score"):
-            why.append(f"score {p.score:.3g}" + (f", counted up to {max(counted):.3g}" if counted else ""))
-        excluded.append((p.site, (p.verdict, "; ".join(why))))
+            reasons.append(f"score {p.score:.3g}" + (f", highest accepted {max(counted):.3g}" if counted else ""))
+        excluded.append((p.site, (p.verdict, "; ".join(reasons))))
     for sites, (verdict, reason) in group_sites(excluded):
         repeated = verdict == "refused" and (reason in printed or reason in run_reason)
         printed.add(reason)
         shown = f"{reason.partition(':')[0]}: {REPEATED}" if repeated else reason
-        told.append(f"{sites} {verdict}" + (f" ({shown})" if reason else ""))
-    return "; ".join(told)
+        entries.append(f"{sites} {verdict}" + (f" ({shown})" if reason else ""))
+    return "; ".join(entries)
 
 
 def format_event(event: Any) -> str:
-    """What has happened in a run, on one line."""
+    """Format an event as one line."""
     parts = [
         format_time(event.unix_seconds),
         event.name.replace("_", " "),
@@ -218,7 +215,7 @@ def format_event(event: Any) -> str:
 
 
 def summarise_run(found: Any) -> dict[str, Any]:
-    """A run without its rounds, as ``--json`` prints it."""
+    """Convert a run, without its rounds, to the object that ``--json`` prints."""
     return {
         "id": found.id,
         "name": found.name,
@@ -233,7 +230,7 @@ def summarise_run(found: Any) -> dict[str, Any]:
 
 
 def describe_run(found: Any) -> dict[str, Any]:
-    """A run with its rounds, as ``--json`` prints it."""
+    """Convert a run and its rounds to the object that ``--json`` prints."""
     plan = json.loads(found.plan_json)
     gossip = plan["gossip"] is not None
     guarantees = read_guarantees(found)
@@ -258,7 +255,7 @@ def describe_run(found: Any) -> dict[str, Any]:
                 "participations": [
                     {
                         "site": p.site,
-                        "phase": _phase(p.phase),
+                        "phase": _phase_name(p.phase),
                         "verdict": p.verdict,
                         "code": p.code,
                         "reason": p.reason,
@@ -276,14 +273,14 @@ def describe_run(found: Any) -> dict[str, Any]:
     }
 
 
-def _phase(number: int) -> str:
+def _phase_name(number: int) -> str:
     from ...protos.v1 import common_pb2
 
     return common_pb2.Phase.Name(number).removeprefix("PHASE_").lower()
 
 
 def describe_event(event: Any) -> dict[str, Any]:
-    """What has happened in a run, as ``--json`` prints it."""
+    """Convert an event to the object that ``--json`` prints."""
     return {
         "time": event.unix_seconds,
         "event": event.name,

@@ -1,10 +1,11 @@
-"""``foedus server``: make a server, run it, admit sites."""
+"""``foedus server``: server set-up, operation and site enrolment."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ def operator_option(command: Callable[..., Any]) -> Callable[..., Any]:
         envvar="FOEDUS_OPERATOR",
         default=Path("foedus-server/operator"),
         show_default=True,
-        help="The folder with the operator's credentials.",
+        help="Folder with the operator's credentials.",
     )(command)
 
 
@@ -36,7 +37,7 @@ home_argument = click.argument(
 
 @click.group()
 def server() -> None:
-    """Run the aggregation server and admit sites.
+    """Run the aggregation server and enrol sites.
 
     \b
     foedus server init --federation hospitals --address fed.example.org:8443
@@ -48,28 +49,39 @@ def server() -> None:
 
 @server.command()
 @home_argument
-@click.option("--federation", required=True, help="The federation's name; it stands in every certificate.")
-@click.option("--address", required=True, help="Where sites reach this server, HOST:PORT.")
-@click.option("--listen", help="Where the server listens, if that differs; default: all interfaces, same port.")
+@click.option("--federation", required=True, help="Name of the federation, included in every certificate.")
+@click.option("--address", required=True, help="HOST:PORT that sites connect to.")
+@click.option("--listen", help="HOST:PORT to bind. Default: all interfaces, on the port of --address.")
 @json_option
 def init(home: Path, federation: str, address: str, listen: str | None, as_json: bool) -> None:
-    """Make a server's HOME: authority, settings, first operator."""
+    """Create a server's HOME folder.
+
+    It holds the certificate authority, server.toml and the first operator's credentials.
+    """
     from .init import initialise
 
-    made = initialise(home, federation=federation, address=address, listen=listen, clock=SystemClock())
+    created = initialise(home, federation=federation, address=address, listen=listen, clock=SystemClock())
     emit(
-        {"home": str(made.folder), "operator": str(made.operator)},
-        f"{federation} is ready in {made.folder}; keep {made.authority_key.name} as you keep your keys.\n"
-        f"Next: foedus server up {made.folder}",
+        {"home": str(created.folder), "operator": str(created.operator)},
+        f"{federation} is ready in {created.folder}; keep {created.authority_key.name} secret and back it up.\n"
+        f"Next: foedus server up {created.folder}",
         as_json=as_json,
     )
 
 
 @server.command()
 @home_argument
-@click.option("--log-format", type=click.Choice(["auto", "text", "json"]), default="auto")
+@click.option(
+    "--log-format",
+    type=click.Choice(["auto", "text", "json"]),
+    default="auto",
+    help="Log format. 'auto' is text on a terminal and JSON otherwise.",
+)
 def up(home: Path, log_format: Any) -> None:
-    """Serve until SIGTERM, which drains; what is under way goes on after the next start."""
+    """Run the server in the foreground.
+
+    SIGTERM shuts it down gracefully. Unfinished runs resume at the next start.
+    """
     from ...core import logs
     from ...core.configuration import load
     from ..app import serve
@@ -84,7 +96,7 @@ def up(home: Path, log_format: Any) -> None:
 @operator_option
 @json_option
 def status(operator: Path, as_json: bool) -> None:
-    """How the server fares."""
+    """Show the server's version, connected sites and active runs."""
     from ...protos.v1 import operations_pb2
 
     reply = ask_server(operator, lambda stub: stub.Status(operations_pb2.StatusRequest()))
@@ -103,7 +115,7 @@ def status(operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def drain(operator: Path, as_json: bool) -> None:
-    """Ask the server to finish: no new work, runs go on after the next start."""
+    """Shut the server down gracefully. Unfinished runs resume at the next start."""
     from ...protos.v1 import operations_pb2
 
     ask_server(operator, lambda stub: stub.Drain(operations_pb2.DrainRequest()))
@@ -112,28 +124,31 @@ def drain(operator: Path, as_json: bool) -> None:
 
 @server.command()
 @click.argument("name")
-@click.option("--expires", default="24h", show_default=True, help="How long the invitation can be used: 30m, 24h, 7d.")
-@click.option("--approved", is_flag=True, help="Admit the site at once, without a further 'approve'.")
+@click.option("--expires", default="24h", show_default=True, help="Lifetime of the invitation, such as 30m, 24h or 7d.")
+@click.option("--approved", is_flag=True, help="Approve the member in advance, skipping 'sites approve'.")
 @click.option("--as-operator", is_flag=True, help="Invite an operator instead of a site.")
 @click.option(
     "--roster-key",
     type=click.Path(path_type=Path, dir_okay=False),
     envvar="FOEDUS_ROSTER_KEY",
-    help="The roster key that the site is to pin; default: roster.key in the operator's folder, if there is one.",
+    help="Roster key file whose public key the site pins. Default: roster.key in the operator folder, if present.",
 )
 @operator_option
 @json_option
 def invite(
     name: str, expires: str, approved: bool, as_operator: bool, roster_key: Path | None, operator: Path, as_json: bool
 ) -> None:
-    """Print a one-time invitation for NAME; hand it over on a private way."""
+    """Print a one-time invitation for NAME. Send it over a private channel."""
     from ...protos.v1 import operations_pb2
     from ..credentials import OperatorHome
     from ..operator import invite as make
     from .roster_signing import public_roster_key
 
     request = operations_pb2.InviteRequest(
-        name=name, role="operator" if as_operator else "site", lifetime_seconds=_seconds(expires), approved=approved
+        name=name,
+        role="operator" if as_operator else "site",
+        lifetime_seconds=_parse_duration(expires),
+        approved=approved,
     )
     public = b"" if as_operator else public_roster_key(roster_key, OperatorHome(operator))
     invitation, ends = ask_server(operator, lambda stub: make(stub, request, public))
@@ -151,22 +166,22 @@ def invite(
 @server.command("operator")
 @home_argument
 def reissue(home: Path) -> None:
-    """Issue the first operator's certificate anew, on the server's own machine, while it is down."""
+    """Reissue the first operator's credentials. Run this on the server's machine while the server is stopped."""
     from .init import reissue_operator
 
-    made = reissue_operator(home, SystemClock())
-    echo(f"the operator's credentials in {made.folder} are new")
+    created = reissue_operator(home, SystemClock())
+    echo(f"wrote new operator credentials to {created.folder}")
 
 
 @server.command()
 @home_argument
-@click.option("--noted", metavar="DIGEST", help="The digest that an earlier audit printed; it must still be there.")
+@click.option("--noted", metavar="DIGEST", help="Digest from an earlier audit, which the log must still contain.")
 @json_option
 def audit(home: Path, noted: str | None, as_json: bool) -> None:
-    """Check the journal in HOME entry by entry, whether the server is up or down; nothing is changed.
+    """Verify the hash chain of the audit log in HOME.
 
-    Note the digest printed and give it to the next audit: an entry that was changed or removed
-    since then shows.
+    This is read-only and works while the server is running. Save the printed digest and pass it to the next audit with
+    --noted to detect entries that were changed or removed.
     """
     from ..config import ServerHome
     from ..storage.audit_log import GENESIS, verify_audit_log
@@ -174,33 +189,26 @@ def audit(home: Path, noted: str | None, as_json: bool) -> None:
 
     database = ServerHome(home).database
     if not database.is_file():
-        raise ConfigError(f"there is no server's database {database}", hint="name the server's home folder")
-    store = Store(database, read_only=True)
-    try:
+        raise ConfigError(f"there is no server database at {database}", hint="pass the server's home folder")
+    with closing(Store(database, read_only=True)) as store:
         count, head = verify_audit_log(store, noted or GENESIS)
-    finally:
-        store.close()
-    emit(
-        {"entries": count, "digest": head},
-        f"{count} entries, each follows from the one before\n{head}",
-        as_json=as_json,
-    )
+    emit({"entries": count, "digest": head}, f"{count} entries, hash chain intact\n{head}", as_json=as_json)
 
 
 @server.group()
 def sites() -> None:
-    """See, approve, suspend and revoke sites."""
+    """List, approve, suspend and revoke sites."""
 
 
 @sites.command("ls")
 @operator_option
 @json_option
 def sites_ls(operator: Path, as_json: bool) -> None:
-    """Every member: state, key to compare by telephone, certificate, what it is doing, how often it was rejected."""
+    """List members with their state, key and rejection rate."""
     from ...protos.v1 import operations_pb2
 
     reply = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest()))
-    data = [_site(site) for site in reply.sites]
+    data = [_describe_site(site) for site in reply.sites]
     rows = [
         (
             s.name,
@@ -231,36 +239,38 @@ def sites_ls(operator: Path, as_json: bool) -> None:
     emit(data, table(headings, rows), as_json=as_json)
 
 
-def _change(action: str, text: str) -> None:
+def _add_action_command(action: str, text: str) -> None:
     @sites.command(action, help=text)
     @click.argument("name")
     @click.option("--as-operator", is_flag=True, help="NAME is an operator, not a site.")
-    @click.option("--yes", is_flag=True, help="Do not ask.")
+    @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
     @operator_option
     @json_option
     def command(name: str, as_operator: bool, yes: bool, operator: Path, as_json: bool) -> None:
         from ...protos.v1 import operations_pb2
 
         if action == "revoke" and not yes:
-            click.confirm(f"{name} will be cut off at once and must be invited again. Revoke it?", abort=True, err=True)
+            click.confirm(
+                f"{name} will be disconnected and will need a new invitation. Revoke it?", abort=True, err=True
+            )
         request = operations_pb2.ChangeSiteRequest(name=name, action=action, role="operator" if as_operator else "site")
         site = ask_server(operator, lambda stub: stub.ChangeSite(request))
-        emit(_site(site), f"{site.name} is {site.state}", as_json=as_json)
+        emit(_describe_site(site), f"{site.name} is {site.state}", as_json=as_json)
 
 
-_change("approve", "Let a pending or suspended site take part.")
-_change("suspend", "Refuse a site until it is approved again, its live session included.")
-_change("revoke", "Refuse a site for good, its live session included.")
+_add_action_command("approve", "Allow a pending or suspended site to take part.")
+_add_action_command("suspend", "Disconnect and block a site until it is approved again.")
+_add_action_command("revoke", "Disconnect and block a site permanently.")
 
 
 def ask_server(operator: Path, question: Callable[[Any], Any]) -> Any:
-    """Ask the server as the operator whose credentials are in a folder."""
-    from ..operator import ask  # grpc is imported by the commands that call a server, not by --help
+    """Run ``question(stub)`` against the server with the credentials in the folder ``operator``."""
+    from ..operator import ask  # imported lazily so that --help does not load grpc
 
     return ask(operator, question)
 
 
-def _site(site: Any) -> dict[str, Any]:
+def _describe_site(site: Any) -> dict[str, Any]:
     from ...privacy.secagg.crypto.signing import site_id
 
     return {
@@ -282,8 +292,8 @@ def _site(site: Any) -> dict[str, Any]:
     }
 
 
-def _seconds(text: str) -> float:
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
-    if not found:
+def _parse_duration(text: str) -> float:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
+    if not match:
         raise ConfigError(f"{text!r} is not a duration", hint="write it as 30m, 24h or 7d")
-    return float(found[1]) * UNITS[found[2]]
+    return float(match[1]) * UNITS[match[2]]

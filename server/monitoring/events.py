@@ -1,4 +1,4 @@
-"""What happens, as it happens: to the log, and to whoever watches a run."""
+"""Server events, published to the log and to ``foedus run watch``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAX_BEHIND = 1000
 
 @dataclass(frozen=True, slots=True)
 class RunEvent:
-    """One event, named in the past tense."""
+    """An event such as ``round_committed``. ``run`` is empty for events that concern the whole server."""
 
     unix_seconds: float
     name: str
@@ -30,7 +30,7 @@ class RunEvent:
 
 
 class EventFeed:
-    """Publishes to any number of watchers; a watcher that falls far behind misses the oldest."""
+    """Event broadcaster. A watcher that falls ``MAX_BEHIND`` events behind loses the oldest ones."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -46,28 +46,28 @@ class EventFeed:
         detail: str = "",
         metrics: Mapping[str, float] | None = None,
     ) -> None:
-        """Log an event and hand it to every watcher."""
-        happening = RunEvent(self._clock.now(), name, run, round, site, detail, dict(metrics or {}))
+        """Log an event and send it to every watcher."""
+        event = RunEvent(self._clock.now(), name, run, round, site, detail, dict(metrics or {}))
         fields: dict[str, Any] = {"run": run, "round": round, "site": site, "detail": detail, "metrics": metrics}
         log_event(log, name, **{key: value for key, value in fields.items() if value})
-        for queue in self._watchers:
-            if queue.full():
-                queue.get_nowait()
-            queue.put_nowait(happening)
+        self._broadcast(event)
 
     async def watch(self) -> AsyncGenerator[RunEvent, None]:
-        """Events from now on, until the feed closes."""
+        """Yield new events until the feed closes."""
         queue: asyncio.Queue[RunEvent | None] = asyncio.Queue(MAX_BEHIND)
         self._watchers.add(queue)
         try:
-            while (happening := await queue.get()) is not None:
-                yield happening
+            while (event := await queue.get()) is not None:
+                yield event
         finally:
             self._watchers.discard(queue)
 
     def close(self) -> None:
         """End every watch."""
+        self._broadcast(None)
+
+    def _broadcast(self, event: RunEvent | None) -> None:
         for queue in self._watchers:
             if queue.full():
                 queue.get_nowait()
-            queue.put_nowait(None)
+            queue.put_nowait(event)

@@ -1,9 +1,8 @@
-"""Health and metrics over plain HTTP, on a port of their own: ``/livez``, ``/readyz``, ``/metrics``.
+"""Plain HTTP server for ``/livez``, ``/readyz`` and ``/metrics``.
 
-For supervisors that cannot present a client certificate; meant for the loopback interface or a
-pod's own network. It reads one bounded request line and headers, answers one GET and closes.
-A fixed number of threads and one deadline for each whole exchange bound what a slow or hostile
-client can hold.
+It serves probes that cannot present a client certificate, and belongs on loopback or a pod's private network. Each
+connection carries one GET of bounded size. A fixed thread count and a deadline per connection limit the resources that
+a slow or malicious client can hold.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ Reply = tuple[HTTPStatus, str, bytes]
 
 
 class HealthPages:
-    """The pages and the threads that serve them.
+    """Threaded HTTP server for health checks and metrics.
 
     Args:
-        metrics: the text of ``/metrics``, made anew for each request.
-        ready: whether ``/readyz`` answers 200 (else 503). ``/livez`` answers 200 while this process runs.
-        exchange_seconds: how long one client may take from connecting to the last byte.
+        metrics: Returns the body of ``/metrics``. Called for each request.
+        ready: Returns whether ``/readyz`` responds with 200 or 503. ``/livez`` always responds with 200.
+        exchange_seconds: Deadline for a whole connection.
     """
 
     def __init__(
@@ -54,22 +53,18 @@ class HealthPages:
         self._threads: list[threading.Thread] = []
 
     def start(self, host: str, port: int) -> int:
-        """Serve on ``host`` and ``port`` (0 takes a free one); the port that was bound.
-
-        Raises:
-            ConfigError: the address cannot be listened on.
-        """
+        """Start serving and return the bound port, or raise ConfigError. Port 0 selects a free one."""
         if self._listener is not None:
             raise RuntimeError("the health pages are already being served")
         host = host.removeprefix("[").removesuffix("]")
         if not 0 <= port <= MAX_PORT:
-            raise ConfigError(f"the health pages cannot listen on port {port}: a port is 0 to {MAX_PORT}")
+            raise ConfigError(f"the health endpoints cannot listen on port {port}: expected 0 to {MAX_PORT}")
         try:
             listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
         except OSError as error:
             reason = error.strerror or error
             raise ConfigError(
-                f"the health pages cannot listen on {host}:{port}: {reason}", hint="choose another address or port"
+                f"the health endpoints cannot listen on {host}:{port}: {reason}", hint="change web in server.toml"
             ) from None
         self._listener = listener
         self._threads = [
@@ -82,10 +77,10 @@ class HealthPages:
         return bound
 
     def stop(self) -> None:
-        """Stop listening and wait for exchanges under way; harmless when nothing is served."""
+        """Stop listening and wait for requests in progress. Do nothing if the server is not running."""
         if self._listener is None:
             return
-        # Wakes the threads that wait in accept, which closing alone does not.
+        # Unlike close(), shutdown() wakes the threads that are blocked in accept().
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
@@ -98,9 +93,9 @@ class HealthPages:
             try:
                 connection, _ = listener.accept()
             except OSError:
-                if listener.fileno() < 0 or not _listens(listener):
+                if listener.fileno() < 0 or not _is_listening(listener):
                     return
-                time.sleep(0.05)  # out of file descriptors: others will close theirs
+                time.sleep(0.05)  # out of file descriptors: wait for some to be closed
                 continue
             with connection, suppress(OSError):
                 self._exchange(connection, time.monotonic() + self._exchange_seconds)
@@ -110,31 +105,31 @@ class HealthPages:
         if request is None:
             status, kind, body = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, PLAIN_TYPE, b"the request is too large\n"
         else:
-            status, kind, body = self._answer(request)
+            status, kind, body = self._respond(request)
         head = (
             f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
             "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nAllow: GET\r\nConnection: close\r\n\r\n"
         )
-        connection.settimeout(_left(deadline))
+        connection.settimeout(_seconds_left(deadline))
         connection.sendall(head.encode() + body)
         connection.shutdown(socket.SHUT_WR)
-        # Closing with unread bytes would reset the connection and lose the answer.
+        # Closing with unread bytes would reset the connection and lose the response.
         while _receive(connection, deadline):
             pass
 
-    def _answer(self, request: bytes) -> Reply:
-        words = request.split(b"\r\n", 1)[0].split(b" ")
-        if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
+    def _respond(self, request: bytes) -> Reply:
+        fields = request.split(b"\r\n", 1)[0].split(b" ")
+        if len(fields) != 3 or not fields[2].startswith(b"HTTP/1."):
             return HTTPStatus.BAD_REQUEST, PLAIN_TYPE, b"this is not an HTTP request\n"
-        if words[0] != b"GET":
-            return HTTPStatus.METHOD_NOT_ALLOWED, PLAIN_TYPE, b"only GET is answered\n"
+        if fields[0] != b"GET":
+            return HTTPStatus.METHOD_NOT_ALLOWED, PLAIN_TYPE, b"only GET is supported\n"
         try:
-            return self._page(words[1].split(b"?", 1)[0])
-        except Exception as error:  # noqa: BLE001 - a failing probe must answer, whatever it failed of
+            return self._route(fields[1].split(b"?", 1)[0])
+        except Exception as error:  # noqa: BLE001 - a probe must get a response after any error
             log_event(log, "health_page_failed", logging.ERROR, error)
             return HTTPStatus.INTERNAL_SERVER_ERROR, PLAIN_TYPE, b"the page failed; see the log\n"
 
-    def _page(self, path: bytes) -> Reply:
+    def _route(self, path: bytes) -> Reply:
         if path == b"/livez":
             return HTTPStatus.OK, PLAIN_TYPE, b"alive\n"
         if path == b"/readyz":
@@ -143,38 +138,34 @@ class HealthPages:
             return HTTPStatus.SERVICE_UNAVAILABLE, PLAIN_TYPE, b"not ready\n"
         if path == b"/metrics":
             return HTTPStatus.OK, METRICS_TYPE, self._metrics()
-        return HTTPStatus.NOT_FOUND, PLAIN_TYPE, b"there are /livez, /readyz and /metrics\n"
+        return HTTPStatus.NOT_FOUND, PLAIN_TYPE, b"not found; try /livez, /readyz or /metrics\n"
 
 
 def _read_request(connection: socket.socket, deadline: float) -> bytes | None:
-    """Everything up to the empty line, or None when that is too long."""
+    """Read the request line and headers, or return None if they exceed ``MAX_REQUEST_BYTES``."""
     received = b""
     while b"\r\n\r\n" not in received:
         if len(received) >= MAX_REQUEST_BYTES:
             return None
         part = _receive(connection, deadline)
         if not part:
-            raise ConnectionResetError("the client left in the middle of its request")
+            raise ConnectionResetError("the client disconnected during its request")
         received += part
     return received
 
 
 def _receive(connection: socket.socket, deadline: float) -> bytes:
-    connection.settimeout(_left(deadline))
+    connection.settimeout(_seconds_left(deadline))
     return connection.recv(MAX_REQUEST_BYTES)
 
 
-def _left(deadline: float) -> float:
-    """Seconds until the deadline.
-
-    Raises:
-        TimeoutError: there are none.
-    """
+def _seconds_left(deadline: float) -> float:
+    """Return the seconds until the deadline, or raise TimeoutError if it has passed."""
     left = deadline - time.monotonic()
     if left <= 0:
         raise TimeoutError("the exchange took too long")
     return left
 
 
-def _listens(listener: socket.socket) -> bool:
+def _is_listening(listener: socket.socket) -> bool:
     return bool(listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))

@@ -1,4 +1,4 @@
-"""Telling systemd how the service fares: ten lines over a datagram socket (sd_notify(3)), no dependency."""
+"""systemd service notifications, as specified in sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -13,33 +13,32 @@ MAX_STATUS = 200
 
 @dataclass(frozen=True, slots=True)
 class Notifier:
-    """Where to report; with no address every report is silently dropped.
+    """Sender of service notifications.
 
-    Reports answer whether they were sent. They never raise: a supervisor that cannot be reached
-    must not stop the service that it supervises.
+    Each method returns whether its message was sent. None raises: an unreachable systemd must not stop the server.
 
     Attributes:
-        address: a socket's path, or its abstract name after an ``@``, or "".
-        watchdog_seconds: systemd restarts the service after this long without ``alive``; None is no watchdog.
+        address: Socket path, or ``@`` followed by an abstract socket name. If empty, nothing is sent.
+        watchdog_seconds: Time without an ``alive`` call after which systemd restarts the service, or None.
     """
 
     address: str = ""
     watchdog_seconds: float | None = None
 
     def ready(self, status: str = "") -> bool:
-        """The service is up: its store is open and its port answers."""
+        """Report that the database is open and the server accepts connections."""
         return self._send("READY=1", *_status(status))
 
     def stopping(self, status: str = "") -> bool:
-        """The service has begun to drain."""
+        """Report that the server has started to drain."""
         return self._send("STOPPING=1", *_status(status))
 
     def status(self, status: str) -> bool:
-        """One line for ``systemctl status``."""
+        """Set the line that ``systemctl status`` shows."""
         return self._send(*_status(status))
 
     def alive(self) -> bool:
-        """The service makes progress; to be said at least twice in ``watchdog_seconds``."""
+        """Reset the watchdog. Call this at least twice per ``watchdog_seconds``."""
         return self._send("WATCHDOG=1")
 
     def _send(self, *lines: str) -> bool:
@@ -57,7 +56,7 @@ class Notifier:
 
 
 def from_environment(environment: Mapping[str, str]) -> Notifier:
-    """The notifier that the environment names; it reports nowhere when systemd did not start this process."""
+    """Create a notifier from systemd's environment variables. Without them it sends nothing."""
     address = environment.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):
         return Notifier()
@@ -68,5 +67,5 @@ def from_environment(environment: Mapping[str, str]) -> Notifier:
 
 
 def _status(text: str) -> tuple[str, ...]:
-    # A line end would begin another assignment.
+    # A newline would start another variable assignment.
     return (f"STATUS={' '.join(text.split())[:MAX_STATUS]}",) if text else ()

@@ -1,1 +1,1 @@
-"""The gRPC services: decode, call, encode, and nothing else."""
+"""gRPC services and their access control."""

@@ -1,4 +1,4 @@
-"""Who may call what. A method that is not listed may be called by nobody."""
+"""Access control and rate limits for gRPC calls. Methods that are not listed here are denied."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ ANONYMOUS = Identity("anonymous", "anonymous", "anonymous")
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who is calling, as proven by the certificate of the connection."""
+    """A caller, as authenticated by the client certificate of its connection."""
 
     identity: Identity
     key_sha256: str
@@ -75,7 +75,6 @@ class Caller:
 
     @property
     def name(self) -> str:
-        """The member's name."""
         return self.identity.name
 
 
@@ -92,8 +91,8 @@ class TokenBucket:
     filled: float
 
     def take(self, now: float) -> bool:
-        """Whether one more call is within the rate."""
-        # A clock that was set back takes nothing away.
+        """Take a token, and return whether one was available."""
+        # A clock that moves backwards must not remove tokens.
         self.level = min(self.burst, self.level + max(0.0, now - self.filled) * self.rate)
         self.filled = now
         if self.level < 1:
@@ -104,7 +103,7 @@ class TokenBucket:
 
 @dataclass(slots=True)
 class AccessControl:
-    """Decides each call, from the connection's certificate and the registry alone."""
+    """Authorisation of calls, based only on the client certificate and the member registry."""
 
     registry: Registry
     federation: str
@@ -115,17 +114,17 @@ class AccessControl:
     _open: Counter[str] = field(default_factory=Counter)
 
     def admit(self, method: str, context: Context) -> Caller:
-        """The caller of ``method``, if it may.
+        """Authenticate and authorise a call, and return the caller.
 
         Raises:
-            AccessDenied, NotApproved, CertificateExpired, RateLimited: it may not.
+            AccessDenied, NotApproved, CertificateExpired, RateLimited: The call is denied.
         """
         who = self._identify(context)
         self.throttle(who)
         if who.identity.role not in ALLOWED.get(method, frozenset()):
             raise AccessDenied(
-                f"{method.rsplit('/', 1)[-1]} is not for {who.identity.role} callers",
-                hint="an operator's or site's certificate of this federation decides what you may do",
+                f"{method.rsplit('/', 1)[-1]} is not allowed for {who.identity.role} callers",
+                hint="use a certificate of this federation with the required role (site or operator)",
             )
         if who.expires <= self.now():
             raise CertificateExpired(
@@ -136,12 +135,8 @@ class AccessControl:
         return who
 
     def throttle(self, who: Caller) -> None:
-        """Count one call or message against a caller's rate.
-
-        Raises:
-            RateLimited: it has used up its rate.
-        """
-        key, now = _limited_by(who), self.now()
+        """Count a call or message against the caller's rate limit, or raise RateLimited."""
+        key, now = _rate_limit_key(who), self.now()
         if len(self._buckets) > 10_000:
             self._buckets.clear()
         bucket = self._buckets.get(key)
@@ -154,14 +149,10 @@ class AccessControl:
 
     @contextmanager
     def open_call(self, who: Caller) -> Iterator[None]:
-        """Count a call while it is open.
-
-        Raises:
-            RateLimited: the caller has too many open already.
-        """
-        key = _limited_by(who)
+        """Count a call against ``limits.open_calls`` for the duration of the block, or raise RateLimited."""
+        key = _rate_limit_key(who)
         if self._open[key] >= self.limits.open_calls:
-            raise RateLimited(f"{self.limits.open_calls} calls are open already", hint="end some of them")
+            raise RateLimited(f"{self.limits.open_calls} calls are open already", hint="close some of them")
         self._open[key] += 1
         try:
             yield
@@ -175,24 +166,23 @@ class AccessControl:
         origin = context.peer() or ""
         if len(pems) != 1:
             return Caller(ANONYMOUS, "", float("inf"), origin)
-        identity, key, end = _read(pems[0], self.authority_pem)
+        identity, key, end = _read_certificate(pems[0], self.authority_pem)
         if identity.federation != self.federation:
             identity = ANONYMOUS
         return Caller(identity, key, end, origin)
 
 
-def _limited_by(who: Caller) -> str:
-    # Anonymous callers share one rate per address, so that many of them are no way around it. A
-    # member's is its key's own: whoever still holds a revoked key cannot use up the new one's.
+def _rate_limit_key(who: Caller) -> str:
+    # Anonymous callers share one limit per IP address, so opening more connections does not evade it.
+    # Members are limited per key, so the holder of a revoked key cannot exhaust the limit of its replacement.
     if who.identity.role == "anonymous":
         return f"anonymous {who.origin.rpartition(':')[0]}"
     return f"{who.identity.uri} {who.key_sha256}"
 
 
 @lru_cache(maxsize=4096)
-def _read(pem: bytes, authority_pem: bytes) -> tuple[Identity, str, float]:
-    # The anonymous authority is trusted by TLS as well, and anybody can issue from it: what such a
-    # certificate says is not believed.
+def _read_certificate(pem: bytes, authority_pem: bytes) -> tuple[Identity, str, float]:
+    # TLS also trusts the anonymous authority, whose key is public. Ignore the identity in its certificates.
     if not verify_issued(pem, authority_pem):
         return ANONYMOUS, certificate_key_sha256(pem), expires(pem)
     return read_identity(pem), certificate_key_sha256(pem), expires(pem)

@@ -1,4 +1,4 @@
-"""The federation's certificate authority, and the server's own certificate."""
+"""Certificate authority of the federation, and the server's TLS credentials."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Fetcher = Callable[[], grpc.ServerCertificateConfiguration]
 
 @dataclass(slots=True)
 class Authority:
-    """Issues certificates and notes them in the registry."""
+    """Certificate authority that records each member certificate in the registry."""
 
     home: ServerHome
     config: ServerConfig
@@ -40,11 +40,7 @@ class Authority:
         self._key_pem = read_pem(self.home.authority_key, "PRIVATE KEY")
 
     def certify(self, role: Role, name: str, request_pem: bytes) -> bytes:
-        """A certificate for a member's request.
-
-        Raises:
-            EnrolmentError: the request is malformed.
-        """
+        """Issue a member's certificate. Raise EnrolmentError if the signing request is malformed."""
         identity = Identity(self.config.federation, role, name)
         certificate = self._issue(identity, request_pem)
         end = expires(certificate)
@@ -54,20 +50,20 @@ class Authority:
         return certificate
 
     def server_credentials(self) -> grpc.ServerCredentials:
-        """Mutual TLS for the server's port; its own certificate is made anew when two thirds are over.
+        """Return mutual TLS credentials whose certificate is renewed after two thirds of its lifetime.
 
-        TLS trusts two roots: the federation's, and the public one that callers without a
-        certificate come with. ``access`` believes only what the first has signed.
+        TLS trusts the federation's root and the public anonymous root that callers use to enrol. ``AccessControl``
+        accepts identities only from the former.
         """
         roots = self.certificate_pem + anonymous_authority_pem()
-        key_pem, certificate = self._own_certificate()
+        key_pem, certificate = self._issue_server_certificate()
         due = renew_at(certificate)
 
         def configuration() -> grpc.ServerCertificateConfiguration | None:
             nonlocal key_pem, certificate, due
             if self.clock.now() < due:
                 return None
-            key_pem, certificate = self._own_certificate()
+            key_pem, certificate = self._issue_server_certificate()
             due = renew_at(certificate)
             return _configuration(key_pem, certificate, roots)
 
@@ -78,7 +74,7 @@ class Authority:
             require_client_authentication=True,
         )
 
-    def _own_certificate(self) -> tuple[bytes, bytes]:
+    def _issue_server_certificate(self) -> tuple[bytes, bytes]:
         key_pem = new_key_pem()
         hosts = dict.fromkeys([split_address(self.config.address)[0], *self.config.hostnames])
         identity = Identity(self.config.federation, "server", "server")
@@ -101,7 +97,7 @@ def _configuration(key_pem: bytes, certificate: bytes, roots: bytes) -> grpc.Ser
 
 
 def is_loopback(address: str) -> bool:
-    """Whether an address ``host:port`` can only be reached from this machine."""
+    """Return whether ``host:port`` is a loopback address."""
     host, _ = split_address(address)
     if host == "localhost":
         return True

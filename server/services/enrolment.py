@@ -1,4 +1,4 @@
-"""Joining, and renewing a certificate."""
+"""Enrolment service: joining the federation and renewing certificates."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ MAX_SECRET_LENGTH = 256
 
 
 class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
-    """Certificates for members."""
+    """gRPC service that issues member certificates."""
 
     def __init__(self, fed: Federation, authority: Authority) -> None:
         self._fed = fed
         self._authority = authority
 
     async def Join(self, request: enrolment_pb2.JoinRequest, context: Context) -> enrolment_pb2.JoinReply:
-        """Redeem an invitation; the certificate comes once the operator has approved."""
+        """Redeem an invitation. The reply has no certificate until an operator approves the member."""
         request_pem = request.request_pem.encode()
         member = self._fed.registry.redeem(
             Secret(request.secret[:MAX_SECRET_LENGTH]),
@@ -38,12 +38,12 @@ class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
         return enrolment_pb2.JoinReply(certificate_pem=certificate.decode())
 
     async def Renew(self, request: enrolment_pb2.RenewRequest, context: Context) -> enrolment_pb2.RenewReply:
-        """A new certificate for the caller's own name and key."""
+        """Issue a new certificate for the caller's current name and key."""
         who = caller.get()
         request_pem = request.request_pem.encode()
         if request_key_sha256(request_pem) != who.key_sha256:
             raise AccessDenied(
-                "a certificate is renewed for the key it was issued to", hint="join again to change the key"
+                "a certificate can only be renewed for the same key", hint="join again to change the key"
             )
         certificate = self._authority.certify(who.identity.role, who.name, request_pem)
         self._fed.feed.publish("member_renewed", site=who.name)

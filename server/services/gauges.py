@@ -1,4 +1,4 @@
-"""Gauges about sites, read off the registry and the open sessions whenever metrics are asked for."""
+"""Site gauges, refreshed from the registry and the open sessions on each Prometheus scrape."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ READ_SECONDS = 2.0
 
 
 def metrics_page(fed: Federation, loop: asyncio.AbstractEventLoop) -> bytes:
-    """The text of ``/metrics``. Called on a thread of the health pages; the database is the loop's.
+    """Render ``/metrics`` on an HTTP thread. The database is read on the event loop, which owns it.
 
     Raises:
-        TimeoutError: the loop did not turn within ``READ_SECONDS``.
+        TimeoutError: The event loop did not respond within ``READ_SECONDS``.
     """
     asyncio.run_coroutine_threadsafe(observe_sites(fed), loop).result(READ_SECONDS)
     return fed.metrics.page()
 
 
 async def observe_sites(fed: Federation) -> None:
-    """Set every gauge about sites; those of a revoked site are left forgotten."""
+    """Update the site gauges. Revoked sites get no per-site series."""
     sites = [member for member in fed.registry.members() if member.role == "site"]
     fed.metrics.set_site_states((site.state for site in sites), len(fed.sessions))
     for site in sites:

@@ -1,4 +1,4 @@
-"""Around every call: who is it, may it, how long did it take, and errors as statuses."""
+"""gRPC interceptor that authorises and times each call, and converts errors to statuses."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Handler = Any  # grpc.RpcMethodHandler: the library gives its attributes no type
 
 
 class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # takes none at run time
-    """Default-deny on every method, including those that nobody has written yet."""
+    """Interceptor that denies every method unless ``AccessControl`` allows it."""
 
     def __init__(self, access: AccessControl, metrics: Metrics) -> None:
         self._access = access
@@ -33,18 +33,18 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Handler]], details: grpc.HandlerCallDetails
     ) -> Handler:
-        """Wrap the method's handler, whatever its kind."""
+        """Wrap a method's unary or streaming handler."""
         method = details.method
         handler = await continuation(details)
         if handler is None:
-            return grpc.unary_unary_rpc_method_handler(self._unknown(method))
-        # The bytes are parsed here, after the caller was let in, and not by the library before.
-        parse = _parser(handler.request_deserializer)
+            return grpc.unary_unary_rpc_method_handler(self._deny_unknown(method))
+        # Deserialise inside the wrapper, so that bytes from unauthorised callers are never parsed.
+        parse = _make_parser(handler.request_deserializer)
         if handler.response_streaming:
             inner = handler.stream_stream or handler.unary_stream
 
             async def streaming(request: Any, context: Context) -> AsyncIterator[Any]:
-                async with self._around(method, context):
+                async with self._guard_call(method, context):
                     replies = inner(parse(request), context)
                     if inspect.isawaitable(replies):  # it writes its replies to the context, as Health.Watch does
                         await replies
@@ -60,25 +60,25 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
             return make(streaming, None, handler.response_serializer)
         inner = handler.stream_unary or handler.unary_unary
 
-        async def single(request: Any, context: Context) -> Any:
-            async with self._around(method, context):
+        async def unary(request: Any, context: Context) -> Any:
+            async with self._guard_call(method, context):
                 return await inner(parse(request), context)
 
         make = (
             grpc.stream_unary_rpc_method_handler if handler.request_streaming else grpc.unary_unary_rpc_method_handler
         )
-        return make(single, None, handler.response_serializer)
+        return make(unary, None, handler.response_serializer)
 
-    def _unknown(self, method: str) -> Callable[[Any, Any], Awaitable[Any]]:
+    def _deny_unknown(self, method: str) -> Callable[[Any, Any], Awaitable[Any]]:
         async def refuse(_request: Any, context: Context) -> Any:
-            async with self._around(method, context):
+            async with self._guard_call(method, context):
                 raise AccessDenied(f"there is no method {method[:120]}")
 
         return refuse
 
     @asynccontextmanager
-    async def _around(self, method: str, context: Context) -> AsyncIterator[None]:
-        begun = time.monotonic()
+    async def _guard_call(self, method: str, context: Context) -> AsyncIterator[None]:
+        started = time.monotonic()
         try:
             who = self._access.admit(method, context)
             caller.set(who)
@@ -92,21 +92,21 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
             await context.abort(status, message, metadata)
         except (grpc.aio.AbortError, GeneratorExit):
             raise
-        except Exception as error:  # noqa: BLE001  (no input may end the server, nor see its insides)
+        except Exception as error:  # noqa: BLE001  (no input may crash the server or expose its internals)
             log_event(log, "call_broke", logging.ERROR, error, method=method)
             await context.abort(grpc.StatusCode.INTERNAL, "an internal error; the server's log has the details")
         finally:
-            self._metrics.record_rpc(method, time.monotonic() - begun)
+            self._metrics.record_rpc(method, time.monotonic() - started)
 
 
-def _parser(deserialize: Callable[[bytes], Any]) -> Callable[[Any], Any]:
-    """Turns a request, or a stream of them, from bytes into messages; what is none is a ProtocolError."""
+def _make_parser(deserialize: Callable[[bytes], Any]) -> Callable[[Any], Any]:
+    """Return a function that deserialises a request or request stream, raising ProtocolError for malformed bytes."""
 
     def message(data: bytes) -> Any:
         try:
             return deserialize(data)
         except DecodeError:
-            raise ProtocolError(f"{len(data)} bytes are not the message that this call takes") from None
+            raise ProtocolError(f"the request of {len(data)} bytes is not a valid message for this method") from None
 
     async def messages(stream: AsyncIterator[bytes]) -> AsyncIterator[Any]:
         async for data in stream:

@@ -1,4 +1,4 @@
-"""What operators do: runs, sites, the server itself."""
+"""Operations service: management of runs, queries, members, rosters and the server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from ..storage.members import MemberState
 from ..storage.privacy_reports import load_reports
 from ..storage.records import Run, RunState
 from . import views
-from . import views as query_views
 from .access import Context, caller
 from .authority import Authority
 from .submission import receive_submission
@@ -32,7 +31,7 @@ MAX_INVITATION_SECONDS = 30 * 86_400.0
 
 
 class OperationsService(operations_pb2_grpc.OperationsServicer):
-    """For operators only; ``access`` sees to that."""
+    """gRPC service for operators. ``AccessControl`` denies it to all other callers."""
 
     def __init__(
         self, fed: Federation, runs: RunManager, queries: QueryRunner, authority: Authority, drain: Callable[[], None]
@@ -49,16 +48,16 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     async def SubmitRun(
         self, request_iterator: AsyncIterator[operations_pb2.SubmitMessage], context: Context
     ) -> operations_pb2.Run:
-        """Check the plan, take the initial model, create the run and start it."""
+        """Receive a plan and its initial model, and start the run."""
         if self.draining:
-            raise Draining("the server is draining and takes no new run", hint="submit again after the restart")
+            raise Draining("the server is draining and accepts no new runs", hint="submit again after the restart")
         run = await receive_submission(self._fed, request_iterator)
         self._fed.feed.publish("run_queued", run=run.id, detail=run.name)
         self._runs.start(run)
         return views.run_to_pb(self._fed, run)
 
     async def ListRuns(self, request: operations_pb2.ListRunsRequest, context: Context) -> operations_pb2.ListRunsReply:
-        """Every run, oldest first, without plan and notices: thousands must fit into one message."""
+        """List all runs, oldest first. Plans and notices are omitted so that thousands of runs fit in one message."""
         runs = [views.run_to_pb(self._fed, run) for run in self._fed.runs.all()]
         for run in runs:
             run.ClearField("plan_json")
@@ -66,7 +65,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         return operations_pb2.ListRunsReply(runs=runs)
 
     async def ShowRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.Run:
-        """One run, with the privacy reports of its sites."""
+        """Return a run with the privacy reports of its sites."""
         run = views.run_to_pb(self._fed, self._fed.runs.find(request.run))
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run
@@ -74,21 +73,21 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     async def ListRounds(
         self, request: operations_pb2.RunRequest, context: Context
     ) -> AsyncIterator[operations_pb2.Round]:
-        """A run's rounds with who took part in them."""
+        """Stream a run's rounds with their participations."""
         who = caller.get()
         for message in views.rounds_to_pb(self._fed, self._fed.runs.find(request.run)):
-            self._fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
+            self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
             yield message
 
     async def WatchRun(
         self, request: operations_pb2.RunRequest, context: Context
     ) -> AsyncIterator[operations_pb2.RunEvent]:
-        """First the run as it stands, then its events, until it ends."""
+        """Stream a snapshot of a run, followed by its events until it ends."""
         fed, who = self._fed, caller.get()
         run = fed.runs.find(request.run)
-        happenings = fed.feed.watch()
-        # The watch begins before the snapshot is taken, so that nothing falls between the two.
-        following = asyncio.ensure_future(anext(happenings, None))
+        events = fed.feed.watch()
+        # Subscribe before taking the snapshot, so that no event is missed.
+        next_event = asyncio.ensure_future(anext(events, None))
         await asyncio.sleep(0)
         run = fed.runs.find(run.id)
         try:
@@ -97,16 +96,16 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
             )
             ended = run.state.terminal
             while not ended:
-                happening = await following
-                if happening is None:
+                event = await next_event
+                if event is None:
                     return
-                following = asyncio.ensure_future(anext(happenings, None))
-                fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
-                if happening.run in ("", run.id):
-                    ended = happening.name in ENDINGS
-                    yield views.event_to_pb(fed, fed.runs.find(run.id), happening)
+                next_event = asyncio.ensure_future(anext(events, None))
+                fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
+                if event.run in ("", run.id):
+                    ended = event.name in ENDINGS
+                    yield views.event_to_pb(fed, fed.runs.find(run.id), event)
         finally:
-            following.cancel()
+            next_event.cancel()
 
     async def ChangeRun(self, request: operations_pb2.ChangeRunRequest, context: Context) -> operations_pb2.Run:
         """Pause, resume or stop a run."""
@@ -117,7 +116,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
                 changed = await self._runs.pause(run.id)
             case "resume":
                 if self.draining:
-                    raise Draining("the server is draining and resumes no run")
+                    raise Draining("the server is draining and cannot resume runs")
                 changed = self._runs.resume(run.id)
             case "stop":
                 changed = await self._runs.stop(run.id)
@@ -128,53 +127,53 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     async def FetchModel(
         self, request: operations_pb2.FetchModelRequest, context: Context
     ) -> AsyncIterator[common_pb2.Chunk]:
-        """A run's last, best or initial model."""
+        """Stream a run's last, best or initial model."""
         record, who = self._fed.runs.find(request.run), caller.get()
         run = views.run_to_pb(self._fed, record)
-        found = {"last": run.last_sha256, "best": run.best_sha256, "initial": run.initial_sha256}
-        if request.which not in found:
+        digests = {"last": run.last_sha256, "best": run.best_sha256, "initial": run.initial_sha256}
+        if request.which not in digests:
             raise ConfigError(f"{request.which!r:.40} is not one of last, best, initial")
         if record.plan.gossip is not None and request.which != "initial":
             raise NotFound(
-                f"the models of gossip run {run.id} are at its sites alone",
-                hint=f"a site's administrator has them: 'foedus site model {run.id}'",
+                f"the models of gossip run {run.id} are stored only at its sites",
+                hint=f"run 'foedus site model {run.id}' at a site",
             )
-        if not found[request.which]:
+        if not digests[request.which]:
             hint = "; ".join(notice.text for notice in check_metric(self._fed, record))
             raise NotFound(f"run {run.id} has no {request.which} model yet", hint=hint)
-        for offset, data in read_chunks(self._fed.blobs.path(found[request.which])):
+        for offset, data in read_chunks(self._fed.blobs.path(digests[request.which])):
             self._fed.registry.authorise(who.identity, who.key_sha256)
             yield common_pb2.Chunk(offset=offset, data=data)
 
     # Queries
 
     async def SubmitQuery(self, request: operations_pb2.SubmitQueryRequest, context: Context) -> operations_pb2.Query:
-        """Check a query and put it to the sites."""
+        """Validate and start a federated analytics query."""
         if self.draining:
-            raise Draining("the server is draining and takes no new query", hint="submit again after the restart")
-        return query_views.query_summary_to_pb(self._queries.submit(request.query_json))
+            raise Draining("the server is draining and accepts no new queries", hint="submit again after the restart")
+        return views.query_summary_to_pb(self._queries.submit(request.query_json))
 
     async def ShowQuery(
         self, request: operations_pb2.QueryRequest, context: Context
     ) -> AsyncIterator[operations_pb2.Query]:
-        """One query, once it has ended if that is asked for."""
+        """Stream a query and its participants, after waiting up to ``wait_seconds`` for it to end."""
         who, stored = caller.get(), await self._queries.wait(request.query, request.wait_seconds)
         asked = self._fed.queries.asked(stored.id)
-        for message in query_views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched):
-            self._fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
+        for message in views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched):
+            self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
             yield message
 
     async def ListQueries(
         self, request: operations_pb2.ListQueriesRequest, context: Context
     ) -> operations_pb2.ListQueriesReply:
-        """The newest queries, oldest of them first, without question and answer."""
-        newest = self._fed.queries.recent(query_views.MAX_LISTED)
-        return operations_pb2.ListQueriesReply(queries=map(query_views.query_summary_to_pb, reversed(newest)))
+        """List the latest queries, oldest first, without their definitions and results."""
+        newest = self._fed.queries.recent(views.MAX_LISTED)
+        return operations_pb2.ListQueriesReply(queries=map(views.query_summary_to_pb, reversed(newest)))
 
     # Members
 
     async def Invite(self, request: operations_pb2.InviteRequest, context: Context) -> operations_pb2.InviteReply:
-        """A one-line invitation for a site or a further operator."""
+        """Create an invitation for a site or an operator."""
         if request.role not in ("site", "operator"):
             raise ConfigError(f"{request.role!r:.40} is not one of site, operator")
         if not 0 < request.lifetime_seconds <= MAX_INVITATION_SECONDS:
@@ -198,18 +197,18 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     async def ListSites(
         self, request: operations_pb2.ListSitesRequest, context: Context
     ) -> operations_pb2.ListSitesReply:
-        """Every member of the federation."""
+        """List all members of the federation."""
         members = self._fed.registry.members()
         return operations_pb2.ListSitesReply(sites=[views.member_to_pb(self._fed, member) for member in members])
 
     async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
-        """Approve, suspend or revoke a member; the last two take effect on a site's live session too."""
+        """Approve, suspend or revoke a member. Suspending or revoking a site also closes its session."""
         fed, role = self._fed, request.role or "site"
         if role not in ("site", "operator"):
             raise ConfigError(f"{role!r:.40} is not one of site, operator")
         if role == "operator" and request.action != "approve" and request.name == caller.get().name:
             raise RunStateError(
-                "an operator does not suspend or revoke itself", hint="let another operator do it: one must be left"
+                "operators cannot suspend or revoke themselves", hint="ask another operator; one must remain active"
             )
         member = fed.registry.change(role, request.name, request.action)
         fed.feed.publish(f"{role}_{member.state}", site=member.name)
@@ -221,24 +220,24 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
             fed.metrics.remove_site(member.name)
         return views.member_to_pb(fed, member)
 
-    # The roster
+    # Rosters
 
     async def ShowRoster(self, request: operations_pb2.ShowRosterRequest, context: Context) -> operations_pb2.Roster:
-        """The newest roster; version 0 and no bytes where there is none."""
+        """Return the latest roster, or an empty message with version 0 if there is none."""
         roster = self._fed.rosters.latest()
         return views.roster_to_pb(roster) if roster else operations_pb2.Roster()
 
     async def PublishRoster(self, request: operations_pb2.Roster, context: Context) -> operations_pb2.Roster:
-        """Take a signed roster as the newest; the version is read from what was signed."""
+        """Publish a roster. Its version is read from the signed bytes."""
         roster = self._fed.rosters.publish(request.signed)
         self._fed.feed.publish("roster_published", detail=f"version {roster.version}")
         self._fed.sessions.send_peers(PublishedRoster(roster.to_bytes()))
         return views.roster_to_pb(roster)
 
-    # The server
+    # Server
 
     async def Status(self, request: operations_pb2.StatusRequest, context: Context) -> operations_pb2.StatusReply:
-        """How the server fares."""
+        """Return the server's version and current load."""
         return operations_pb2.StatusReply(
             version=__version__,
             federation=self._fed.config.federation,
@@ -249,6 +248,6 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
         )
 
     async def Drain(self, request: operations_pb2.DrainRequest, context: Context) -> operations_pb2.DrainReply:
-        """As SIGTERM: no new work, everything under way is left where a restart takes it up."""
+        """Start a graceful shutdown, as SIGTERM does."""
         self._drain()
         return operations_pb2.DrainReply()

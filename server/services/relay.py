@@ -1,4 +1,4 @@
-"""What sites leave for each other at the server."""
+"""Relay service for gossip messages between sites that cannot connect directly."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ SERVICE = peers_pb2.DESCRIPTOR.services_by_name["PeerExchange"].full_name
 
 
 class RelayService:
-    """The same service that sites have who can be dialled; parcels are fetched as models are."""
+    """Server-side ``PeerExchange`` service. Receivers fetch relayed messages with ``Transfer.Download``."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Serve it."""
+        """Register the service with a gRPC server."""
         deliver = grpc.stream_stream_rpc_method_handler(
             self.Deliver, decode_parcel, transfer_pb2.UploadReply.SerializeToString
         )
@@ -30,6 +30,6 @@ class RelayService:
     async def Deliver(
         self, request_iterator: AsyncIterator[ChunkView | peers_pb2.ParcelMessage], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """A parcel: label, resume offset, chunks, receipt."""
+        """Receive a peer message. The stream carries a label, a resume offset, chunks and a receipt, in that order."""
         async for reply in self._relay.receive(caller.get().name, request_iterator):
             yield reply

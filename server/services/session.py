@@ -1,4 +1,4 @@
-"""The control stream to each site."""
+"""Session service: the bidirectional control stream between the server and each site."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ SILENCE_SECONDS = 60.0
 
 
 class SessionService(session_pb2_grpc.SessionServicer):
-    """One stream per site."""
+    """gRPC transport for ``SessionHandler``, with one stream per site."""
 
     def __init__(self, conversation: SessionHandler, access: AccessControl) -> None:
-        self._conversation = conversation
+        self._handler = conversation
         self._fed = conversation.fed
         self._access = access
 
     async def Open(
         self, request_iterator: AsyncIterator[session_pb2.SiteMessage], context: Context
     ) -> AsyncIterator[session_pb2.ServerMessage]:
-        """Welcome the site, tell it what is outstanding, then carry messages both ways."""
+        """Open a site's session, and exchange messages until it closes or the site's certificate expires."""
         fed, who = self._fed, caller.get()
-        hello = await _hello(request_iterator)
-        fed.registry.authorise(who.identity, who.key_sha256)  # again: a suspension meanwhile had nothing to end
-        session = self._conversation.begin(who.name, hello)
+        hello = await _receive_hello(request_iterator)
+        fed.registry.authorise(who.identity, who.key_sha256)  # a suspension before Hello had no session to close
+        session = self._handler.begin(who.name, hello)
         reader = asyncio.create_task(self._read(session, who, request_iterator))
         expiry = asyncio.get_running_loop().call_later(
             who.expires - fed.clock.now(), session.end, CertificateExpired.__name__
@@ -43,11 +43,11 @@ class SessionService(session_pb2_grpc.SessionServicer):
             if reader.done() and not reader.cancelled() and (error := reader.exception()) is not None:
                 raise error
             if session.closing:
-                raise _ended(session.closing)
+                raise _to_error(session.closing)
         finally:
             expiry.cancel()
             reader.cancel()
-            self._conversation.end(session)
+            self._handler.end(session)
 
     async def _read(self, session: LiveSession, who: Caller, requests: AsyncIterator[session_pb2.SiteMessage]) -> None:
         silence = max(SILENCE_SECONDS, 4 * self._fed.config.heartbeat_seconds)
@@ -55,18 +55,18 @@ class SessionService(session_pb2_grpc.SessionServicer):
             while True:
                 async with asyncio.timeout(silence):
                     message = await anext(requests, None)
-                # What a site says after it was suspended, or replaced by itself, is not heard.
+                # Ignore messages that arrive after the site was suspended or opened a newer session.
                 if message is None or session.closing:
                     return
                 self._access.throttle(who)
-                self._conversation.handle(session, site_message_from_pb(message))
+                self._handler.handle(session, site_message_from_pb(message))
         except TimeoutError:
-            session.closing = f"nothing heard for {silence:g} s"
+            session.closing = f"no message received for {silence:g} s"
         finally:
             session.end(session.closing)
 
 
-async def _hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:
+async def _receive_hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:
     try:
         async with asyncio.timeout(SILENCE_SECONDS):
             first = await anext(requests, None)
@@ -76,17 +76,17 @@ async def _hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:
         raise ProtocolError("the session ended before Hello")
     hello = site_message_from_pb(first)
     if not isinstance(hello, Hello):
-        raise ProtocolError("a session begins with Hello")
+        raise ProtocolError("a session must begin with Hello")
     if not is_compatible(__version__, hello.version):
         raise VersionMismatch(
-            f"this server runs foedus {__version__}, the site {hello.version}: at most one minor version apart",
+            f"this server runs foedus {__version__} and the site {hello.version}, more than one minor version apart",
             hint="upgrade the older of the two",
         )
     return hello
 
 
 def is_compatible(mine: str, theirs: str) -> bool:
-    """Whether two versions, "major.minor.patch", are at most one minor version apart."""
+    """Return whether two "major.minor.patch" versions are at most one minor version apart."""
     try:
         (major, minor), (their_major, their_minor) = (map(int, v.split(".")[:2]) for v in (mine, theirs))
     except ValueError:
@@ -94,7 +94,7 @@ def is_compatible(mine: str, theirs: str) -> bool:
     return major == their_major and abs(minor - their_minor) <= 1
 
 
-def _ended(reason: str) -> FoedusError:
+def _to_error(reason: str) -> FoedusError:
     if reason == CertificateExpired.__name__:
         return CertificateExpired("the certificate of this session has expired", hint="reconnect with the renewed one")
     return NotApproved(reason, hint="ask the operator") if reason.startswith("the site was") else ProtocolError(reason)

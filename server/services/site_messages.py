@@ -1,4 +1,4 @@
-"""A site's session, whatever carries it: what the server says first, and what it makes of each message."""
+"""Handling of session messages from sites, independent of the transport."""
 
 from __future__ import annotations
 
@@ -39,24 +39,24 @@ from ..storage.records import Verdict
 
 @dataclass(frozen=True, slots=True)
 class SessionHandler:
-    """The server's side of every session."""
+    """Server side of the session protocol, shared by all sites."""
 
     fed: Federation
     queries: QueryRunner
     relay: Relay
 
     def begin(self, site: str, hello: Hello) -> LiveSession:
-        """Welcome a site and tell it what is outstanding; from now on it counts as connected.
+        """Register a site as connected, and send it a welcome and all pending work.
 
         Raises:
-            AccessDenied: it shows the card of another site.
+            AccessDenied: The site presents another site's peer record.
         """
         fed, now = self.fed, self.fed.clock.now()
         if hello.peer_card:
-            self._require_own(site, PeerRecord.from_bytes(hello.peer_card))
+            self._check_peer_record(site, PeerRecord.from_bytes(hello.peer_card))
         session = LiveSession(site, hello, since=now, last_seen=now)
         if hello.peer_card and (roster := fed.rosters.latest()) is not None:
-            session.send(PublishedRoster(roster.to_bytes()))  # first: who is welcome knows whom to believe
+            session.send(PublishedRoster(roster.to_bytes()))  # before Welcome, so the site can verify its peers
         session.send(
             Welcome(__version__, fed.config.federation, now, fed.config.heartbeat_seconds, accepts_privacy_reports=True)
         )
@@ -64,12 +64,12 @@ class SessionHandler:
             session.send(release)
         for assignment in list_outstanding(fed, site):
             session.send(assignment)
-        for asks in (*list_outstanding_queries(fed, site), *list_open_requests(fed, site)):
-            session.send(asks)
+        for request in (*list_outstanding_queries(fed, site), *list_open_requests(fed, site)):
+            session.send(request)
         for unanswered in fed.secagg.list_unanswered(site):
             session.send(unanswered)
-        for parcel in self.relay.list_waiting(site):
-            session.send(parcel)
+        for relayed in self.relay.list_waiting(site):
+            session.send(relayed)
         if hello.peer_card:
             fed.gossip.save_peer_record(site, hello.peer_card)
         fed.sessions.open(session)
@@ -77,18 +77,18 @@ class SessionHandler:
         return session
 
     def end(self, session: LiveSession) -> None:
-        """The site is gone."""
+        """Record that a site has disconnected."""
         fed = self.fed
         fed.sessions.close(session)
         fed.registry.set_last_seen(session.site, fed.clock.now())
         fed.feed.publish("site_disconnected", site=session.site, detail=session.closing)
 
     def handle(self, session: LiveSession, message: SiteMessage) -> None:
-        """Let a site's message have its effect.
+        """Process one message from a site.
 
         Raises:
-            StaleRound: the site was not asked for what it speaks of.
-            ProtocolError: the message has no place here.
+            StaleRound: The message refers to work that the site was not assigned.
+            ProtocolError: The message is not valid at this point.
         """
         fed, site = self.fed, session.site
         session.last_seen = fed.clock.now()
@@ -97,7 +97,7 @@ class SessionHandler:
                 session.working_on = work
                 fed.collector.record_progress(
                     site, progress
-                )  # of a gossip run parcels are on their way beside any work
+                )  # even without work: gossip transfers run in the background
             case PrivacyReport():
                 if fed.participations.has_participated(message.run, site):
                     save_report(fed.runs.store, site, message)
@@ -107,38 +107,38 @@ class SessionHandler:
                 self._require_asked(site, message.work)
                 self.queries.record_refusal(site, message)
             case Refusal():
-                self._refused(site, message)
+                self._handle_refusal(site, message)
             case Evaluation() | Delivery() if message.work.phase is not Phase.EVALUATE:
                 handle_member_report(fed, site, message)
             case Evaluation():
-                self._evaluated(site, message)
+                self._handle_evaluation(site, message)
             case SecureMessage():
-                self._secure(site, message)
+                self._handle_secagg(site, message)
             case Ready():
-                self._ready(site, message)
+                self._handle_ready(site, message)
             case ParcelTaken():
                 self.relay.acknowledge(site, message)
             case Hello():
                 raise ProtocolError("Hello was sent twice on one session")
 
-    def _require_own(self, site: str, card: PeerRecord) -> None:
-        """Other sites check a card too, but they have no certificate to hold it against."""
-        card.require_signed(self.fed.config.federation)
-        if (card.site, card.signing_key) != (site, self.fed.registry.signing_keys().get(site)):
-            raise AccessDenied(f"{site!r} shows a card that is not in its own name and with its own key")
+    def _check_peer_record(self, site: str, record: PeerRecord) -> None:
+        """Check a peer record against the authenticated site. Peers cannot, as they do not see this certificate."""
+        record.require_signed(self.fed.config.federation)
+        if (record.site, record.signing_key) != (site, self.fed.registry.signing_keys().get(site)):
+            raise AccessDenied(f"{site!r} sent a peer record that does not match its own name and signing key")
 
-    def _ready(self, site: str, message: Ready) -> None:
+    def _handle_ready(self, site: str, message: Ready) -> None:
         fed, work = self.fed, message.work
         part, round = fed.participations.find(work, site), fed.rounds.find(work.run, work.round)
         if work.phase is not Phase.PREPARE or part is None or round is None:
             raise StaleRound(f"{site} was not asked for {work}")
         if part.verdict is not Verdict.ASKED or message.model_sha256 != round.base_sha256:
-            return  # it was given up meanwhile, and has been told so; or it says so once more
+            return  # a duplicate, or the assignment was cancelled and the site already notified
         fed.participations.settle(work, site, Verdict.ACCEPTED)
         fed.collector.settle(site, work, accepted=True)
         fed.feed.publish("site_ready", run=work.run, round=work.round, site=site)
 
-    def _refused(self, site: str, message: Refusal) -> None:
+    def _handle_refusal(self, site: str, message: Refusal) -> None:
         fed, work = self.fed, message.work
         part = fed.participations.find(work, site)
         if part is None:
@@ -157,7 +157,7 @@ class SessionHandler:
             fed.participations.settle(evaluation, site, Verdict.REFUSED, code=message.code, reason=message.reason)
         fed.collector.settle(site, message.work, accepted=False)
 
-    def _evaluated(self, site: str, message: Evaluation) -> None:
+    def _handle_evaluation(self, site: str, message: Evaluation) -> None:
         fed, work = self.fed, message.work
         part = fed.participations.find(work, site)
         round = fed.rounds.find(work.run, work.round)
@@ -166,25 +166,25 @@ class SessionHandler:
         if part.verdict is not Verdict.ASKED:
             return
         if message.model_sha256 != round.model_sha256:
-            raise StaleRound(f"{site} evaluated another model than the one of {work}")
+            raise StaleRound(f"{site} evaluated the wrong model for {work}")
         fed.participations.settle(
             work, site, Verdict.ACCEPTED, num_examples=message.num_examples, metrics=message.metrics
         )
         fed.collector.settle(site, work, accepted=True)
 
-    def _secure(self, site: str, message: SecureMessage) -> None:
+    def _handle_secagg(self, site: str, message: SecureMessage) -> None:
         fed, work = self.fed, message.work
         self._require_asked(site, work)
         try:
-            words = message.words if work.phase is Phase.QUERY else None
-            refusal = fed.secagg.receive(site, work, message.body, words=words)
-        except StaleRound as error:  # the sum was opened, or given up, while this was on its way
+            masked_vector = message.words if work.phase is Phase.QUERY else None
+            refusal = fed.secagg.receive(site, work, message.body, words=masked_vector)
+        except StaleRound as error:  # the session completed or was aborted while the message was in transit
             refusal = SumRefusal(AbortCode.LATE, str(error))
         except StoreError as error:
             if work.phase is not Phase.QUERY:
                 fed.hold(work.run, str(error))
                 return
-            refusal = SumRefusal(AbortCode.LATE, str(error))  # the site will be missed
+            refusal = SumRefusal(AbortCode.LATE, str(error))  # the site is treated as a dropout
         if refusal is not None:
             fed.feed.publish(
                 "message_refused", run=work.run, round=work.round, site=site, detail=f"{refusal.code}: {refusal.reason}"

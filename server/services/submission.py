@@ -1,4 +1,4 @@
-"""A run is submitted: its plan, then its initial model in chunks, all of it checked before anything is recorded."""
+"""Run submission: a plan, followed by the initial model in chunks."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ MAX_PLAN_BYTES = 256 << 10
 
 
 async def receive_submission(fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage]) -> Run:
-    """Check the plan, take the initial model and record the run, queued.
+    """Receive and validate a plan and its initial model, then store the run in the queued state.
 
     Raises:
-        ProtocolError: the stream does not begin with a header, or goes on too slowly.
-        MessageTooLarge: the plan or the model is larger than this server takes.
-        ConfigError: the plan, or the model under this plan, cannot be.
-        CorruptTransfer: the model that came is not the one announced.
-        DiskFull, StoreError: the model or the run cannot be stored.
+        ProtocolError: The stream lacks a header or stalls.
+        MessageTooLarge: The plan or the model exceeds the server's limit.
+        ConfigError: The plan is invalid, or the model does not suit it.
+        CorruptTransfer: The model does not match the size or digest in the header.
+        DiskFull, StoreError: The model or the run cannot be stored.
     """
     first = await receive_next(requests)
     if first is None or first.WhichOneof("body") != "header":
-        raise ProtocolError("a submission begins with its header")
+        raise ProtocolError("a submission must begin with its header")
     header = first.header
     if len(header.plan_json) > MAX_PLAN_BYTES:
-        raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are taken")
+        raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
     submitted = validate_json(Plan, header.plan_json, "the plan")
     fitted = fit_quorum_to_federation(submitted, len(fed.registry.active_sites()))
     plan = await asyncio.to_thread(prepare_plan, fitted)
@@ -71,10 +71,10 @@ async def _receive(
 ) -> None:
     limit = fed.config.limits.max_model_bytes
     if size > limit:
-        raise MessageTooLarge(f"the model has {size} bytes, this server takes at most {limit}")
+        raise MessageTooLarge(f"the model has {size} bytes; the server's limits.max_model_bytes allows at most {limit}")
     if shutil.disk_usage(scratch.parent).free < 2 * size:
         raise DiskFull(f"a model of {size} bytes does not fit on the server's disk")
-    seen, received = hashlib.sha256(), 0
+    hasher, received = hashlib.sha256(), 0
     with storage_errors("storing the initial model"), scratch.open("wb") as file:
         while received < size:
             message = await receive_next(requests)
@@ -82,11 +82,11 @@ async def _receive(
                 raise CorruptTransfer(f"the model ended after {received} of {size} bytes")
             data = message.chunk.data
             if not data or message.chunk.offset != received or received + len(data) > size:
-                raise CorruptTransfer(f"a chunk at byte {message.chunk.offset} does not fit the model")
+                raise CorruptTransfer(f"the model's chunk at byte {message.chunk.offset} has the wrong offset or size")
             file.write(data)
-            seen.update(data)
+            hasher.update(data)
             received += len(data)
-    if seen.hexdigest() != sha256:
-        raise CorruptTransfer("the model's bytes do not have the digest announced", hint="submit it again")
+    if hasher.hexdigest() != sha256:
+        raise CorruptTransfer("the uploaded model does not match the digest in its header", hint="submit it again")
     with storage_errors("storing the initial model"):
         await asyncio.to_thread(sync_file, scratch)

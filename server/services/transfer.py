@@ -1,4 +1,4 @@
-"""Model bytes down, update bytes up."""
+"""Transfer service: model downloads and update uploads."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfer"].full_name
 
 
 class TransferService:
-    """Resumable streams of chunks."""
+    """gRPC service for resumable, chunked transfers."""
 
     def __init__(self, fed: Federation, intake: UploadReceiver, relay: Relay) -> None:
         self._fed = fed
@@ -34,7 +34,7 @@ class TransferService:
         self._relay = relay
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Serve both methods, downloads with chunks that are already encoded."""
+        """Register the service with a gRPC server. Downloads yield pre-serialised chunks."""
         handlers = {
             "Download": grpc.unary_stream_rpc_method_handler(
                 self.Download, transfer_pb2.DownloadRequest.FromString, bytes
@@ -46,7 +46,7 @@ class TransferService:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
 
     async def Download(self, request: transfer_pb2.DownloadRequest, context: Context) -> AsyncIterator[bytes]:
-        """A model, from an offset on, to a site that was given work with it; or what another has sealed for it."""
+        """Stream a model that the site's work needs, or encrypted shares or a peer message addressed to the site."""
         sha256, who = digest(request.sha256, "sha256"), caller.get()
         site = who.name
         source: Path | FileSlice | None = self._fed.secagg.find_share(site, sha256) or self._relay.find_file(
@@ -54,10 +54,10 @@ class TransferService:
         )
         if source is None:
             if not may_fetch(self._fed, site, sha256):
-                raise AccessDenied(f"no open work of {site!r} uses model {sha256[:12]}…")
+                raise AccessDenied(f"no open assignment of {site!r} uses model {sha256[:12]}…")
             source = self._fed.blobs.path(sha256)
         for offset, data in read_chunks(source, request.offset):
-            self._fed.registry.authorise(who.identity, who.key_sha256)  # it may have been revoked meanwhile
+            self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
             yield encode_chunk(offset, data)
             self._fed.metrics.count_bytes("down", len(data))
             self._fed.collector.keep_alive(site)
@@ -65,36 +65,32 @@ class TransferService:
     async def Upload(
         self, request_iterator: AsyncIterator[ChunkView | transfer_pb2.UploadMessage], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """An update: header, resume offset, chunks, receipt."""
+        """Receive an update. The stream carries a header, a resume offset, chunks and a receipt, in that order."""
         site = caller.get().name
         first = await receive_next(request_iterator)
         if first is None or isinstance(first, ChunkView) or not first.HasField("header"):
-            raise ProtocolError("an upload begins with its header")
-        begun = await self._intake.begin(site, upload_header_from_pb(first.header))
-        if isinstance(begun, Receipt):
-            yield transfer_pb2.UploadReply(receipt=receipt_to_pb(begun))
+            raise ProtocolError("an upload must begin with its header")
+        upload = await self._intake.begin(site, upload_header_from_pb(first.header))
+        if isinstance(upload, Receipt):
+            yield transfer_pb2.UploadReply(receipt=receipt_to_pb(upload))
             return
         try:
-            yield transfer_pb2.UploadReply(resume_offset=begun.file.received)
-            async for piece in receive_chunks(request_iterator, begun.file.missing_bytes):
-                self._intake.write(begun, piece.offset, piece.data)
-            receipt = await self._intake.finish(begun)
+            yield transfer_pb2.UploadReply(resume_offset=upload.file.received)
+            async for chunk in receive_chunks(request_iterator, upload.file.missing_bytes):
+                self._intake.write(upload, chunk.offset, chunk.data)
+            receipt = await self._intake.finish(upload)
         finally:
-            self._intake.abandon(begun)
+            self._intake.abandon(upload)
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(receipt))
 
 
 def read_chunks(source: Path | FileSlice, offset: int = 0) -> Iterator[tuple[int, bytes]]:
-    """A file, or some of one, in chunks with their offsets, from an offset on.
-
-    Raises:
-        ProtocolError: the offset is beyond the file's end.
-    """
+    """Yield (offset, bytes) from a file or a slice of one. Raise ProtocolError if ``offset`` is beyond its end."""
     path, first = (source.path, source.offset) if isinstance(source, FileSlice) else (source, 0)
     with path.open("rb") as file:
         size = source.num_bytes if isinstance(source, FileSlice) else file.seek(0, 2)
         if offset > size:
-            raise ProtocolError(f"offset {offset} is beyond the {size} bytes there are")
+            raise ProtocolError(f"offset {offset} is beyond the end of the file ({size} bytes)")
         file.seek(first + offset)
         pace = ChunkSizer()
         while data := file.read(min(pace.next_bytes(), size - offset)):

@@ -1,7 +1,4 @@
-"""Records as the messages that operators see.
-
-Queries as the messages that operators see.
-"""
+"""Conversion of stored records to the protobuf messages of the Operations service."""
 
 from __future__ import annotations
 
@@ -20,12 +17,13 @@ from ..storage.queries import AskedSite, StoredQuery
 from ..storage.records import Participation, Round, Run, RunState
 from ..storage.registry import SiteReputation
 
-# Of one message: with metrics and reasons of the greatest size they are half of what a message may hold.
-MAX_PARTICIPATIONS = 100
+MAX_PARTICIPATIONS = 100  # per round message; at most half of the message size limit
+MAX_SITES = 500  # per query message; at most a quarter of the limit
+MAX_LISTED = 500  # queries per listing
 
 
 def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
-    """A run without its rounds."""
+    """Convert a run, without its rounds."""
     number, last = fed.rounds.last_model(record.id) or (0, record.initial_sha256)
     if record.plan.gossip is not None:
         number = fed.rounds.num_done(record.id)
@@ -46,42 +44,42 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
 
 
 def rounds_to_pb(fed: Federation, record: Run) -> Iterator[operations_pb2.Round]:
-    """A run's rounds in order; those with very many participations in several messages of one number."""
+    """Yield a run's rounds in order. A large round is split into several messages with the same number."""
     for round in fed.rounds.all(record.id):
         parts = [part for phase in Phase for part in fed.participations.in_phase(record.id, round.number, phase)]
-        message = _round(round, parts[:MAX_PARTICIPATIONS])
+        message = _round_to_pb(round, parts[:MAX_PARTICIPATIONS])
         if record.plan.gossip is not None:
             models = fed.gossip.models(record.id, round.number)
             message.num_deliveries = len(fed.gossip.list_deliveries(record.id, round.number))
             message.num_models, message.model_sha256 = len(models), find_common_model(models)
         yield message
         for start in range(MAX_PARTICIPATIONS, len(parts), MAX_PARTICIPATIONS):
-            more = map(_participation, parts[start : start + MAX_PARTICIPATIONS])
+            more = map(_participation_to_pb, parts[start : start + MAX_PARTICIPATIONS])
             yield operations_pb2.Round(number=round.number, participations=more)
 
 
 def find_common_model(models: Collection[str]) -> str:
-    """The one model that all sites of a gossip run have; "" while they have several."""
+    """Return the model digest that all sites of a gossip run share, or "" if their models differ."""
     return next(iter(models)) if len(models) == 1 else ""
 
 
-def event_to_pb(fed: Federation, record: Run, happened: RunEvent) -> operations_pb2.RunEvent:
-    """An event of a run, with the run as it stands after it."""
+def event_to_pb(fed: Federation, record: Run, event: RunEvent) -> operations_pb2.RunEvent:
+    """Convert an event, together with the current state of its run."""
     return operations_pb2.RunEvent(
-        unix_seconds=happened.unix_seconds,
-        name=happened.name,
+        unix_seconds=event.unix_seconds,
+        name=event.name,
         run=run_to_pb(fed, record),
-        round=happened.round,
-        site=happened.site,
-        detail=happened.detail,
-        metrics=dict(happened.metrics),
+        round=event.round,
+        site=event.site,
+        detail=event.detail,
+        metrics=dict(event.metrics),
     )
 
 
 def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
-    """A member, with what its live session adds."""
+    """Convert a member, adding the details of its session if it is connected."""
     session = fed.sessions.get(record.name) if record.role == "site" else None
-    standing = fed.registry.get_reputation(record.name) if record.role == "site" else SiteReputation()
+    reputation = fed.registry.get_reputation(record.name) if record.role == "site" else SiteReputation()
     message = operations_pb2.Site(
         name=record.name,
         role=record.role,
@@ -91,8 +89,8 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         last_seen_unix_seconds=record.last_seen or 0.0,
         certificate_expires_unix_seconds=record.certificate_expires or 0.0,
         connected=session is not None,
-        rejection_rate=standing.rejection_rate,
-        rounds_judged=standing.rounds_judged,
+        rejection_rate=reputation.rejection_rate,
+        rounds_judged=reputation.rounds_judged,
         signing_key=record.signing_key,
     )
     if session is not None:
@@ -105,11 +103,10 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
 
 
 def roster_to_pb(record: Roster) -> operations_pb2.Roster:
-    """A roster, as it was signed."""
     return operations_pb2.Roster(version=record.version, signed=record.to_bytes())
 
 
-def _round(round: Round, parts: Iterable[Participation]) -> operations_pb2.Round:
+def _round_to_pb(round: Round, parts: Iterable[Participation]) -> operations_pb2.Round:
     return operations_pb2.Round(
         number=round.number,
         state=round.state,
@@ -119,12 +116,12 @@ def _round(round: Round, parts: Iterable[Participation]) -> operations_pb2.Round
         finished_unix_seconds=round.finished or 0.0,
         training_metrics=dict(round.training_metrics),
         evaluation_metrics=dict(round.evaluation_metrics),
-        participations=map(_participation, parts),
+        participations=map(_participation_to_pb, parts),
         account_json=round.account,
     )
 
 
-def _participation(part: Participation) -> operations_pb2.Participation:
+def _participation_to_pb(part: Participation) -> operations_pb2.Participation:
     return operations_pb2.Participation(
         site=part.site,
         phase=PHASES[part.phase],
@@ -139,24 +136,20 @@ def _participation(part: Participation) -> operations_pb2.Participation:
     )
 
 
-MAX_LISTED = 500
-MAX_SITES = 500  # of one message: with reasons of the greatest size they are a quarter of what it may hold
-
-
 def query_to_pb(
     stored: StoredQuery, asked: Sequence[AskedSite], *, with_unmatched: bool = False
 ) -> Iterator[operations_pb2.Query]:
-    """A query with its answer and who was asked; very many sites come in several messages."""
+    """Yield a query with its results, followed by its participants in batches."""
     first = query_summary_to_pb(stored)
     first.query_json = stored.query.model_dump_json()
     first.answer_json = stored.answers.to_json(with_unmatched=with_unmatched) if stored.answers else ""
     yield first
     for start in range(0, len(asked), MAX_SITES):
-        yield operations_pb2.Query(sites=map(_asked, asked[start : start + MAX_SITES]))
+        yield operations_pb2.Query(sites=map(_asked_site_to_pb, asked[start : start + MAX_SITES]))
 
 
 def query_summary_to_pb(stored: StoredQuery) -> operations_pb2.Query:
-    """A query as one of many."""
+    """Convert a query, without its definition, results and participants."""
     return operations_pb2.Query(
         id=stored.id,
         name=stored.query.name,
@@ -167,5 +160,5 @@ def query_summary_to_pb(stored: StoredQuery) -> operations_pb2.Query:
     )
 
 
-def _asked(asked: AskedSite) -> operations_pb2.AskedSite:
+def _asked_site_to_pb(asked: AskedSite) -> operations_pb2.AskedSite:
     return operations_pb2.AskedSite(site=asked.site, verdict=asked.verdict, code=asked.code, reason=asked.reason)

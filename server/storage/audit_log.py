@@ -1,7 +1,7 @@
-"""The hash-chained journal: who did what, in the same transaction as the deed.
+"""Hash-chained audit log.
 
-Each entry's digest is SHA-256(previous digest ‖ canonical entry), so that no entry can be changed
-or removed from the middle without every later digest changing.
+An entry's digest is SHA-256(previous digest ‖ canonical entry), so changing or removing an entry changes every later
+digest.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ GENESIS = "0" * 64
 
 
 def append_event(db: sqlite3.Connection, unix_seconds: float, name: str, fields: Mapping[str, object]) -> None:
-    """Add an entry, inside the transaction that the entry is about."""
+    """Append an entry. Call this inside the transaction that makes the logged change."""
     last = db.execute("SELECT digest FROM events ORDER BY seq DESC LIMIT 1").fetchone()
     text = json.dumps(dict(fields), sort_keys=True, separators=(",", ":"), default=str)
     digest = _digest(last["digest"] if last else GENESIS, unix_seconds, name, text)
@@ -29,23 +29,22 @@ def append_event(db: sqlite3.Connection, unix_seconds: float, name: str, fields:
 
 
 def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:
-    """Check the whole chain; the number of entries and the digest of the last.
+    """Verify the hash chain, and return the number of entries and the last digest.
 
-    ``noted`` is the digest that the last entry had at an earlier time: without it, nobody can tell
-    whether the chain was cut off after some entry, or written anew from there.
+    ``noted`` is the last digest from an earlier audit. Without it, a truncated or rewritten chain is undetectable.
 
     Raises:
-        Corrupt: an entry does not follow from the one before, or none has the digest that was noted.
+        Corrupt: The chain is broken or does not contain ``noted``.
     """
     head, count, found = GENESIS, 0, noted == GENESIS
     for row in store.query("SELECT * FROM events ORDER BY seq"):
         head = _digest(head, row["unix_seconds"], row["name"], row["fields"])
         if head != row["digest"]:
-            raise Corrupt(f"journal entry {row['seq']} ({row['name']}) does not follow from the one before it")
+            raise Corrupt(f"audit log entry {row['seq']} ({row['name']}) breaks the hash chain")
         count += 1
         found = found or head == noted
     if not found:
-        raise Corrupt(f"none of the journal's {count} entries has the digest {noted[:12]}… that was noted")
+        raise Corrupt(f"none of the audit log's {count} entries has the digest {noted[:12]}… given with --noted")
     return count, head
 
 

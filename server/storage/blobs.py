@@ -1,7 +1,4 @@
-"""Model files by their digest, and the updates that a round has received.
-
-A file that is hashed while it is written, and appears whole or not at all.
-"""
+"""File storage: content-addressed models (``Blobs``) and received updates (``Inbox``)."""
 
 from __future__ import annotations
 
@@ -21,27 +18,19 @@ from ...errors import Corrupt, NotFound
 
 @dataclass(frozen=True, slots=True)
 class Blobs:
-    """Files under ``folder``, each named by the hex SHA-256 of its content; whole or absent."""
+    """A folder of atomically written files, each named by the hex SHA-256 of its content."""
 
     folder: Path
 
     def path(self, sha256: str) -> Path:
-        """Where the blob is.
-
-        Raises:
-            NotFound: there is no such blob.
-        """
+        """Return the path of a blob, or raise NotFound."""
         path = self.folder / sha256
         if not path.is_file():
             raise NotFound(f"there is no model {sha256[:12]}…")
         return path
 
     def require_intact(self, sha256: str) -> None:
-        """Read a blob once and make sure that it is what its name says.
-
-        Raises:
-            Corrupt: it is not, or it is gone.
-        """
+        """Hash a blob, and raise Corrupt if it is missing or does not match its digest."""
         path = self.folder / sha256
         seen = sha256_file(path) if path.is_file() else "missing"
         if seen != sha256:
@@ -51,11 +40,11 @@ class Blobs:
             )
 
     def scratch(self, name: str) -> Path:
-        """A path for a file in the making; ``adopt`` makes it a blob, a restart removes it."""
+        """Return a path for a temporary file. ``adopt`` turns it into a blob; a restart deletes it."""
         return self.folder / f"{name}.part"
 
     def adopt(self, scratch: Path, sha256: str) -> Path:
-        """Give a finished, synced scratch file its final name."""
+        """Rename a complete, fsynced temporary file to its digest."""
         path = self.folder / sha256
         with storage_errors(f"storing model {sha256[:12]}…"):
             os.replace(scratch, path)
@@ -69,7 +58,7 @@ class Blobs:
                 path.unlink(missing_ok=True)
 
     def sweep(self) -> None:
-        """Remove what a killed process left half-written. Only at start-up, before any work."""
+        """Delete the temporary files left by a crash. This is safe only at start-up."""
         for path in self.folder.iterdir():
             if "." in path.name:
                 path.unlink(missing_ok=True)
@@ -77,9 +66,9 @@ class Blobs:
 
 @dataclass(frozen=True, slots=True)
 class Inbox:
-    """The updates received: ``folder/run/round/site``, and ``site~….part`` while they arrive.
+    """Received updates, stored as ``folder/run/round/site``, or ``site~….part`` during the upload.
 
-    No site's name holds a "~", so one site's parts are never taken for another's.
+    Site names cannot contain "~", so the files of different sites never collide.
     """
 
     folder: Path
@@ -88,23 +77,23 @@ class Inbox:
     _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False, repr=False)
 
     def update(self, run: str, round: int, site: str) -> Path:
-        """Where a site's complete update of a round is, or will be."""
+        """Return the path of a site's complete update."""
         return self.folder / run / str(round) / site
 
     def sums(self, run: str, round: int, site: str) -> Path:
-        """Where a site's shares of sums are, or will be, if they are too long for a message."""
+        """Return the path of a site's shares of sums, used if they are too large for a session message."""
         return self.folder / run / str(round) / f"{site}~sums"
 
     def relay_folder(self, run: str, round: int) -> Path:
-        """Where lies what sites send each other in a round."""
+        """Return the folder of the gossip messages relayed in a round."""
         return self.folder / run / str(round) / "~parcels"
 
     def partial(self, run: str, round: int, site: str, sha256: str) -> Path:
-        """Where an update is gathered; another digest is another file, so parts never mix."""
+        """Return the path of a partial upload. It includes the digest, so that different uploads never mix."""
         return self.folder / run / str(round) / f"{site}~{sha256[:16]}.part"
 
     def open_partial(self, run: str, round: int, site: str, sha256: str) -> tuple[int, hashlib._Hash]:
-        """Make room for a partial update; its size so far and the hash over it."""
+        """Create or resume a partial upload, deleting the site's others. Return its size and running hash."""
         path = self.partial(run, round, site, sha256)
         with storage_errors(f"receiving the update of {site}"):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -138,7 +127,7 @@ class Inbox:
                 self._partials.pop(folder, None)
 
     def rounds(self) -> Iterator[tuple[str, int]]:
-        """The (run, round) pairs for which anything is kept."""
+        """Yield the (run, round) pairs that have a folder."""
         for run in self.folder.iterdir():
             for round in run.iterdir():
                 with suppress(ValueError):
@@ -147,7 +136,7 @@ class Inbox:
 
 @dataclass(frozen=True, slots=True)
 class WrittenFile:
-    """A file that is complete, and the hex SHA-256 of its content."""
+    """A complete file and the hex SHA-256 of its content."""
 
     path: Path
     sha256: str
@@ -155,25 +144,24 @@ class WrittenFile:
 
 @dataclass(frozen=True, slots=True)
 class HashedFile:
-    """The file while it is written."""
+    """A file that is hashed while it is written."""
 
     path: Path
     file: BinaryIO
     hash: Any = field(default_factory=hashlib.sha256)
 
     def write(self, data: bytes | memoryview) -> None:
-        """Append bytes."""
         self.hash.update(data)
         self.file.write(data)
 
     @property
     def written(self) -> WrittenFile:
-        """What it is once it is complete."""
+        """Path and digest of the file, valid after the last write."""
         return WrittenFile(self.path, self.hash.hexdigest())
 
 
 @contextmanager
 def hashed_file(path: Path) -> Iterator[HashedFile]:
-    """Write a file durably; it takes the path's place when the block ends without an error."""
+    """Write a file atomically and durably. It replaces ``path`` if the block exits without an error."""
     with atomic_write(path) as file:
         yield HashedFile(path, file)

@@ -1,4 +1,4 @@
-"""The server's database: SQLite in WAL mode, one connection, named transactions, migrations."""
+"""SQLite database of the server: schema migrations and named transactions on one connection in WAL mode."""
 
 from __future__ import annotations
 
@@ -214,18 +214,18 @@ MIGRATIONS: tuple[str, ...] = (
 
 
 class Store:
-    """One open database. Used from the event loop's thread only; transactions are short.
+    """An open database. Use it only on the event loop's thread, and keep transactions short.
 
-    ``read_only`` looks at it as it is, beside a server that works with it if need be.
+    ``read_only`` skips migrations and is safe while a server is running.
 
     Raises:
-        SchemaTooNew: the file was written by a newer foedus.
-        Corrupt: the file is no database.
+        SchemaTooNew: A newer version of foedus wrote the file.
+        Corrupt: The file is not a valid database.
     """
 
     def __init__(self, path: Path, *, read_only: bool = False) -> None:
         self.path = path
-        with _typed("opening the database"):
+        with _translate_errors("opening the database"):
             mode = "ro" if read_only else "rwc"
             uri = f"{path.absolute().as_uri()}?mode={mode}"
             self._connection = sqlite3.connect(uri, uri=True, isolation_level=None)
@@ -244,20 +244,15 @@ class Store:
                 raise
 
     def close(self) -> None:
-        """Close the database; what was committed stays."""
         self._connection.close()
 
     def query(self, sql: str, *values: object) -> list[sqlite3.Row]:
-        """The rows of a SELECT."""
-        with _typed("reading the database"):
+        """Return the rows of a SELECT statement."""
+        with _translate_errors("reading the database"):
             return self._connection.execute(sql, values).fetchall()
 
     def find_by_prefix(self, id: str, table: str, kind: str, hint: str) -> sqlite3.Row:
-        """The row of a table whose id is this one, or the only one whose id begins so; ``kind`` says what a row is.
-
-        Raises:
-            NotFound: no row, or more than one, begins so.
-        """
+        """Return the only row whose id starts with ``id``, or raise NotFound. ``kind`` names a row in the error."""
         sql = f"SELECT * FROM {table} WHERE substr(id, 1, ?) = ?"  # noqa: S608  (our own tables)
         rows = self.query(sql, len(id), id) if id else []
         if len(rows) != 1:
@@ -267,12 +262,12 @@ class Store:
 
     @contextmanager
     def transaction(self, name: str) -> Iterator[sqlite3.Connection]:
-        """All of the block's statements take effect, or none; durable when the block ends.
+        """Run the block as one transaction, which is durable when the block exits.
 
         Raises:
-            DiskFull, StoreError: nothing took effect; ``name`` is in the message.
+            DiskFull, StoreError: The transaction was rolled back. The message starts with ``name``.
         """
-        with _typed(name):
+        with _translate_errors(name):
             self._connection.execute("BEGIN IMMEDIATE")
             try:
                 yield self._connection
@@ -287,7 +282,7 @@ class Store:
         newest = len(MIGRATIONS)
         if version > newest:
             raise SchemaTooNew(
-                f"{self.path} has schema version {version}, this foedus knows up to {newest}",
+                f"{self.path} has schema version {version}, but this foedus supports up to {newest}",
                 hint="start the foedus version that wrote it, or a newer one",
             )
         for number, script in enumerate(MIGRATIONS[version:], version + 1):
@@ -295,13 +290,13 @@ class Store:
 
 
 @contextmanager
-def _typed(doing: str) -> Iterator[None]:
+def _translate_errors(action: str) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
         text = str(error)
         if "full" in text or "disk I/O" in text:
-            raise DiskFull(f"{doing}: {text}", hint="free some space; the run can then be resumed") from error
+            raise DiskFull(f"{action}: {text}", hint="free some space; the run can then be resumed") from error
         if isinstance(error, sqlite3.DatabaseError) and ("not a database" in text or "malformed" in text):
-            raise Corrupt(f"{doing}: {text}", hint="restore the home directory from a backup") from error
-        raise StoreError(f"{doing}: {text}") from error
+            raise Corrupt(f"{action}: {text}", hint="restore the home directory from a backup") from error
+        raise StoreError(f"{action}: {text}") from error

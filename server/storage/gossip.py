@@ -1,4 +1,4 @@
-"""Gossip rounds as the database remembers them: who delivered to whom, and who has which model."""
+"""Storage of gossip rounds: deliveries between sites and the digest of each site's model."""
 
 from __future__ import annotations
 
@@ -19,32 +19,32 @@ from .records import HANDED_ON, Round, round_from
 
 @dataclass(frozen=True, slots=True)
 class GossipRecords:
-    """Queries and named transactions over the exchanges of gossip runs; every change is journalled with it."""
+    """Database access for gossip runs. Each change of a round is written to the audit log."""
 
     store: Store
     clock: Clock
 
-    def save_peer_record(self, site: str, card: bytes) -> None:
-        """Keep what other sites must know of a site, so that a restarted server can say it before the site is back."""
-        if self.list_peer_records([site]) != (card,):
-            with self.store.transaction(f"noting the card of {site}") as db:
-                db.execute("UPDATE members SET peer_card = ? WHERE role = 'site' AND name = ?", (card, site))
+    def save_peer_record(self, site: str, record: bytes) -> None:
+        """Store a site's signed peer record, so that a restarted server can send it before the site reconnects."""
+        if self.list_peer_records([site]) != (record,):
+            with self.store.transaction(f"recording the peer record of {site}") as db:
+                db.execute("UPDATE members SET peer_card = ? WHERE role = 'site' AND name = ?", (record, site))
 
     def list_peer_records(self, sites: Iterable[str]) -> tuple[bytes, ...]:
-        """The newest card of each site that has one, in the order of their names."""
+        """Return the latest peer records of these sites, sorted by site name."""
         rows = self.store.query("SELECT name, peer_card FROM members WHERE role = 'site' AND peer_card IS NOT NULL")
         found = {row["name"]: row["peer_card"] for row in rows}
         return tuple(found[site] for site in sorted(sites) if site in found)
 
     def list_deliveries(self, run: str, number: int) -> Graph:
-        """(sender, receiver) of the deliveries that count in a round, once it is closed."""
+        """Return the (sender, receiver) pairs of the deliveries that count in a closed round."""
         rows = self.store.query("SELECT sender, receiver FROM deliveries WHERE run = ? AND round = ?", run, number)
         return frozenset((row["sender"], row["receiver"]) for row in rows)
 
     def list_holders(self, run: str, before: int) -> frozenset[str]:
-        """The sites that had a model of their own after they last took part in a round before one.
+        """Return the sites that held a model after their last participation before round ``before``.
 
-        Who has yet to mix has the one that it has trained.
+        A site that has not mixed yet holds the model that it trained.
         """
         rows = self.store.query(
             "SELECT site, CASE verdict WHEN 'asked' THEN (SELECT sha256 FROM participations AS trained WHERE "
@@ -60,18 +60,18 @@ class GossipRecords:
         return frozenset(site for site, sha256 in newest.items() if sha256)
 
     def models(self, run: str, number: int) -> frozenset[str]:
-        """The digests of the models that the sites have after a round."""
+        """Return the distinct digests of the sites' models after a round."""
         rows = self.store.query(
             "SELECT DISTINCT phase, sha256 FROM participations WHERE run = ? AND round = ? "
             "AND phase IN ('mix', 'unite') AND verdict = 'accepted' AND sha256 IS NOT NULL",
             run,
             number,
         )
-        last = max((row["phase"] for row in rows), default="")  # "unite" comes after "mix", in the alphabet too
+        last = max((row["phase"] for row in rows), default="")  # the later phase, "unite", sorts after "mix"
         return frozenset(row["sha256"] for row in rows if row["phase"] == last)
 
     def has_mixed(self, run: str) -> bool:
-        """Whether mixing has ever made another model of what a site had trained."""
+        """Return whether mixing has changed any site's trained model in this run."""
         return bool(
             self.store.query(
                 "SELECT 1 FROM participations AS one JOIN participations AS other USING (run, round, site) "
@@ -91,17 +91,17 @@ class GossipRecords:
         absent: Mapping[str, str],
         unites: bool,
     ) -> Round:
-        """Fix which deliveries count, before anybody mixes by them, and who is asked to: whoever has trained and stays.
+        """Fix the deliveries that count, before any site mixes, and assign mixing to the sites that trained and stay.
 
-        Whoever leaves has no model any more from this moment, if anybody has it.
+        A leaving site no longer holds a model if it has delivered the model to a neighbour.
 
         Args:
-            run, number: which round.
-            trained: what the sites have said of the models they trained.
-            delivered: the digests of parcels, by sender and receiver.
-            metrics: of the training, over all sites.
-            absent: why each missing site is.
-            unites: whether they are asked to make their models one instead.
+            run, number: The round.
+            trained: Each site's report of its trained model.
+            delivered: Message digests by (sender, receiver).
+            metrics: Training metrics over all sites.
+            absent: Reason for each missing site.
+            unites: Assign a global merge instead of mixing.
         """
         work = Work(run, number, Phase.TRAIN)
         with self.store.transaction(f"closing round {number} of run {run}") as db:
@@ -116,22 +116,22 @@ class GossipRecords:
                 "WHERE run = ? AND number = ? AND state = 'collecting'",
                 (json.dumps(dict(metrics)), run, number),
             )
-            staying = {site for site, said in trained.items() if not said.leaves}
+            staying = {site for site, report in trained.items() if not report.leaves}
             if unites:
-                _call(db, run, number, staying)
+                _assign_merge(db, run, number, staying)
             else:
                 ask(db, Work(run, number, Phase.MIX), staying)
-                _let_go(db, Work(run, number, Phase.MIX), {sender for sender, _ in delivered} - staying)
-            told = {"absent": sorted(absent), "deliveries": len(delivered)}
-            append_event(db, self.clock.now(), "round_closed", {"run": run, "round": number, **told})
+                _mark_departed(db, Work(run, number, Phase.MIX), {sender for sender, _ in delivered} - staying)
+            fields = {"absent": sorted(absent), "deliveries": len(delivered)}
+            append_event(db, self.clock.now(), "round_closed", {"run": run, "round": number, **fields})
         return self._round(run, number)
 
     def open_merge(self, run: str, number: int, members: Iterable[str]) -> Round:
-        """Ask sites to make their models one, in an attempt of its own."""
-        called = sorted(members)
-        with self.store.transaction(f"uniting the models of round {number} of run {run}") as db:
-            _call(db, run, number, called)
-            append_event(db, self.clock.now(), "models_called", {"run": run, "round": number, "sites": called})
+        """Record a new attempt at a global merge of the members' models."""
+        sites = sorted(members)
+        with self.store.transaction(f"merging the models of round {number} of run {run}") as db:
+            _assign_merge(db, run, number, sites)
+            append_event(db, self.clock.now(), "models_called", {"run": run, "round": number, "sites": sites})
         return self._round(run, number)
 
     def finish(
@@ -141,11 +141,11 @@ class GossipRecords:
         phase: Phase,
         metrics: Mapping[str, float],
         absent: Mapping[str, str] = MappingProxyType({}),
-        said: Mapping[str, Evaluation] = MappingProxyType({}),
+        reports: Mapping[str, Evaluation] = MappingProxyType({}),
     ) -> Round:
-        """End a round after its last phase: record what was ``said`` in that, and why others are ``absent``."""
+        """End a round, recording the reports of its last phase and the reason for each absent site."""
         with self.store.transaction(f"ending round {number} of run {run}") as db:
-            _accept(db, Work(run, number, phase), said)
+            _accept(db, Work(run, number, phase), reports)
             mark_absent(db, Work(run, number, phase), absent)
             db.execute(
                 "UPDATE rounds SET state = 'evaluated', evaluation_metrics = ?, finished = ? "
@@ -160,48 +160,48 @@ class GossipRecords:
         return round_from(row)
 
 
-def _accept(db: sqlite3.Connection, work: Work, said: Mapping[str, Evaluation]) -> None:
-    """Record what sites have said of their models; who has none yet names the one with which the run began."""
+def _accept(db: sqlite3.Connection, work: Work, reports: Mapping[str, Evaluation]) -> None:
+    """Record the sites' model reports. A site without a model reports the initial digest, which is stored as NULL."""
     db.executemany(
         "UPDATE participations SET verdict = 'accepted', num_examples = ?, metrics = ?, seal = ?, "
         "sha256 = nullif(?, (SELECT base_sha256 FROM rounds WHERE rounds.run = participations.run AND number = round)) "
         "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
         [
             (
-                one.num_examples,
-                json.dumps(dict(one.metrics)),
-                one.seal,
-                one.model_sha256,
+                report.num_examples,
+                json.dumps(dict(report.metrics)),
+                report.seal,
+                report.model_sha256,
                 work.run,
                 work.round,
                 work.phase,
                 site,
             )
-            for site, one in said.items()
+            for site, report in reports.items()
         ],
     )
 
 
-def _let_go(db: sqlite3.Connection, work: Work, left: set[str]) -> None:
-    """Record who has handed on all it had, and need not mix."""
+def _mark_departed(db: sqlite3.Connection, work: Work, left: set[str]) -> None:
+    """Record the sites that passed their model to neighbours and left, so they need not mix."""
     ask(db, work, left)
-    mark_absent(db, work, dict.fromkeys(left, "it has left, and others have what it had"), HANDED_ON)
+    mark_absent(db, work, dict.fromkeys(left, "the site left after passing its model to its neighbours"), HANDED_ON)
 
 
-def _call(db: sqlite3.Connection, run: str, number: int, members: Iterable[str]) -> None:
-    """Record another attempt at uniting models, and whom it asks; who was asked for anything else is asked no more."""
-    called = set(members)
+def _assign_merge(db: sqlite3.Connection, run: str, number: int, members: Iterable[str]) -> None:
+    """Assign a new global merge attempt to ``members``, and mark the other pending sites absent."""
+    sites = set(members)
     db.execute(
         "UPDATE rounds SET state = 'committed', attempt = attempt + 1 "
         "WHERE run = ? AND number = ? AND state IN ('closed', 'committed')",
         (run, number),
     )
     rows = db.execute("SELECT site FROM participations WHERE run = ? AND round = ?", (run, number)).fetchall()
-    left = {row["site"]: "no answer in time" for row in rows if row["site"] not in called}
+    absent = {row["site"]: "no answer in time" for row in rows if row["site"] not in sites}
     for phase in (Phase.MIX, Phase.UNITE):
-        mark_absent(db, Work(run, number, phase), left)
+        mark_absent(db, Work(run, number, phase), absent)
     db.executemany(
         "DELETE FROM participations WHERE run = ? AND round = ? AND phase = 'unite' AND site = ?",
-        [(run, number, site) for site in called],
+        [(run, number, site) for site in sites],
     )
-    ask(db, Work(run, number, Phase.UNITE), sorted(called))
+    ask(db, Work(run, number, Phase.UNITE), sorted(sites))

@@ -1,4 +1,4 @@
-"""Who can belong to the federation, as a record."""
+"""Record types for federation members."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...privacy.pki.identity import Role
 
 
 class MemberState(StrEnum):
-    """Where a member stands."""
+    """Enrolment state of a member."""
 
     INVITED = "invited"
     PENDING = "pending"
@@ -23,8 +23,8 @@ class MemberState(StrEnum):
 class Member:
     """A site or an operator.
 
-    ``key_sha256`` is what people compare by telephone. ``signing_key`` is the Ed25519 key (32 bytes)
-    with which a site signs in secure sums; empty if it takes part in none.
+    ``key_sha256`` is the fingerprint that people compare out of band. ``signing_key`` is the 32-byte Ed25519 public key
+    that a site uses in secure aggregation and gossip, or empty.
     """
 
     name: str
@@ -39,7 +39,7 @@ class Member:
 
 
 def member_from(row: sqlite3.Row) -> Member:
-    """The member in a row of the table."""
+    """Convert a row of the ``members`` table."""
     return Member(
         name=row["name"],
         role=row["role"],

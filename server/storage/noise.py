@@ -1,4 +1,4 @@
-"""What the database remembers of noise: its secrets until nothing needs them, and what it has been worth."""
+"""Storage of secret noise seeds and privacy accounts for site-level differential privacy."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from .records import NoisedRelease
 
 
 def load_noise_secrets(store: Store, run: str) -> dict[int, bytes]:
-    """The secrets that are kept of a run, by their rounds."""
+    """Return the stored noise seeds of a run, by round."""
     return {row["round"]: row["secret"] for row in store.query("SELECT * FROM noise_secrets WHERE run = ?", run)}
 
 
 def load_accounts(store: Store, run: str) -> list[str]:
-    """What was recorded with each of a run's models that have noise, in order."""
+    """Return the privacy account after each noised release of a run, in order."""
     rows = store.query("SELECT account FROM rounds WHERE run = ? AND account <> '' ORDER BY number", run)
     return [row["account"] for row in rows]
 
 
 def record_release(db: sqlite3.Connection, run: str, number: int, noised: NoisedRelease) -> None:
-    """Record a release inside the transaction of its commit, and forget the secrets that no later round needs."""
+    """Record a noised release and delete the seeds that are no longer needed. Call this in the round's transaction."""
     db.execute(
         "UPDATE rounds SET account = ?, next_clip_norm = ? WHERE run = ? AND number = ?",
         (noised.account, noised.next_clip_norm, run, number),
@@ -31,10 +31,10 @@ def record_release(db: sqlite3.Connection, run: str, number: int, noised: Noised
 
 
 def to_audit_fields(noised: NoisedRelease | None) -> dict[str, str]:
-    """What the journal says of a release beside the rest; nothing where it has no noise."""
+    """Return the audit log fields of a noised release, if there is one."""
     return {"account": noised.account} if noised else {}
 
 
 def forget_secrets(db: sqlite3.Connection, run: str) -> None:
-    """Forget all secrets of a run, inside the transaction of its end."""
+    """Delete all noise seeds of a run. Call this in the transaction that ends the run."""
     db.execute("DELETE FROM noise_secrets WHERE run = ?", (run,))

@@ -1,4 +1,7 @@
-"""Participations as the database remembers them: which sites were asked for what, and what became of it."""
+"""Storage of participations: the status of each site in each phase of a round.
+
+The module-level functions run inside the caller's transaction.
+"""
 
 from __future__ import annotations
 
@@ -20,41 +23,41 @@ _NONE: Mapping[str, int] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class ParticipationRecords:
-    """Queries over participations, and the named transaction that settles one; every change is journalled with it."""
+    """Database access for participations."""
 
     store: Store
     clock: Clock
 
     def in_phase(self, run: str, round: int, phase: Phase) -> list[Participation]:
-        """Who was asked in a phase of a round and what became of it, by site name."""
+        """Return the participations in a phase of a round, sorted by site name."""
         rows = self.store.query(
             "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? ORDER BY site", run, round, phase
         )
         return [participation_from(row) for row in rows]
 
     def num_asked(self, work: Work) -> int:
-        """How many sites were asked for a piece of work."""
-        counted = "SELECT count(*) FROM participations WHERE run = ? AND round = ? AND phase = ?"
-        (row,) = self.store.query(counted, work.run, work.round, work.phase)
+        """Return the number of sites assigned to ``work``."""
+        sql = "SELECT count(*) FROM participations WHERE run = ? AND round = ? AND phase = ?"
+        (row,) = self.store.query(sql, work.run, work.round, work.phase)
         return int(row[0])
 
     def list_since(
         self, first: Work, *, site: str | None = None, verdict: Verdict | None = None, combined_in: int | None = None
     ) -> list[tuple[int, Participation]]:
-        """Who was asked for such work from its round on, each with the round's number; by that and the site's name.
+        """Return (round, participation) for the phase of ``first`` from its round on, sorted by round and site.
 
-        Of one ``site`` alone, with one ``verdict``, or those whose update is in the model of round ``combined_in``.
+        Each keyword argument filters on the field of the same name.
         """
-        wanted = {"run = ?": first.run, "round >= ?": first.round, "phase = ?": first.phase}
-        narrower = {"site = ?": site, "verdict = ?": verdict, "combined_in = ?": combined_in}
-        wanted |= {condition: value for condition, value in narrower.items() if value is not None}
-        sql = f"SELECT * FROM participations WHERE {' AND '.join(wanted)} ORDER BY round, site"  # noqa: S608
-        return [(row["round"], participation_from(row)) for row in self.store.query(sql, *wanted.values())]
+        conditions = {"run = ?": first.run, "round >= ?": first.round, "phase = ?": first.phase}
+        filters = {"site = ?": site, "verdict = ?": verdict, "combined_in = ?": combined_in}
+        conditions |= {condition: value for condition, value in filters.items() if value is not None}
+        sql = f"SELECT * FROM participations WHERE {' AND '.join(conditions)} ORDER BY round, site"  # noqa: S608
+        return [(row["round"], participation_from(row)) for row in self.store.query(sql, *conditions.values())]
 
     def last_asked(self, first: Work) -> dict[str, tuple[int, int]]:
-        """When each site was asked for such work last, from its round on: the round, and the site's clock."""
+        """Return the round and logical clock of each site's latest assignment, from ``first`` on and in its phase."""
         rows = self.store.query(
-            "SELECT site, max(round) AS round, clock FROM participations "  # SQLite: the clock is that of this round
+            "SELECT site, max(round) AS round, clock FROM participations "  # SQLite takes clock from the max() row
             "WHERE run = ? AND round >= ? AND phase = ? GROUP BY site",
             first.run,
             first.round,
@@ -63,7 +66,7 @@ class ParticipationRecords:
         return {row["site"]: (row["round"], row["clock"]) for row in rows}
 
     def find(self, work: Work, site: str) -> Participation | None:
-        """One site's part in a piece of work, or None if it was never asked."""
+        """Return a site's participation in ``work``, or None if it was not assigned."""
         rows = self.store.query(
             "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? AND site = ?",
             work.run,
@@ -74,11 +77,11 @@ class ParticipationRecords:
         return participation_from(rows[0]) if rows else None
 
     def has_participated(self, run: str, site: str) -> bool:
-        """Whether a site was ever asked for anything in a run."""
+        """Return whether a site has had any assignment in a run."""
         return bool(self.store.query("SELECT 1 FROM participations WHERE run = ? AND site = ? LIMIT 1", run, site))
 
     def list_invalid(self, run: str, number: int) -> list[str]:
-        """The sites whose update was refused for its values before a round closed, and after the one before it had."""
+        """Return the sites that sent an invalid update between the close of the previous round and of this one."""
         rows = self.store.query(
             "SELECT DISTINCT site FROM participations WHERE run = ? AND combined_in = ? AND phase = 'train' "
             "AND verdict = 'rejected' AND code = ? ORDER BY site",
@@ -89,7 +92,7 @@ class ParticipationRecords:
         return [row["site"] for row in rows]
 
     def list_contributors(self, run: str, rounds: range) -> set[str]:
-        """The sites with an accepted update in any of some rounds of a run, one after the other."""
+        """Return the sites with an accepted update in a range of consecutive rounds."""
         rows = self.store.query(
             "SELECT DISTINCT site FROM participations WHERE run = ? AND round >= ? AND round < ? AND phase = 'train' "
             "AND verdict = 'accepted'",
@@ -138,9 +141,9 @@ class ParticipationRecords:
         seal: str = "",
         upload: UploadHeader | None = None,
     ) -> None:
-        """Record what became of a site that was asked (or, for late updates, had been absent).
+        """Record and audit the result of a site's assignment. A late update overwrites the status "absent".
 
-        ``sha256`` names what it has made, where that stays at the site, and ``seal`` ends its ledger of that.
+        In a gossip run, ``sha256`` is the digest of the site's model and ``seal`` the signed head of its merge ledger.
         """
         if upload is not None:
             num_examples, metrics, sha256 = upload.num_examples, upload.metrics, upload.sha256
@@ -174,7 +177,7 @@ class ParticipationRecords:
 
 
 def ask(db: sqlite3.Connection, work: Work, cohort: Iterable[str], clocks: Mapping[str, int] = _NONE) -> None:
-    """Record who is asked, inside the transaction of what asks them; who was asked before stays as it is."""
+    """Assign ``work`` to a cohort, leaving existing participations unchanged."""
     db.executemany(
         "INSERT INTO participations "
         "(run, round, phase, site, verdict, code, reason, num_examples, num_steps, metrics, clock) "
@@ -184,7 +187,7 @@ def ask(db: sqlite3.Connection, work: Work, cohort: Iterable[str], clocks: Mappi
 
 
 def mark_absent(db: sqlite3.Connection, work: Work, absent: Mapping[str, str], code: str = "") -> None:
-    """Record why each of those who were asked, and have not answered, is absent; inside the transaction of a close."""
+    """Mark sites absent, each with its reason, unless they have already responded."""
     db.executemany(
         "UPDATE participations SET verdict = 'absent', code = ?, reason = ? "
         "WHERE run = ? AND round = ? AND phase = ? AND site = ? AND verdict = 'asked'",
@@ -195,8 +198,7 @@ def mark_absent(db: sqlite3.Connection, work: Work, absent: Mapping[str, str], c
 def mark_combined(
     db: sqlite3.Connection, run: str, number: int, updates: Iterable[tuple[int, str]], phase: Phase = Phase.TRAIN
 ) -> None:
-    """Record the round in whose model updates from several rounds, each with its site, are; inside the transaction that
-    decides it."""
+    """Record that round ``number`` aggregates these buffered updates, given as (round of assignment, site)."""
     db.executemany(
         "UPDATE participations SET combined_in = ? WHERE run = ? AND round = ? AND phase = ? AND site = ?",
         [(number, run, origin, phase, site) for origin, site in updates],
@@ -204,7 +206,7 @@ def mark_combined(
 
 
 def mark_invalid(db: sqlite3.Connection, run: str, number: int) -> None:
-    """Record the round against which updates refused for their values count, whenever they began; inside its close."""
+    """Attribute the invalid updates received since the last close to round ``number``, whenever they were assigned."""
     db.execute(
         "UPDATE participations SET combined_in = ? WHERE run = ? AND phase = 'train' AND verdict = 'rejected' "
         "AND code = ? AND combined_in IS NULL",
@@ -215,7 +217,7 @@ def mark_invalid(db: sqlite3.Connection, run: str, number: int) -> None:
 def mark_aborted(
     db: sqlite3.Connection, work: Work, code: str, reason: str, summed: Iterable[str], blamed: Iterable[str]
 ) -> None:
-    """Record whose updates are in a sum that came to nothing, and who has spoilt it; inside the transaction of that."""
+    """Record the sites in an aggregate that was aborted after unmasking, and reject those that corrupted it."""
     db.executemany(
         "UPDATE participations SET summed = 1, code = ?, reason = ? "
         "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
@@ -228,14 +230,14 @@ def mark_aborted(
     )
 
 
-def record_scores(db: sqlite3.Connection, run: str, judgements: Mapping[str, UpdateScore]) -> None:
-    """Record what the rule made of each update, inside the transaction that commits its round."""
+def record_scores(db: sqlite3.Connection, run: str, scores: Mapping[str, UpdateScore]) -> None:
+    """Record each update's weight and score, and reject the updates that the aggregation rule excluded."""
     db.executemany(
         "UPDATE participations SET weight = ?, score = ? WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
-        [(judged.weight, judged.score, run, judged.round, site) for site, judged in judgements.items()],
+        [(result.weight, result.score, run, result.round, site) for site, result in scores.items()],
     )
     db.executemany(
         "UPDATE participations SET verdict = 'rejected', code = ?, reason = ? "
         "WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",
-        [(EXCLUDED, judged.reason, run, judged.round, site) for site, judged in judgements.items() if judged.reason],
+        [(EXCLUDED, result.reason, run, result.round, site) for site, result in scores.items() if result.reason],
     )

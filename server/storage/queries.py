@@ -1,4 +1,4 @@
-"""Queries as the database remembers them, and who was asked. States are monotone, as those of runs are."""
+"""Storage of federated analytics queries and their participants. A query never returns to an earlier state."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .records import Verdict
 
 
 class QueryState(StrEnum):
-    """queued → running → answered or failed."""
+    """State of a query: queued → running → answered or failed."""
 
     QUEUED = "queued"
     RUNNING = "running"
@@ -29,7 +29,7 @@ class QueryState(StrEnum):
 
     @property
     def terminal(self) -> bool:
-        """Whether the state is final."""
+        """True if the state is final."""
         return self in (QueryState.ANSWERED, QueryState.FAILED)
 
 
@@ -38,7 +38,7 @@ UNFINISHED = (QueryState.QUEUED, QueryState.RUNNING)
 
 @dataclass(frozen=True, slots=True)
 class StoredQuery:
-    """A query as recorded; ``attempt`` is the latest, 0 before the first."""
+    """A stored query. ``attempt`` is the number of the latest attempt, or 0 before the first."""
 
     id: str
     state: QueryState
@@ -52,7 +52,7 @@ class StoredQuery:
 
 @dataclass(frozen=True, slots=True)
 class AskedSite:
-    """A site that a query was put to, and what became of it; ``code`` names an error class."""
+    """A site's participation in a query. ``code`` is the name of an error class, or empty."""
 
     site: str
     verdict: Verdict
@@ -62,13 +62,16 @@ class AskedSite:
 
 @dataclass(frozen=True, slots=True)
 class QueryRecords:
-    """Queries and named transactions over them; every change is journalled with it."""
+    """Database access for analytics queries. Each change is written to the audit log.
+
+    ``open_attempt``, ``answer`` and ``fail`` raise RunStateError and change nothing if the query has ended.
+    """
 
     store: Store
     clock: Clock
 
     def create(self, query: Query) -> StoredQuery:
-        """Record a new query, queued."""
+        """Store a new query in the queued state."""
         id = secrets.token_hex(6)
         with self.store.transaction("creating a query") as db:
             db.execute(
@@ -79,49 +82,42 @@ class QueryRecords:
         return self.find(id)
 
     def find(self, id: str) -> StoredQuery:
-        """The query with this id, or with this unique beginning of an id.
-
-        Raises:
-            NotFound: no query, or more than one, begins so.
-        """
-        return _query_of(self.store.find_by_prefix(id, "queries", "query", "'foedus analytics ls' lists them"))
+        """Return the query with this id or unique id prefix, or raise NotFound."""
+        return _query_from(self.store.find_by_prefix(id, "queries", "query", "'foedus analytics ls' lists them"))
 
     def list_unfinished(self) -> list[StoredQuery]:
-        """Those that have not ended, oldest first."""
+        """Return the queued and running queries, oldest first."""
         rows = self.store.query("SELECT * FROM queries WHERE state IN (?, ?) ORDER BY created, id", *UNFINISHED)
-        return [_query_of(row) for row in rows]
+        return [_query_from(row) for row in rows]
 
     def recent(self, number: int) -> list[StoredQuery]:
-        """The newest queries, newest first."""
+        """Return the latest queries, newest first."""
         rows = self.store.query("SELECT * FROM queries ORDER BY created DESC, id DESC LIMIT ?", number)
-        return [_query_of(row) for row in rows]
+        return [_query_from(row) for row in rows]
 
     def asked(self, id: str) -> list[AskedSite]:
-        """Who was asked, by name."""
+        """Return the participants of a query, sorted by name."""
         return [
-            _asked_of(row) for row in self.store.query("SELECT * FROM asked_sites WHERE query = ? ORDER BY site", id)
+            _asked_site_from(row)
+            for row in self.store.query("SELECT * FROM asked_sites WHERE query = ? ORDER BY site", id)
         ]
 
     def asked_site(self, id: str, site: str) -> AskedSite | None:
-        """One site's part in a query, or None if it was not asked."""
+        """Return a site's participation in a query, or None if it was not asked."""
         rows = self.store.query("SELECT * FROM asked_sites WHERE query = ? AND site = ?", id, site)
-        return _asked_of(rows[0]) if rows else None
+        return _asked_site_from(rows[0]) if rows else None
 
     def unanswered(self, site: str) -> list[StoredQuery]:
-        """The queries under way whose answer a site still owes."""
+        """Return the running queries that await a response from a site."""
         rows = self.store.query(
             "SELECT q.* FROM queries q JOIN asked_sites a ON a.query = q.id "
             "WHERE a.site = ? AND a.verdict = 'asked' AND q.state = 'running' ORDER BY q.created, q.id",
             site,
         )
-        return [_query_of(row) for row in rows]
+        return [_query_from(row) for row in rows]
 
     def open_attempt(self, id: str, cohort: Iterable[str]) -> StoredQuery:
-        """Record an attempt and whom it asks, before anybody is asked.
-
-        Raises:
-            RunStateError: the query has ended; nothing changed.
-        """
+        """Record a new attempt and its cohort. Call this before sending the query to any site."""
         sites = sorted(cohort)
         with self.store.transaction(f"asking query {id}") as db:
             self._move(db, id, "state = 'running', attempt = attempt + 1", ())
@@ -131,7 +127,7 @@ class QueryRecords:
         return self.find(id)
 
     def settle(self, id: str, site: str, verdict: Verdict, *, code: str = "", reason: str = "") -> None:
-        """What became of a site that was asked; nothing changes what was settled before."""
+        """Set a site's participation status, unless it has already dropped out of the attempt."""
         with self.store.transaction(f"settling {site} of query {id}") as db:
             changed = db.execute(
                 "UPDATE asked_sites SET verdict = ?, code = ?, reason = ? "
@@ -142,11 +138,7 @@ class QueryRecords:
                 self._event(db, f"query_{verdict}", query=id, site=site, code=code)
 
     def answer(self, id: str, answers: Answers, verdicts: Mapping[str, Verdict]) -> StoredQuery:
-        """Record the answer, and who is in it.
-
-        Raises:
-            RunStateError: the query has ended; nothing changed.
-        """
+        """Store the results and each participant's final status."""
         text = answers.to_json()
         with self.store.transaction(f"answering query {id}") as db:
             self._move(db, id, "state = 'answered', answer_json = ?, finished = ?", (text, self.clock.now()))
@@ -160,11 +152,7 @@ class QueryRecords:
         return self.find(id)
 
     def fail(self, id: str, reason: str) -> StoredQuery:
-        """End a query without an answer.
-
-        Raises:
-            RunStateError: it has ended; nothing changed.
-        """
+        """End a query without results."""
         with self.store.transaction(f"ending query {id}") as db:
             self._move(db, id, "state = 'failed', reason = ?, finished = ?", (reason, self.clock.now()))
             self._event(db, "query_failed", query=id, reason=reason)
@@ -179,7 +167,7 @@ class QueryRecords:
         append_event(db, self.clock.now(), event, fields)
 
 
-def _query_of(row: sqlite3.Row) -> StoredQuery:
+def _query_from(row: sqlite3.Row) -> StoredQuery:
     return StoredQuery(
         id=row["id"],
         state=QueryState(row["state"]),
@@ -192,5 +180,5 @@ def _query_of(row: sqlite3.Row) -> StoredQuery:
     )
 
 
-def _asked_of(row: sqlite3.Row) -> AskedSite:
+def _asked_site_from(row: sqlite3.Row) -> AskedSite:
     return AskedSite(row["site"], Verdict(row["verdict"]), row["code"], row["reason"])

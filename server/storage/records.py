@@ -1,6 +1,6 @@
-"""What the database remembers of runs, rounds and participations, as values.
+"""Record types for runs, rounds and participations.
 
-States are monotone and terminal ones final; ``run_records`` and ``round_records`` see to that.
+``storage.runs`` and ``storage.rounds`` enforce their state transitions.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ...protos.messages import Phase
 
 
 class RunState(StrEnum):
-    """queued → running ⇄ paused → finished, failed or stopped."""
+    """State of a run: queued → running ⇄ paused → finished, failed or stopped."""
 
     QUEUED = "queued"
     RUNNING = "running"
@@ -30,7 +30,7 @@ class RunState(StrEnum):
 
     @property
     def terminal(self) -> bool:
-        """Whether the state is final."""
+        """True if the state is final."""
         return self in (RunState.FINISHED, RunState.FAILED, RunState.STOPPED)
 
 
@@ -38,24 +38,24 @@ ALIVE = (RunState.QUEUED, RunState.RUNNING, RunState.PAUSED)
 
 
 class RoundState(StrEnum):
-    """collecting → closed → committed → evaluated; or spent, from one of the first two."""
+    """State of a round: collecting → closed → committed → evaluated. A collecting or closed round may become spent."""
 
     COLLECTING = "collecting"
     CLOSED = "closed"
     COMMITTED = "committed"
     EVALUATED = "evaluated"
-    SPENT = "spent"  # what its secure sum opened, or may have, came to nothing
+    SPENT = "spent"  # aborted after its secure aggregate was, or may have been, unmasked
 
 
 class Verdict(StrEnum):
-    """What became of one site in one phase of a round."""
+    """Participation status of a site in one phase of a round."""
 
     ASKED = "asked"
     ACCEPTED = "accepted"
-    REJECTED = "rejected"  # the server would not take what the site sent
-    REFUSED = "refused"  # the site would not or could not do it
-    ABSENT = "absent"  # no sign of life until the deadline
-    LATE = "late"  # came after the round had closed
+    REJECTED = "rejected"  # the server did not accept the site's response
+    REFUSED = "refused"  # the site declined or failed the assignment
+    ABSENT = "absent"  # the site timed out
+    LATE = "late"  # the response arrived after the round closed
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run as recorded."""
+    """A stored run. ``best_value`` is the evaluation metric of the model ``best_sha256``."""
 
     id: str
     name: str
@@ -90,11 +90,15 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """A round as recorded.
+    """A stored round. The ``base_*`` digests identify the state that it started from.
 
-    ``target`` updates close it at once, ``quorum`` of them suffice; the cohort was drawn from the
-    ``available`` sites. Its ``protection`` is the plan's, or the fallback's. Where its model has noise, ``account``
-    is what the run has cost with it (``privacy.account``), and ``next_clip_norm`` the bound for the next one's updates.
+    Attributes:
+        protection: Secure aggregation mode, from the plan or its fallback.
+        target: Number of updates that closes the round immediately.
+        quorum: Minimum number of updates.
+        available: Sites from which the cohort was sampled.
+        account: Cumulative privacy loss of the run as JSON, or empty if the model has no noise.
+        next_clip_norm: Clipping norm for the next round's updates, if the model has noise.
     """
 
     run: str
@@ -121,7 +125,7 @@ class Round:
 
     @property
     def latest(self) -> tuple[str, str | None, str | None]:
-        """The digests of the model, the optimizer's and the aggregator's state that the run has with this round."""
+        """Digests of the model, optimizer state and aggregator state: the new ones if committed, else the base ones."""
         if self.model_sha256 is None:
             return self.base_sha256, self.base_optimizer_sha256, self.base_aggregator_sha256
         return self.model_sha256, self.optimizer_sha256, self.aggregator_sha256
@@ -129,14 +133,16 @@ class Round:
 
 @dataclass(frozen=True, slots=True)
 class Participation:
-    """One site in one phase of one round.
+    """A site's participation in one phase of a round.
 
-    ``sha256`` names the update file that was accepted, or the site's own model in a gossip run. Once it is combined,
-    ``weight`` is what it weighed and ``score`` how far the rule trusted it, smaller being more; None where the rule has
-    no such number. ``summed`` says that it is in the sum of a round that is spent. ``combined_in`` is, of an update
-    in an asynchronous run, the round whose model it is in, and of one refused for its values the round against which
-    that counts; None before that has closed. There too, ``clock`` is what its site's was when it
-    was asked (``clocks``). ``seal`` is that with which the site's merge ledger ended, in a gossip run.
+    Attributes:
+        sha256: Digest of the accepted update, or of the site's model in a gossip run.
+        weight: Weight of the update in the aggregate, if the rule assigns one.
+        score: Outlier score of the update, if the rule assigns one. Lower is more trusted.
+        summed: Whether the update is part of an aggregate that was aborted after unmasking.
+        combined_in: Round that a buffered or invalid update counts in, or None until that round closes.
+        clock: The site's logical clock at the time of assignment, in an asynchronous run.
+        seal: Signed head of the site's merge ledger, in a gossip run.
     """
 
     site: str
@@ -156,16 +162,16 @@ class Participation:
     seal: str
 
 
-# The code of an update that was received whole and that the aggregation rule left out.
-EXCLUDED = "LeftOut"
-HANDED_ON = "HandedOn"  # of a site that has left a gossip run, and others have all that it had
+# Participation codes that are not error classes. They are stored, so their values must not change.
+EXCLUDED = "LeftOut"  # the aggregation rule excluded a valid update
+HANDED_ON = "HandedOn"  # the site left a gossip run after passing its model to its neighbours
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateScore:
-    """What the aggregation rule made of one site's update; ``reason`` is empty for one that takes part."""
+    """An aggregation rule's result for one update. ``reason`` is empty unless the update was excluded."""
 
-    round: int  # the one that the update was made for
+    round: int  # in which the update was assigned
     weight: float | None
     score: float | None
     reason: str = ""
@@ -173,9 +179,9 @@ class UpdateScore:
 
 @dataclass(frozen=True, slots=True)
 class NoisedRelease:
-    """What is recorded with a model that has noise; the secrets of the rounds in ``still_needed`` are kept.
+    """Privacy state that is stored with a noised model.
 
-    It is the ``last`` where the budget allows no other.
+    ``still_needed`` lists the rounds whose noise seeds are kept. ``last`` is true if the budget allows no more rounds.
     """
 
     account: str
@@ -185,25 +191,25 @@ class NoisedRelease:
 
 
 def with_protection(run: Run, protection: Protection) -> Run:
-    """The run, as if its plan had this protection."""
+    """Return the run with its plan switched to the given secure aggregation mode."""
     if protection == run.plan.protection:
         return run
     return replace(run, plan=replace_mode(run.plan, protection))
 
 
 @lru_cache(maxsize=64)
-def _plan(text: str) -> Plan:
+def _parse_plan(text: str) -> Plan:
     return Plan.model_validate_json(text)
 
 
 def run_from(row: sqlite3.Row) -> Run:
-    """A row of the table runs."""
+    """Convert a row of the ``runs`` table."""
     return Run(
         id=row["id"],
         name=row["name"],
         state=RunState(row["state"]),
         reason=row["reason"],
-        plan=_plan(row["plan_json"]),
+        plan=_parse_plan(row["plan_json"]),
         created=row["created"],
         initial_sha256=row["initial_sha256"],
         best_sha256=row["best_sha256"],
@@ -212,13 +218,13 @@ def run_from(row: sqlite3.Row) -> Run:
 
 
 def round_from(row: sqlite3.Row) -> Round:
-    """A row of the table rounds."""
-    return _round(tuple(row.keys()), tuple(row))
+    """Convert a row of the ``rounds`` table."""
+    return _parse_round(tuple(row.keys()), tuple(row))
 
 
 @lru_cache(maxsize=64)
-def _round(names: tuple[str, ...], row: tuple[Any, ...]) -> Round:
-    # Every message of a site is held against its round, which is the same row again and again.
+def _parse_round(names: tuple[str, ...], row: tuple[Any, ...]) -> Round:
+    # Cached because every message from a site is checked against the same row.
     values = dict(zip(names, row, strict=True))
     values["state"] = RoundState(values["state"])
     for name in ("available", "training_metrics", "evaluation_metrics"):
@@ -227,7 +233,7 @@ def _round(names: tuple[str, ...], row: tuple[Any, ...]) -> Round:
 
 
 def participation_from(row: sqlite3.Row) -> Participation:
-    """A row of the table participations."""
+    """Convert a row of the ``participations`` table."""
     return Participation(
         site=row["site"],
         phase=Phase(row["phase"]),

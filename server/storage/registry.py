@@ -1,9 +1,7 @@
-"""Who belongs to the federation: invitations, members (sites and operators) and their states.
+"""Registry of federation members (sites and operators), with their invitations, keys and reputation.
 
-invited → pending → active ⇄ suspended → revoked. A revoked name can be invited again; its old
-certificates stay refused because a member is known by its key.
-
-The Ed25519 keys with which sites sign in secure sums, as the database has them: one key, one member.
+Member states are invited → pending → active ⇄ suspended → revoked. A revoked name can be invited again. Its old
+certificates remain invalid, because authorisation checks the member's current key.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from .members import Member, MemberState, member_from
 
 
 def active_keys(store: Store) -> dict[str, bytes]:
-    """The key of each active site that has one, by name."""
+    """Return the Ed25519 public keys of the active sites, by name."""
     rows = store.query(
         "SELECT name, signing_key FROM members WHERE role = 'site' AND state = 'active' "
         "AND signing_key IS NOT NULL ORDER BY name"
@@ -33,11 +31,7 @@ def active_keys(store: Store) -> dict[str, bytes]:
 
 
 def signer(store: Store, id: bytes) -> str:
-    """The name of the site that signs under an id, whatever its state; a living one before a revoked one.
-
-    Raises:
-        NotFound: no site does.
-    """
+    """Return the name of the site with this key id, preferring one that is not revoked, or raise NotFound."""
     rows = store.query(
         "SELECT name, signing_key FROM members WHERE role = 'site' AND signing_key IS NOT NULL "
         "ORDER BY state = 'revoked', name"
@@ -46,20 +40,18 @@ def signer(store: Store, id: bytes) -> str:
         if site_id(row["signing_key"]) == id:
             name: str = row["name"]
             return name
-    raise NotFound(f"no site signs under the id {id.hex()}")
+    raise NotFound(f"no site has a signing key with the id {id.hex()}")
 
 
 def check_signing_key(store: Store, key: bytes, role: str, name: str) -> None:
-    """Let a member bring a key, or none (no bytes).
+    """Raise EnrolmentError unless a signing key is empty, or has 32 bytes and is unique among non-revoked members.
 
-    Raises:
-        EnrolmentError: it has not 32 bytes, or another member that is not revoked has it. Whose it is
-            is not said: sites do not learn each other's names.
+    The error does not name the key's owner, because enrolment must not reveal other members' names.
     """
     if len(key) not in (0, KEY_BYTES):
         raise EnrolmentError(
             f"the signing key has {len(key)} bytes, expected {KEY_BYTES}",
-            hint="join with a foedus of the server's version",
+            hint="join with the same foedus version as the server",
         )
     others = store.query(
         "SELECT 1 FROM members WHERE signing_key = ? AND state <> 'revoked' AND NOT (role = ? AND name = ?)",
@@ -69,18 +61,14 @@ def check_signing_key(store: Store, key: bytes, role: str, name: str) -> None:
     )
     if others:
         raise EnrolmentError(
-            f"another member already signs with the key {site_id(key).hex()}, expected one of your own",
-            hint="join with an empty --home: a copied one holds the keys of the site it was copied from",
+            f"another member already uses the signing key {site_id(key).hex()}",
+            hint="join with an empty --home: a copied home contains the original site's keys",
         )
 
 
 @dataclass(frozen=True, slots=True)
 class SiteReputation:
-    """What the rounds since a site was last approved have made of its updates.
-
-    ``rejection_rate`` is the exponentially weighted share of them that were rejected, ``rounds_judged``
-    how many rounds it rests on.
-    """
+    """Exponentially weighted rejection rate of a site, over the ``rounds_judged`` rounds since its last approval."""
 
     rejection_rate: float = 0.0
     rounds_judged: int = 0
@@ -94,16 +82,16 @@ _CHANGES = {
 
 
 class Registry:
-    """Queries and named transactions over members; every change is journalled with it."""
+    """Database access for members. Membership changes are written to the audit log."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        # Every call and every chunk asks who is calling; only changes made here can change the answer.
+        # Cached because every call and chunk is authorised. This class clears the cache whenever it changes a member.
         self._known: dict[tuple[str, str], Member] = {}
 
     def members(self) -> list[Member]:
-        """Every member, and every open invitation as a member in state invited."""
+        """Return all members, followed by the open invitations as members in the invited state."""
         rows = self._store.query("SELECT * FROM members ORDER BY role DESC, name")
         known = [member_from(row) for row in rows]
         names = {(member.role, member.name) for member in known}
@@ -116,11 +104,7 @@ class Registry:
         ]
 
     def member(self, role: str, name: str) -> Member:
-        """One member.
-
-        Raises:
-            NotFound: there is none of this role and name.
-        """
+        """Return a member, or raise NotFound."""
         found = self._known.get((role, name))
         if found is None:
             rows = self._store.query("SELECT * FROM members WHERE role = ? AND name = ?", role, name)
@@ -130,30 +114,25 @@ class Registry:
         return found
 
     def active_sites(self) -> set[str]:
-        """The names of the sites that may take part."""
+        """Return the names of the active sites."""
         rows = self._store.query("SELECT name FROM members WHERE role = 'site' AND state = 'active'")
         return {row["name"] for row in rows}
 
     def signing_keys(self) -> Mapping[str, bytes]:
-        """The Ed25519 key of each active site that has one, by name."""
+        """Return the Ed25519 public keys of the active sites, by name."""
         return active_keys(self._store)
 
     def find_signer(self, id: bytes) -> str:
-        """The name of the site, active or not, that signs under an id.
-
-        Raises:
-            NotFound: no site does.
-        """
+        """Return the name of the site with this key id, in any state, or raise NotFound."""
         return signer(self._store, id)
 
     def invite(self, name: str, role: Role, *, lifetime_seconds: float, approved: bool) -> tuple[Secret, float]:
-        """Make a one-time secret for a name; the secret, and when it expires.
+        """Create a one-time invitation secret, and return it with its expiry time.
 
-        An earlier invitation of the same name that nobody has used is void from now on: at most
-        one can ever make a member, so none is left to replace one that was suspended or revoked.
+        Unused invitations for the name are deleted, so that none can later replace a suspended or revoked member.
 
         Raises:
-            RunStateError: the name belongs to a living member.
+            RunStateError: The name belongs to a member that is not revoked.
         """
         secret, expires = new_token(), self._clock.now() + lifetime_seconds
         taken = self._store.query(
@@ -161,7 +140,8 @@ class Registry:
         )
         if taken:
             raise RunStateError(
-                f"there already is a {role} {name!r}, {taken[0]['state']}", hint="revoke it first, or take another name"
+                f"{role} {name!r} already exists and is {taken[0]['state']}",
+                hint="revoke it first, or use another name",
             )
         with self._store.transaction(f"inviting {name}") as db:
             db.execute("DELETE FROM invitations WHERE role = ? AND name = ? AND key_sha256 IS NULL", (role, name))
@@ -175,25 +155,23 @@ class Registry:
     def redeem(
         self, secret: Secret, *, request_pem: str, key_sha256: str, origin: str, signing_key: bytes = b""
     ) -> Member:
-        """Use an invitation with a key. With the same keys it may be used again, to fetch the decision.
+        """Redeem an invitation. A member may repeat the call with the same keys to poll for approval.
 
-        A member that joined without a signing key may bring one when it asks again; none is ever replaced.
-
-        Once it has expired it fetches no more than the first certificate, should the approval come
-        so late: whoever finds it afterwards together with an old key gets nothing for it.
+        A repeated call may add a signing key, but never replaces one. After its expiry, a redeemed invitation yields
+        only the first certificate, in case approval came late. A leaked invitation and old key are then useless.
 
         Raises:
-            TokenRefused: unknown, expired, or already used with another key.
-            EnrolmentError: the signing key cannot be used (``signing_keys.require_own``).
-            NotApproved: the member has been suspended or revoked meanwhile.
+            TokenRefused: The invitation is unknown, expired, or was used with another key.
+            EnrolmentError: The signing key fails ``check_signing_key``.
+            NotApproved: The member has been suspended or revoked.
         """
-        found = self._find_invitation(secret)
-        name, role = found["name"], found["role"]
+        invitation = self._find_invitation(secret)
+        name, role = invitation["name"], invitation["role"]
         check_signing_key(self._store, signing_key, role, name)
-        if found["key_sha256"] is None:
-            if found["expires"] <= self._clock.now():
+        if invitation["key_sha256"] is None:
+            if invitation["expires"] <= self._clock.now():
                 raise TokenRefused(f"the invitation of {name!r} has expired", hint="ask the operator for a new one")
-            state = MemberState.ACTIVE if found["approved"] else MemberState.PENDING
+            state = MemberState.ACTIVE if invitation["approved"] else MemberState.PENDING
             with self._store.transaction(f"enrolling {name}") as db:
                 db.execute(
                     "UPDATE invitations SET key_sha256 = ? WHERE secret_sha256 = ?", (key_sha256, token_hash(secret))
@@ -203,19 +181,19 @@ class Registry:
                     "VALUES (?, ?, ?, ?, ?, ?, ?)",
                     (name, role, state, request_pem, key_sha256, origin, signing_key or None),
                 )
-                signs = {"signing_key": signing_key.hex()} if signing_key else {}
-                self._event(db, f"{role}_joined", name=name, key=key_sha256, origin=origin, state=state, **signs)
-        elif found["key_sha256"] != key_sha256:
+                extra = {"signing_key": signing_key.hex()} if signing_key else {}
+                self._event(db, f"{role}_joined", name=name, key=key_sha256, origin=origin, state=state, **extra)
+        elif invitation["key_sha256"] != key_sha256:
             raise TokenRefused(
                 f"the invitation of {name!r} was already used with another key",
                 hint="if that was not you, tell the operator at once; ask for a new invitation",
             )
         member = self.member(role, name)
         if member.key_sha256 != key_sha256:
-            raise TokenRefused(f"{name!r} has joined again with a newer invitation", hint="use that one's home folder")
+            raise TokenRefused(f"{name!r} has joined again with a newer invitation", hint="use the newer home folder")
         if member.state in (MemberState.SUSPENDED, MemberState.REVOKED):
             raise NotApproved(f"{role} {name!r} is {member.state}", hint="ask the operator")
-        if member.certificate_expires is not None and found["expires"] <= self._clock.now():
+        if member.certificate_expires is not None and invitation["expires"] <= self._clock.now():
             raise TokenRefused(
                 f"the invitation of {name!r} has expired, and its certificate was issued",
                 hint="the certificate is in the home folder that joined; if it is lost, ask for a new invitation",
@@ -223,14 +201,14 @@ class Registry:
         return self._with_signing_key(member, signing_key)
 
     def get_reputation(self, site: str) -> SiteReputation:
-        """A site's standing; that of a site which no round has judged is 0 of 0."""
+        """Return a site's reputation, which is zero until a round has scored it."""
         rows = self._store.query(
             "SELECT rejection_rate, rounds_judged FROM members WHERE role = 'site' AND name = ?", site
         )
         return SiteReputation(**rows[0]) if rows else SiteReputation()
 
     def list_distrusted(self, above: float, after_rounds: int) -> dict[str, SiteReputation]:
-        """The active sites whose rejection rate exceeds ``above`` after at least ``after_rounds`` rounds."""
+        """Return the active sites whose rejection rate exceeds ``above`` after at least ``after_rounds`` rounds."""
         rows = self._store.query(
             "SELECT name, rejection_rate, rounds_judged FROM members WHERE role = 'site' AND state = 'active' "
             "AND rejection_rate > ? AND rounds_judged >= ? ORDER BY name",
@@ -240,14 +218,13 @@ class Registry:
         return {row["name"]: SiteReputation(row["rejection_rate"], row["rounds_judged"]) for row in rows}
 
     def change(self, role: str, name: str, action: str, reason: str = "") -> Member:
-        """Approve, suspend or revoke a member; what it is already, it stays, so that asking again is harmless.
+        """Approve, suspend or revoke a member. The call is idempotent.
 
-        Whoever is approved begins anew: no earlier round is held against it. ``reason`` is journalled,
-        where the server acts of its own accord.
+        Approval resets the member's reputation. ``reason`` explains an automatic change in the audit log.
 
         Raises:
-            NotFound: no such member.
-            RunStateError: its state does not allow the action, or the action is unknown.
+            NotFound: The member does not exist.
+            RunStateError: The action is unknown, or not allowed in the member's state.
         """
         if action not in _CHANGES:
             raise RunStateError(f"{action!r:.40} is not one of {', '.join(_CHANGES)}")
@@ -256,7 +233,7 @@ class Registry:
         if member.state is to:
             return member
         if member.state not in allowed:
-            raise RunStateError(f"{role} {name!r} is {member.state}, so it cannot be made {to}")
+            raise RunStateError(f"cannot {action} {role} {name!r}: it is {member.state}")
         with self._store.transaction(f"making {name} {to}") as db:
             db.execute("UPDATE members SET state = ? WHERE role = ? AND name = ?", (to, role, name))
             if to is MemberState.ACTIVE:
@@ -267,11 +244,7 @@ class Registry:
         return self.member(role, name)
 
     def authorise(self, identity: Identity, key_sha256: str) -> None:
-        """Let an authenticated caller in, if it is an active member with this very key.
-
-        Raises:
-            AccessDenied, NotApproved: it is not.
-        """
+        """Raise AccessDenied or NotApproved unless an authenticated caller is an active member with this key."""
         try:
             member = self.member(identity.role, identity.name)
         except NotFound:
@@ -282,7 +255,7 @@ class Registry:
             raise AccessDenied(f"{identity.role} {identity.name!r} has enrolled again with another key")
 
     def record_certificate(self, role: str, name: str, *, key_sha256: str, expires: float) -> None:
-        """Note the certificate a member was last given, and the key in it."""
+        """Record the key and expiry time of a member's latest certificate."""
         with self._store.transaction(f"certifying {name}") as db:
             db.execute(
                 "UPDATE members SET key_sha256 = ?, certificate_expires = ? WHERE role = ? AND name = ?",
@@ -291,7 +264,7 @@ class Registry:
             self._event(db, f"{role}_certified", name=name, key=key_sha256, expires=expires)
 
     def add(self, name: str, role: Role, *, key_sha256: str, expires: float, signing_key: bytes | None = None) -> None:
-        """Record a member made on the server itself (its first operator)."""
+        """Add an active member without an invitation, such as the first operator."""
         with self._store.transaction(f"adding {name}") as db:
             db.execute(
                 "INSERT OR REPLACE INTO members (name, role, state, request_pem, key_sha256, origin, "
@@ -301,8 +274,8 @@ class Registry:
             self._event(db, f"{role}_added", name=name, key=key_sha256)
 
     def set_last_seen(self, name: str, when: float) -> None:
-        """Note when a site was last connected."""
-        with self._store.transaction(f"noting {name}") as db:
+        """Record when a site was last connected."""
+        with self._store.transaction(f"recording the last contact with {name}") as db:
             db.execute("UPDATE members SET last_seen = ? WHERE role = 'site' AND name = ?", (when, name))
         self._known.clear()
 
@@ -312,9 +285,9 @@ class Registry:
         if member.signing_key:
             raise TokenRefused(
                 f"the invitation of {member.name!r} was already used with another signing key",
-                hint="put back the signing.pem with which this home joined, or ask for a new invitation",
+                hint="restore the signing.pem that this home joined with, or ask for a new invitation",
             )
-        with self._store.transaction(f"noting the signing key of {member.name}") as db:
+        with self._store.transaction(f"recording the signing key of {member.name}") as db:
             db.execute(
                 "UPDATE members SET signing_key = ? WHERE role = ? AND name = ?",
                 (signing_key, member.role, member.name),
@@ -323,8 +296,7 @@ class Registry:
         return self.member(member.role, member.name)
 
     def _find_invitation(self, secret: Secret) -> sqlite3.Row:
-        # Every stored hash is compared, each in constant time: how long this takes says nothing
-        # about which one came near.
+        # Compare with every stored hash in constant time, so that timing reveals nothing about a match.
         found = None
         for row in self._store.query("SELECT * FROM invitations"):
             if matches(secret, row["secret_sha256"]):
@@ -339,9 +311,9 @@ class Registry:
 
 
 def update_reputations(db: sqlite3.Connection, rejected: Mapping[str, bool], memory: float) -> None:
-    """Let a round count in the standing of each site that it judged, inside the transaction that commits it."""
+    """Update the rejection rate of each scored site. Call this in the transaction that ends the round."""
     db.executemany(
         "UPDATE members SET rejection_rate = ? * rejection_rate + ?, rounds_judged = rounds_judged + 1 "
         "WHERE role = 'site' AND name = ?",
-        [(memory, (1 - memory) * against, site) for site, against in rejected.items()],
+        [(memory, (1 - memory) * was_rejected, site) for site, was_rejected in rejected.items()],
     )

@@ -1,4 +1,4 @@
-"""The published rosters: kept and handed on by the server, signed by a key that it does not have."""
+"""Storage of published rosters. The server distributes them but does not hold the key that signs them."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from .audit_log import append_event
 from .database import Store
 from .registry import Registry
 
-MAX_ROSTER_BYTES: Final = 512 << 10  # 16 000 sites; with a descriptor it fits into one message of a session
+MAX_ROSTER_BYTES: Final = 512 << 10  # 16,000 sites; fits in one session message together with a descriptor
 
 
 class Rosters:
-    """Queries and the one named transaction over rosters.
+    """Database access for rosters.
 
-    The server checks what it can know. Whether the operator has signed is for each site to say, which
-    alone has pinned the operator's key: a server that checked with a key of its own choice would add nothing.
+    Each site verifies the signature against its pinned operator key. The server does not, because a check against a key
+    of its own choosing would add no security.
     """
 
     def __init__(self, store: Store, clock: Clock, registry: Registry, federation: str) -> None:
@@ -30,31 +30,24 @@ class Rosters:
         self._federation = federation
 
     def latest(self) -> Roster | None:
-        """The newest roster; None where none was published."""
+        """Return the latest roster, or None if none was published."""
         rows = self._store.query("SELECT signed FROM rosters ORDER BY version DESC LIMIT 1")
         return Roster.from_bytes(rows[0]["signed"]) if rows else None
 
     def roster(self, version: int) -> Roster:
-        """The roster of a version.
-
-        Raises:
-            NotFound: none of this version was published.
-        """
+        """Return the roster with this version, or raise NotFound."""
         rows = self._store.query("SELECT signed FROM rosters WHERE version = ?", version)
         if not rows:
-            raise NotFound(f"there is no roster of version {version}", hint="'foedus roster show' has the newest")
+            raise NotFound(f"there is no roster of version {version}", hint="'foedus roster show' shows the latest")
         return Roster.from_bytes(rows[0]["signed"])
 
     def publish(self, signed: bytes) -> Roster:
-        """Take a roster as the newest; the newest itself once more is answered as done.
-
-        Args:
-            signed: as ``Roster.to_bytes`` writes it.
+        """Store the next roster, serialised by ``Roster.to_bytes``. Publishing the latest one again has no effect.
 
         Raises:
-            MessageTooLarge, ProtocolError: it is no roster.
-            ConfigError: it is of another federation.
-            RunStateError: its version does not follow, or a key in it is that of no active site.
+            MessageTooLarge, ProtocolError: The bytes are not a valid roster.
+            ConfigError: The roster belongs to another federation.
+            RunStateError: Its version is not the next one, or it lists a key that no active site has.
         """
         roster = _read(signed)
         latest = self.latest()
@@ -71,27 +64,27 @@ class Rosters:
     def _require_next(self, roster: Roster, version: int) -> None:
         if roster.federation != self._federation:
             raise ConfigError(
-                f"the roster is of federation {roster.federation!r:.80}, expected {self._federation!r}",
-                hint="name this federation's roster key and operator folder",
+                f"the roster is for federation {roster.federation!r:.80}, expected {self._federation!r}",
+                hint="use this federation's roster key and operator folder",
             )
         if roster.version != version:
             raise RunStateError(
                 f"the roster has version {roster.version}, expected {version}",
-                hint="another one was published meanwhile: 'foedus roster sign' shows what changed",
+                hint="another roster was published in the meantime; run 'foedus roster sign' again",
             )
         active = set(self._registry.signing_keys().values())
         for key in roster.public_keys:
             if key not in active:
                 raise RunStateError(
-                    f"the roster lists the key {site_id(key).hex()}, which is that of no active site",
+                    f"the roster lists the key {site_id(key).hex()}, which belongs to no active site",
                     hint="'foedus roster sign' lists the active sites and signs again",
                 )
 
 
 def _read(signed: bytes) -> Roster:
     if len(signed) > MAX_ROSTER_BYTES:
-        raise MessageTooLarge(f"the roster has {len(signed)} bytes, at most {MAX_ROSTER_BYTES} are taken")
+        raise MessageTooLarge(f"the roster has {len(signed)} bytes, at most {MAX_ROSTER_BYTES} are allowed")
     try:
         return Roster.from_bytes(signed)
     except SecureSumFailed as error:
-        raise ProtocolError(f"this is no roster: {error}", hint="publish what 'foedus roster sign' makes") from None
+        raise ProtocolError(f"invalid roster: {error}", hint="create it with 'foedus roster sign'") from None

@@ -1,6 +1,6 @@
-"""Rounds as the database remembers them: opened, closed, committed, evaluated.
+"""Storage of rounds and their state transitions.
 
-States are monotone, as those of runs are: what has been decided is never undone by a late writer.
+Each transition is conditional on the current state, so a late writer cannot undo a decision.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from .registry import update_reputations
 
 @dataclass(frozen=True, slots=True)
 class RoundRecords:
-    """Queries and named transactions over rounds; every change is journalled with it."""
+    """Database access for rounds. Each state transition is written to the audit log."""
 
     store: Store
     clock: Clock
 
     def all(self, run: str) -> list[Round]:
-        """A run's rounds in order."""
+        """Return the rounds of a run in order."""
         return [round_from(row) for row in self.store.query("SELECT * FROM rounds WHERE run = ? ORDER BY number", run)]
 
     def last_model(self, run: str) -> tuple[int, str] | None:
-        """The number and the model's digest of a run's newest committed round, or None before the first."""
+        """Return the number and model digest of the latest committed round, if any."""
         rows = self.store.query(
             "SELECT number, model_sha256 FROM rounds WHERE run = ? AND model_sha256 IS NOT NULL "
             "ORDER BY number DESC LIMIT 1",
@@ -50,27 +50,26 @@ class RoundRecords:
         return (rows[0]["number"], rows[0]["model_sha256"]) if rows else None
 
     def num_done(self, run: str) -> int:
-        """How many rounds of a run are over, evaluation and all."""
+        """Return the number of rounds that are complete, including their evaluation."""
         rows = self.store.query("SELECT count(*) AS n FROM rounds WHERE run = ? AND state = 'evaluated'", run)
         return int(rows[0]["n"])
 
     def last(self, run: str) -> Round | None:
-        """A run's newest round, or None before the first."""
+        """Return the latest round, if any."""
         rows = self.store.query("SELECT * FROM rounds WHERE run = ? ORDER BY number DESC LIMIT 1", run)
         return round_from(rows[0]) if rows else None
 
     def list_committed(self, run: str) -> list[Round]:
-        """The rounds whose model has yet to be measured, in order."""
+        """Return the rounds whose model awaits evaluation, in order."""
         rows = self.store.query("SELECT * FROM rounds WHERE run = ? AND state = 'committed' ORDER BY number", run)
         return [round_from(row) for row in rows]
 
     def find(self, run: str, number: int) -> Round | None:
-        """One round."""
         rows = self.store.query("SELECT * FROM rounds WHERE run = ? AND number = ?", run, number)
         return round_from(rows[0]) if rows else None
 
     def bases(self, run: str, numbers: Collection[int]) -> dict[int, str]:
-        """The digest of the model that each of some rounds began with, by number."""
+        """Return the digest of the base model of each given round."""
         rows = self.store.query(
             "SELECT number, base_sha256 FROM rounds WHERE run = ? AND number >= ?", run, min(numbers, default=0)
         )
@@ -90,11 +89,10 @@ class RoundRecords:
         base_optimizer_sha256: str | None,
         base_aggregator_sha256: str | None,
     ) -> Round:
-        """Record a round and its cohort before anybody is asked.
+        """Record an attempt at a round and its cohort. Call this before sending any assignment.
 
-        A further attempt at the same round keeps the updates that were accepted, since they start from
-        the same model; unless they are protected, for which a further attempt has other keys. What is prepared for a
-        secure sum stays so.
+        A retry starts from the same model, so it keeps accepted updates. Under secure aggregation it has new keys and
+        discards them, but keeps the updates that sites have prepared and not yet masked.
         """
         with self.store.transaction(f"opening round {number} of run {run}") as db:
             db.execute(
@@ -131,15 +129,15 @@ class RoundRecords:
         return self._existing_round(run, number)
 
     def ask_prepared(self, run: str, number: int, ready: Collection[tuple[int, str]]) -> None:
-        """Record whose prepared updates a round's secure sum asks for: the round each was asked in, and the site."""
+        """Request prepared updates, given as (round of assignment, site), for a round's secure aggregation."""
         sites = sorted(site for _, site in ready)
-        with self.store.transaction(f"asking those who are ready in round {number} of run {run}") as db:
+        with self.store.transaction(f"requesting prepared updates in round {number} of run {run}") as db:
             mark_combined(db, run, number, ready, Phase.PREPARE)
             ask(db, Work(run, number, Phase.TRAIN), sites)
             append_event(db, self.clock.now(), "sites_ready", {"run": run, "round": number, "cohort": sites})
 
     def fail(self, run: str, number: int, reason: str) -> None:
-        """Note why an attempt at a round failed; the round stays open for another."""
+        """Record why an attempt failed. The round stays open for a retry."""
         with self.store.transaction(f"failing round {number} of run {run}") as db:
             db.execute("UPDATE rounds SET reason = ? WHERE run = ? AND number = ?", (reason, run, number))
             append_event(db, self.clock.now(), "round_failed", {"run": run, "round": number, "reason": reason})
@@ -157,15 +155,15 @@ class RoundRecords:
         memory: float,
         noised: NoisedRelease | None = None,
     ) -> Round:
-        """End a round whose sum was opened, or may have been, without a model.
+        """End a round without a model after its aggregate was, or may have been, unmasked.
 
         Args:
-            run, number: which.
-            code, reason: why.
-            summed: the sites in that sum.
-            blamed: the sites that are known to have spoilt it.
-            marked: the sites whose standing suffers; it keeps ``memory`` of what it was.
-            noised: what the sum has cost, where it had noise.
+            run, number: The round.
+            code, reason: Cause of the failure.
+            summed: Sites whose updates are in the aggregate.
+            blamed: Sites known to have corrupted it.
+            marked: Sites whose rejection rate rises, with decay ``memory``.
+            noised: Privacy loss of the aggregate, if it was noised.
         """
         with self.store.transaction(f"ending round {number} of run {run}") as db:
             changed = db.execute(
@@ -178,12 +176,17 @@ class RoundRecords:
                     record_release(db, run, number, noised)
                 mark_aborted(db, Work(run, number, Phase.TRAIN), code, reason, summed, blamed)
                 update_reputations(db, dict.fromkeys(marked, True), memory)
-                told = {"reason": reason, "summed": sorted(summed), "blamed": sorted(blamed), **to_audit_fields(noised)}
-                append_event(db, self.clock.now(), "round_spent", {"run": run, "round": number, **told})
+                fields = {
+                    "reason": reason,
+                    "summed": sorted(summed),
+                    "blamed": sorted(blamed),
+                    **to_audit_fields(noised),
+                }
+                append_event(db, self.clock.now(), "round_spent", {"run": run, "round": number, **fields})
         return self._existing_round(run, number)
 
     def list_aborted_before(self, run: str, number: int) -> list[Round]:
-        """The rounds in a row just before one, newest first, that were spent: it starts from their model."""
+        """Return the consecutive aborted rounds just before a round, newest first. They share its base model."""
         found: list[Round] = []
         while (round := self.find(run, number - 1 - len(found))) is not None and round.state is RoundState.SPENT:
             found.append(round)
@@ -197,12 +200,13 @@ class RoundRecords:
         noise_secret: bytes | None = None,
         buffered: Collection[tuple[int, str]] = (),
     ) -> Round:
-        """Fix whose updates count, before they are combined; ``absent`` says why each missing site is.
+        """Fix the set of updates to aggregate.
 
-        Of an asynchronous run they are the ``buffered`` ones: the round each was asked in, and the site.
-
-        With them ``noise_secret`` is fixed, if there is one: however often the server dies before the model is
-        committed, the same updates get the same noise.
+        Args:
+            run, number: The round.
+            absent: Reason for each missing site.
+            noise_secret: Noise seed. It is stored now so that the same updates get the same noise after a crash.
+            buffered: Updates of an asynchronous run, as (round of assignment, site).
         """
         with self.store.transaction(f"closing round {number} of run {run}") as db:
             mark_absent(db, Work(run, number, Phase.TRAIN), absent)
@@ -231,11 +235,10 @@ class RoundRecords:
         evaluates: bool = True,
         noised: NoisedRelease | None = None,
     ) -> Round:
-        """Advance the run by one model: digests, metrics, what became of each update, and the event at once.
+        """Store a round's model digests, metrics and update scores atomically, unless it is already committed.
 
-        What became of it, and of those that were worthless on arrival, also counts in the standing of its
-        site, which keeps ``memory`` of what it was. A round that is not to be evaluated is complete with that.
-        A round that is committed already stays as it is.
+        Scored and invalid updates also change their sites' rejection rates, with decay ``memory``. If ``evaluates`` is
+        false, this completes the round.
         """
         with self.store.transaction(f"committing round {number} of run {run}") as db:
             changed = db.execute(
@@ -256,9 +259,9 @@ class RoundRecords:
                 if noised is not None:
                     record_release(db, run, number, noised)
                 record_scores(db, run, judgements)
-                against = {site: bool(judged.reason) for site, judged in judgements.items()}
-                worthless = ParticipationRecords(self.store, self.clock).list_invalid(run, number)
-                update_reputations(db, against | dict.fromkeys(worthless, True), memory)
+                rejected = {site: bool(result.reason) for site, result in judgements.items()}
+                invalid = ParticipationRecords(self.store, self.clock).list_invalid(run, number)
+                update_reputations(db, rejected | dict.fromkeys(invalid, True), memory)
                 append_event(
                     db,
                     self.clock.now(),
@@ -267,20 +270,20 @@ class RoundRecords:
                         "run": run,
                         "round": number,
                         "model": model_sha256,
-                        "weights": {site: judged.weight for site, judged in judgements.items()},
-                        "left_out": {site: judged.score for site, judged in judgements.items() if judged.reason},
+                        "weights": {site: result.weight for site, result in judgements.items()},
+                        "left_out": {site: result.score for site, result in judgements.items() if result.reason},
                         **to_audit_fields(noised),
                     },
                 )
         return self._existing_round(run, number)
 
     def ask(self, work: Work, cohort: Iterable[str]) -> None:
-        """Record who is asked for work in a round that is open, such as to evaluate its model."""
+        """Record further assignments in an open round, such as evaluation."""
         with self.store.transaction(f"asking for {work}") as db:
             ask(db, work, cohort)
 
     def ask_with_clocks(self, work: Work, clocks: Mapping[str, int]) -> None:
-        """Record who is asked for work in a round that is open, beside others, each with its clock."""
+        """Record further assignments in an asynchronous round, with each site's logical clock."""
         with self.store.transaction(f"asking for {work}") as db:
             ask(db, work, clocks, clocks)
 
@@ -293,7 +296,7 @@ class RoundRecords:
         absent: Mapping[str, str],
         best: tuple[str, float] | None,
     ) -> Round:
-        """Close a round's evaluation; ``best`` is (model digest, value) when it beats the best so far."""
+        """Close a round's evaluation. ``best`` is (model digest, metric value) if the model is the best so far."""
         with self.store.transaction(f"evaluating round {number} of run {run}") as db:
             mark_absent(db, Work(run, number, Phase.EVALUATE), absent)
             db.execute(
@@ -309,14 +312,14 @@ class RoundRecords:
         return self._existing_round(run, number)
 
     def ask_again(self, work: Work, site: str) -> None:
-        """Forget an accepted update whose file was lost or damaged, so that the site is asked anew."""
+        """Reset an accepted update whose file is lost or damaged, so that it is requested again."""
         with self.store.transaction(f"asking {site} again for {work}") as db:
             db.execute(
                 "UPDATE participations SET verdict = 'asked', sha256 = NULL, combined_in = NULL "
                 "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
                 (work.run, work.round, work.phase, site),
             )
-            # A run has one closed round at the most, and the update may be from an earlier one.
+            # The update may be from an earlier round, so reopen by state. A run has at most one closed round.
             db.execute("UPDATE rounds SET state = 'collecting' WHERE run = ? AND state = 'closed'", (work.run,))
             append_event(db, self.clock.now(), "work_asked_again", {"run": work.run, "round": work.round, "site": site})
 

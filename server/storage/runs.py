@@ -1,7 +1,6 @@
-"""Runs as the database remembers them.
+"""Storage of runs and their notices.
 
-States are monotone and terminal ones final: every change names the states it may start from, in
-the same statement that makes it, so that a late writer can never undo a decision.
+Each state transition checks the current state in the same SQL statement, so a late writer cannot undo a decision.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from .records import Notice, Run, RunState, run_from
 
 @dataclass(frozen=True, slots=True)
 class RunRecords:
-    """Queries and named transactions over runs; every change is journalled with it."""
+    """Database access for runs. Each state transition is written to the audit log."""
 
     store: Store
     clock: Clock
 
     def create(self, plan: Plan, initial_sha256: str, id: str = "") -> Run:
-        """Record a new run, queued; under an id of its own, unless one is given."""
+        """Store a new run in the queued state, with a random id unless one is given."""
         id = id or secrets.token_hex(6)
         with self.store.transaction("creating a run") as db:
             db.execute(
@@ -38,31 +37,23 @@ class RunRecords:
         return self.find(id)
 
     def find(self, id: str) -> Run:
-        """The run with this id, or with this unique beginning of an id.
-
-        Raises:
-            NotFound: no run, or more than one, begins so.
-        """
+        """Return the run with this id or unique id prefix, or raise NotFound."""
         return run_from(self.store.find_by_prefix(id, "runs", "run", "'foedus run ls' lists them"))
 
     def all(self, states: Iterable[RunState] = RunState) -> list[Run]:
-        """All runs in these states, oldest first."""
+        """Return the runs in these states, oldest first."""
         wanted = tuple(states)
         marks = ", ".join("?" * len(wanted))
         query = f"SELECT * FROM runs WHERE state IN ({marks}) ORDER BY created, id"  # noqa: S608
         return [run_from(row) for row in self.store.query(query, *wanted)]
 
     def recent(self, number: int) -> list[Run]:
-        """The newest runs, newest first."""
+        """Return the latest runs, newest first."""
         rows = self.store.query("SELECT * FROM runs ORDER BY created DESC, id DESC LIMIT ?", number)
         return [run_from(row) for row in rows]
 
     def move(self, id: str, to: RunState, *, allowed: Iterable[RunState], reason: str = "") -> Run:
-        """Change a run's state, if its present state is among ``allowed``.
-
-        Raises:
-            RunStateError: it is in another state; nothing changed.
-        """
+        """Change a run's state, or raise RunStateError if its current state is not in ``allowed``."""
         states = tuple(allowed)
         marks = ", ".join("?" * len(states))
         with self.store.transaction(f"setting run {id} to {to}") as db:
@@ -77,12 +68,12 @@ class RunRecords:
         run = self.find(id)
         if not changed:
             raise RunStateError(
-                f"run {id} is {run.state} and cannot become {to}", hint=f"that is possible from {', '.join(states)}"
+                f"run {id} is {run.state} and cannot become {to}", hint=f"it must be {' or '.join(states)}"
             )
         return run
 
     def set_reason(self, id: str, reason: str) -> None:
-        """Say what a run is waiting for, without changing its state."""
+        """Record what a run is waiting for, without changing its state."""
         with self.store.transaction(f"explaining run {id}") as db:
             db.execute("UPDATE runs SET reason = ? WHERE id = ? AND reason <> ?", (reason, id, reason))
 
@@ -127,10 +118,10 @@ class RunRecords:
             append_event(db, self.clock.now(), "best_model_corrected", {"run": id, "model": best[0]})
 
     def blobs_in_use(self) -> set[str]:
-        """Digests of the models and of the optimizers' and aggregators' states that any run still needs.
+        """Return the digests of the models, optimizer states and aggregator states that any run still needs.
 
-        Sites of an asynchronous run may still have to fetch the model of an earlier round, and FedAsync needs that
-        of each update that is in no model yet.
+        This includes older models of asynchronous runs: sites may have yet to download them, and FedAsync needs the
+        base model of each update that is not yet aggregated.
         """
         rows = self.store.query(
             """

@@ -1,6 +1,6 @@
-"""The database's rows of secure sums: what each session is about, and what it has heard, in order.
+"""Storage of secure aggregation sessions and their message logs.
 
-A session's state follows from these, so that a server that was killed goes on with the same bytes.
+Replaying the log restores a session, so a restarted server sends the same bytes as before a crash.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from .database import Store
 
 @dataclass(frozen=True, slots=True)
 class StoredSession:
-    """One session: its descriptor and roster, the server's private randomness, and each accepted message; None where
-    a phase was closed."""
+    """A stored session. ``secret`` is the server's private randomness; a None in ``messages`` closes a phase."""
 
     attempt: int
     descriptor: bytes
@@ -28,41 +27,41 @@ class StoredSession:
 
 @dataclass(frozen=True, slots=True)
 class SecAggRecords:
-    """Named transactions over sessions and their messages."""
+    """Database access for secure aggregation sessions."""
 
     store: Store
 
     def open(self, work: Work, attempt: int, descriptor: bytes, roster_version: int, secret: Secret) -> None:
-        """Record a session before anybody hears of it."""
-        with self.store.transaction(f"opening a secure sum for {work}") as db:
+        """Record a session. Call this before announcing it to any site."""
+        with self.store.transaction(f"opening secure aggregation for {work}") as db:
             db.execute(
                 "INSERT INTO secure_sessions VALUES (?, ?, ?, ?, ?, ?, x'', 0)",
                 (work.run, work.round, attempt, descriptor, roster_version, secret.reveal_bytes()),
             )
 
     def blame(self, work: Work, attempt: int, sites: Collection[bytes]) -> None:
-        """Note who spoilt a session."""
-        with self.store.transaction(f"noting who spoilt {work}") as db:
+        """Record the ids of the sites that corrupted a session."""
+        with self.store.transaction(f"recording the faulty sites of {work}") as db:
             db.execute(
                 "UPDATE secure_sessions SET blamed = ? WHERE run = ? AND round = ? AND attempt = ?",
                 (b"".join(sorted(sites)), work.run, work.round, attempt),
             )
 
     def list_blamed(self, work: Work) -> set[bytes]:
-        """Who spoilt any attempt at this work."""
+        """Return the ids of the sites that corrupted any attempt at ``work``."""
         rows = self.store.query("SELECT blamed FROM secure_sessions WHERE run = ? AND round = ?", work.run, work.round)
         ids = b"".join(row["blamed"] for row in rows)
         return {ids[start : start + SITE_ID_BYTES] for start in range(0, len(ids), SITE_ID_BYTES)}
 
     def first_descriptor(self, run: str) -> bytes | None:
-        """That of a run's first session."""
+        """Return the descriptor of a run's first session, if any."""
         query = "SELECT descriptor FROM secure_sessions WHERE run = ? ORDER BY round, attempt LIMIT 1"
         return next((row["descriptor"] for row in self.store.query(query, run)), None)
 
     def append(self, work: Work, attempt: int, message: bytes | None, words: bytes | None = None) -> None:
-        """Record an accepted message, or with None that a phase was closed, before it has an effect.
+        """Log an accepted message, or None for the close of a phase, before it takes effect.
 
-        ``words`` are those that came with it, of a query; an update's lie in the inbox.
+        ``words`` is the masked vector of a query. Masked model updates are stored in the inbox instead.
         """
         with self.store.transaction(f"recording a message of {work}") as db:
             db.execute(
@@ -71,7 +70,7 @@ class SecAggRecords:
             )
 
     def list_masked_vectors(self, work: Work, attempt: int) -> list[tuple[bytes, bytes]]:
-        """The messages that words came with, and the words."""
+        """Return (message, masked vector) for each message that was logged with a vector."""
         rows = self.store.query(
             "SELECT message, words FROM secure_messages "
             "WHERE run = ? AND round = ? AND attempt = ? AND words IS NOT NULL ORDER BY seq",
@@ -82,7 +81,7 @@ class SecAggRecords:
         return [(row["message"], row["words"]) for row in rows]
 
     def newest(self, work: Work) -> StoredSession | None:
-        """The session of the latest attempt at a round that has one."""
+        """Return the latest session of a round, if any."""
         rows = self.store.query(
             "SELECT * FROM secure_sessions WHERE run = ? AND round = ? AND NOT over ORDER BY attempt DESC LIMIT 1",
             work.run,
@@ -106,11 +105,11 @@ class SecAggRecords:
         )
 
     def forget(self, run: str, through: int) -> None:
-        """Remove the messages of a run's rounds up to and including one; they are of no use any more.
+        """Delete a run's sessions and messages up to and including round ``through``.
 
-        What the first session was about stays: groups that are fixed for the run follow from it.
+        The first session's descriptor is kept, because groups that are fixed for the run are derived from it.
         """
-        with self.store.transaction(f"forgetting secure sums of run {run}") as db:
+        with self.store.transaction(f"deleting secure aggregation sessions of run {run}") as db:
             db.execute("DELETE FROM secure_messages WHERE run = ? AND round <= ?", (run, through))
             db.execute(
                 "DELETE FROM secure_sessions WHERE run = ?1 AND round <= ?2 AND (round, attempt) <> "
