@@ -274,7 +274,7 @@ def test_nothing_that_a_site_sends_has_room_for_a_sites_name():
     assert suspicious == {"foedus.v1.TaskOffer.name"}
 
 
-async def test_a_site_cannot_act_for_another_nor_see_its_work(tmp_path):
+async def test_site_cannot_access_another_sites_work(tmp_path):
     async with loopback(tmp_path) as local:
         a = local.site("a")
         await a.connect()
@@ -285,7 +285,7 @@ async def test_a_site_cannot_act_for_another_nor_see_its_work(tmp_path):
         await b.connect()
         with pytest.raises(StaleRound, match="b was not asked"):
             await b.upload(order, update_bytes(9.0))
-        with pytest.raises(AccessDenied, match="no open work of 'b'"):
+        with pytest.raises(AccessDenied, match="no open assignment of 'b'"):
             await b.download(order.model_sha256)
         for message in (
             session_pb2.SiteMessage(refusal=session_pb2.Refusal(work=order.work, code="SiteVeto", reason="for a")),
@@ -383,7 +383,7 @@ async def test_a_certificate_is_renewed_for_its_own_key_only(tmp_path):
         def renewal(key, name="berlin"):
             return stub.Renew(enrolment_pb2.RenewRequest(request_pem=c.new_request(key, name).decode()))
 
-        with pytest.raises(AccessDenied, match="the key it was issued to"):
+        with pytest.raises(AccessDenied, match="renewed for the same key"):
             await typed(renewal(c.new_key_pem()))
         renewed = (await typed(renewal(credentials.key_pem, "operator"))).certificate_pem.encode()
         assert c.read_identity(renewed).uri == "spiffe://hearts/site/berlin"
@@ -444,7 +444,7 @@ async def test_an_operator_is_revoked_by_another_and_its_open_watch_ends(tmp_pat
             return typed(stub.ChangeSite(operations_pb2.ChangeSiteRequest(name=name, action=action, role="operator")))
 
         for action in ("suspend", "revoke"):
-            with pytest.raises(RunStateError, match="itself"):
+            with pytest.raises(RunStateError, match="themselves"):
                 await change(eve, "eve", action)
         assert (await change(local.operator(), "eve", "revoke")).state == "revoked"
         with pytest.raises(NotApproved):

@@ -47,11 +47,11 @@ def evaluation(work, sha256="ab" * 32, num_examples=1, **metrics):
 
 
 FIRST = {
-    "heartbeat": (beat(), ProtocolError, "begins with Hello"),
+    "heartbeat": (beat(), ProtocolError, "must begin with Hello"),
     "empty": (session_pb2.SiteMessage(), ProtocolError, "empty message"),
-    "too old": (hello(version="9.0.0"), VersionMismatch, "at most one minor version apart"),
+    "too old": (hello(version="9.0.0"), VersionMismatch, "more than one minor version apart"),
     "no version": (hello(version=""), ProtocolError, "version is ''"),
-    "bad version": (hello(version="one"), VersionMismatch, "at most one minor"),
+    "bad version": (hello(version="one"), VersionMismatch, "more than one minor"),
     "bad task": (
         hello(tasks=[session_pb2.TaskOffer(name="../x", code_sha256=CODE)]),
         ProtocolError,
@@ -295,7 +295,7 @@ async def test_no_evaluation_can_make_a_metric_infinite_or_outweigh_the_cap(tmp_
 @pytest.mark.parametrize(
     ("wrong", "reason"),
     [
-        (lambda order: evaluation(order.work, "cd" * 32), "evaluated another model"),
+        (lambda order: evaluation(order.work, "cd" * 32), "evaluated the wrong model"),
         (lambda order: evaluation(common_pb2.Work(run=order.work.run, round=1, phase=1)), "was not asked for"),
         (lambda order: evaluation(common_pb2.Work(run=order.work.run, round=9, phase=2)), "was not asked for"),
     ],

@@ -48,8 +48,8 @@ def nan_model(tmp):
 HUGE_HEADER = struct.pack("<Q", 2**62) + b"{}"
 
 CASES = {
-    "no header": (lambda m, _: [chunk(0, m)], ProtocolError, "begins with its header"),
-    "nothing": (lambda m, _: [], ProtocolError, "begins with its header"),
+    "no header": (lambda m, _: [chunk(0, m)], ProtocolError, "must begin with its header"),
+    "nothing": (lambda m, _: [], ProtocolError, "must begin with its header"),
     "no plan": (lambda m, _: whole(m, plan_json=""), ConfigError, "the plan"),
     "malformed plan": (lambda m, _: whole(m, plan_json="{'a'"), ConfigError, "Invalid JSON"),
     "unknown key": (
@@ -64,12 +64,12 @@ CASES = {
     ),
     "huge plan": (lambda m, _: whole(m, plan_json=" " * (300 << 10)), MessageTooLarge, "at most 262144"),
     "bad digest": (lambda m, _: whole(m, model_sha256="../x"), ProtocolError, "model_sha256 is '../x'"),
-    "wrong digest": (lambda m, _: whole(m, model_sha256="ab" * 32), CorruptTransfer, "do not have the digest"),
+    "wrong digest": (lambda m, _: whole(m, model_sha256="ab" * 32), CorruptTransfer, "does not match the digest"),
     "declared larger": (lambda m, _: whole(m, model_bytes=len(m) + 1), CorruptTransfer, "ended after"),
-    "declared smaller": (lambda m, _: whole(m, model_bytes=len(m) - 1), CorruptTransfer, "does not fit"),
+    "declared smaller": (lambda m, _: whole(m, model_bytes=len(m) - 1), CorruptTransfer, "wrong offset or size"),
     "declared beyond all bounds": (lambda m, _: whole(m, model_bytes=2**64 - 1), MessageTooLarge, "at most 100000"),
     "a gap": (lambda m, _: [header(m), chunk(0, m[:9]), chunk(10, m[10:])], CorruptTransfer, "byte 10 does not fit"),
-    "an empty chunk": (lambda m, _: [header(m), chunk(0, b""), chunk(0, m)], CorruptTransfer, "does not fit"),
+    "an empty chunk": (lambda m, _: [header(m), chunk(0, b""), chunk(0, m)], CorruptTransfer, "wrong offset or size"),
     "a second header": (lambda m, _: [header(m), header(m)], CorruptTransfer, "ended after 0"),
     "a message above the bound": (lambda m, _: [header(m), chunk(0, bytes(5 << 20))], MessageTooLarge, "larger than"),
     "not safetensors": (lambda m, _: whole(b"PK\x03\x04" * 9), ConfigError, "initial model is not a safetensors file"),
@@ -108,7 +108,7 @@ async def test_an_unfinished_submission_leaves_nothing(tmp_path, model):
             await asyncio.sleep(0.01)
 
 
-async def test_wrong_questions(tmp_path):
+async def test_invalid_operator_requests_are_rejected(tmp_path):
     async with loopback(tmp_path) as local:
         stub = local.operator()
         run = await local.submit()
@@ -145,7 +145,7 @@ async def test_wrong_questions(tmp_path):
             (
                 stub.Invite(operations_pb2.InviteRequest(name="operator", role="operator", lifetime_seconds=9)),
                 RunStateError,
-                "already is",
+                "already exists",
             ),
         ]:
             with pytest.raises(error, match=reason):

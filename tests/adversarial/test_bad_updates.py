@@ -150,9 +150,9 @@ BROKEN = {
         CorruptTransfer,
         "do not have the digest",
     ),
-    "chunk before header": (lambda r: [chunk(0, GOOD)], ProtocolError, "begins with its header"),
-    "nothing at all": (lambda r: [], ProtocolError, "begins with its header"),
-    "an empty message": (lambda r: [transfer_pb2.UploadMessage()], ProtocolError, "begins with its header"),
+    "chunk before header": (lambda r: [chunk(0, GOOD)], ProtocolError, "must begin with its header"),
+    "nothing at all": (lambda r: [], ProtocolError, "must begin with its header"),
+    "an empty message": (lambda r: [transfer_pb2.UploadMessage()], ProtocolError, "must begin with its header"),
     "a second header": (lambda r: [header(r), header(r)], ProtocolError, "after the header come chunks"),
     "a second header after a chunk": (
         lambda r: [header(r), chunk(0, GOOD[:8]), header(r)],

@@ -169,7 +169,7 @@ async def test_audit(tmp_path):
         db.execute("UPDATE events SET name = 'nothing' WHERE seq = 1")
     store.close()
     fault = await shell.refused(1, "Corrupt", "server", "audit", local.home.folder)
-    assert "journal entry 1 (nothing) does not follow" in fault["message"]
+    assert "audit log entry 1 (nothing) breaks the hash chain" in fault["message"]
     await shell.refused(2, "ConfigError", "server", "audit", "nowhere")
     assert not (tmp_path / "nowhere").exists()
 
@@ -247,7 +247,7 @@ async def test_members(tmp_path):
         (folder / "authority.pem").write_bytes(paris.authority_pem)
         (folder / "address").write_text(local.address)
         error = await Shell(tmp_path, folder).refused(5, "AccessDenied", "server", "status")
-        assert error["message"] == "Status is not for site callers"
+        assert error["message"] == "Status is not allowed for site callers"
 
         drained = asyncio.create_task(local.server.wait_for_drain())
         assert await shell.json("server", "drain") == {}

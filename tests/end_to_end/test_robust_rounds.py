@@ -198,7 +198,7 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
         assert (told["weight"], told["num_examples"]) == (0.0, 10)
         assert told["score"] > max(others)
         page = render(data)
-        assert "eve was left out of 1 of 1 rounds" in page
+        assert "eve was excluded from 1 of 1 rounds" in page
         assert "LeftOut mda left it out" in page
         await observe_sites(local.fed)
         metrics = local.fed.metrics.page().decode()
@@ -214,7 +214,10 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
         assert fields["weights"]["eve"] == 0.0
         # As an operator types it.
         for words, expected in (
-            (["run", "show", run], f"eve rejected (LeftOut: mda left it out; score {told['score']:.3g}, counted up to"),
+            (
+                ["run", "show", run],
+                f"eve rejected (LeftOut: mda left it out; score {told['score']:.3g}, highest accepted",
+            ),
             (["server", "sites", "ls"], "0.10 of 1"),
         ):
             done = await asyncio.to_thread(
@@ -240,15 +243,15 @@ def journalled(local, name):
     [
         ({"name": "krum", "f": 1}, 4, "a round may close with 4 updates.*n >= 2f \\+ 3", "raise cohort.quorum"),
         ({"name": "multi-krum", "f": 1, "m": 3}, 5, "m <= n - f - 2", "raise cohort.quorum"),
-        ({"name": "bulyan", "f": 1}, 5, "n >= 4f \\+ 3", "lower f"),
+        ({"name": "bulyan", "f": 1}, 5, "n >= 4f \\+ 3", "lower aggregator.f"),
         ({"name": "multi-crum", "f": 1}, 5, "no aggregator 'multi-crum'", "did you mean multi-krum"),
         ({"name": "median", "clip": 1.0}, 5, "aggregator 'median'.*'clip'", "did you mean clip_norm?"),
         ({"name": "krum", "f": 1, "parameters": {"momentum": 0.5}}, 5, "aggregator 'krum'.*'momentum'", "known: f"),
         ({"name": "krum"}, 5, "aggregator 'krum'.*'f'", "set f"),
         ({"name": "dnc", "f": 1, "parameters": {"c": "x"}}, 5, "c is 'x', expected a positive number", ""),
         ({"name": "centered-clipping"}, 5, "aggregator 'centered-clipping'.*'clip'", "set clip"),
-        ({"name": "fltrust"}, 5, "'fltrust' needs a reference site", "aggregator.reference names the site"),
-        ({"name": "median", "reference": "a"}, 5, "'median' has no use for a reference site", "aggregator.reference"),
+        ({"name": "fltrust"}, 5, "'fltrust' needs a reference site", "aggregator.reference names the trusted site"),
+        ({"name": "median", "reference": "a"}, 5, "'median' does not use a reference site", "aggregator.reference"),
         ({"name": "median", "weighting": "examples"}, 5, "cannot weigh updates by examples", "leave weighting out"),
         ({"name": "krum", "f": 1, "pre": ["bucketing"]}, 5, "at least 5 updates, got 3", "raise cohort.quorum"),
     ],

@@ -32,13 +32,13 @@ async def published(local):
     return reply.version, reply.signed
 
 
-async def test_from_the_key_to_a_roster_that_sites_believe(tmp_path):
+async def test_roster_key_sign_and_show(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)
         refused = await shell.refused(2, "ConfigError", "roster", "key")
         assert "is inside the server's home" in refused["message"]
         assert "--on-server-anyway" in refused["hint"]
-        assert "make one with" in (await shell.refused(2, "ConfigError", "roster", "sign", "--yes"))["hint"]
+        assert "create one with" in (await shell.refused(2, "ConfigError", "roster", "sign", "--yes"))["hint"]
         await shell.refused(2, "NotFound", "roster", "show")
         early, told, said = await joined(local, shell, "early")
         assert "there is no roster key, so early cannot verify rosters" in told
@@ -106,7 +106,7 @@ async def test_from_the_key_to_a_roster_that_sites_believe(tmp_path):
         assert not (await other.json("roster", "show"))["signed_by_you"]
         _, err = await other.run("roster", "sign", code=130)
         assert "roster 2 is NOT signed by this key" in err
-        assert "as before" not in err
+        assert "unchanged" not in err
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ def test_a_model_is_made_of_half_the_hospitals_updates_and_each_trains_as_often(
 def test_hospitals_gossip_without_the_server_combining_anything() -> None:
     plan = switch_coordinator(build_plan(None, None, None), "gossip", 4)
     assert (plan.coordinator, plan.protection, plan.gossip) == ("gossip", "none", Gossip(topology="ring"))
-    with pytest.raises(ConfigError, match=r"leave \[aggregator\] out"):
+    with pytest.raises(ConfigError, match=r"remove \[aggregator\]"):
         switch_coordinator(build_plan(None, "ipm", "median"), "gossip", 5)
 
 

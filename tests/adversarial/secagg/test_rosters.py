@@ -137,12 +137,12 @@ async def test_a_roster_with_a_revoked_sites_key_is_refused(tmp_path):
         assert len(roster.public_keys) == 1
 
 
-async def test_the_signed_version_counts_and_not_the_one_beside_it(tmp_path):
+async def test_roster_version_is_read_from_signed_bytes(tmp_path):
     async with loopback(tmp_path) as local:
         roster = create_roster(OPERATOR, "hearts", 1, ())
         reply = await local.operator().PublishRoster(operations_pb2.Roster(version=99, signed=roster.to_bytes()))
         assert reply.version == 1
-        with pytest.raises(ProtocolError, match="this is no roster"):
+        with pytest.raises(ProtocolError, match="invalid roster"):
             await typed(local.operator().PublishRoster(operations_pb2.Roster(version=2, signed=b"nonsense")))
 
 
@@ -152,7 +152,7 @@ async def test_a_copied_home_does_not_join_under_a_second_name(tmp_path):
         copy = SiteHome(tmp_path / "b")
         await asyncio.to_thread(copy.path.mkdir)
         copy.signing_key.write_bytes(a.signing_key.read_bytes())
-        with pytest.raises(EnrolmentError, match="another member already signs with the key"):
+        with pytest.raises(EnrolmentError, match="another member already uses the signing key"):
             await enrolled(local, "b")
         assert list(local.fed.registry.signing_keys()) == ["a"]
 

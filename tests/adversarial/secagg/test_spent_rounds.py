@@ -64,7 +64,7 @@ async def test_after_a_sum_that_was_not_judged_the_model_stands_and_the_next_rou
     run = shown.id
     assert "spent" in told
     assert "the sum of 9 updates is not that of the sketches that were judged" in told
-    assert ", ".join(["; in its sum: eve", *sorted(summed_in(trial, run, 1) - {"eve"})]) in told
+    assert ", ".join(["; sites in the aggregate: eve", *sorted(summed_in(trial, run, 1) - {"eve"})]) in told
     assert (shown.state, shown.reason) == ("finished", "")
     assert [round.state for round in shown.rounds] == ["spent", "evaluated", "evaluated"]
     records = trial.local.fed.rounds.all(run)

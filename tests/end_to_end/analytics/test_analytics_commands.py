@@ -62,7 +62,7 @@ async def test_preview_quotes_clipped_values_on_the_terminal_only(tmp_path):
     assert "999.5" not in (tmp_path / "preview" / "query.json").read_text()
 
 
-async def test_asked_listed_and_shown(tmp_path):
+async def test_analytics_run_ls_and_show(tmp_path):
     (tmp_path / "ages.toml").write_text(QUERY)
     (tmp_path / "noisy.toml").write_text(QUERY + NOISE)
     ages = np.concatenate([ages_of(place) for place in range(5)])
@@ -70,7 +70,7 @@ async def test_asked_listed_and_shown(tmp_path):
         shell = Shell(tmp_path, trial.local.home.operator)
         out, _ = await shell.run("analytics", "run", "ages.toml")
         lines = out.splitlines()
-        assert lines[2].split() == ["QUESTION", "COLUMN", "VALUE", "FROM", "TO", "RECORDS"]
+        assert lines[2].split() == ["STATISTIC", "COLUMN", "VALUE", "FROM", "TO", "RECORDS"]
         assert lines[3].split()[:2] == ["mean", "age"]
         assert float(lines[3].split()[2]) == pytest.approx(ages.mean(), rel=1e-6)
         assert lines[4].split()[:5] == ["histogram", "[0,", "60)", "age", str((ages < 60).sum())]

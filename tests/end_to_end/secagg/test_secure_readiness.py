@@ -249,10 +249,10 @@ async def says_ready(site, round):
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"protection": "groups"}, "take masks or sketch"),
-        ({"buffer": {"size": 5, "algorithm": "fedasync"}}, "take buffer.algorithm fedbuff"),
+        ({"protection": "groups"}, "use masks or sketch"),
+        ({"buffer": {"size": 5, "algorithm": "fedasync"}}, 'set buffer.algorithm = "fedbuff"'),
         ({"buffer": {"size": 5, "staleness": "hinge", "max_staleness": 1000}}, "lower buffer.max_staleness"),
-        ({"secure": {"fallback": "shares"}}, "leave secure.fallback out"),
+        ({"secure": {"fallback": "shares"}}, "remove secure.fallback"),
         ({"secure": {"min_sites": 5}, "buffer": {"size": 4}}, "above buffer.size 4"),
         ({"secure": {"min_sites": 3, "min_honest": 3}, "buffer": {"size": 3}}, "sites expect 3 others"),
         ({"aggregator": {"name": "median"}}, "take sketch or groups"),

@@ -148,7 +148,7 @@ async def test_a_site_that_left_while_it_trained_takes_part_in_the_next_attempt(
         await trial.is_the_mean_of(run, *VALUES, 1.25)
 
 
-async def test_a_run_that_lacks_shares_is_held_and_ends_exactly_once_they_have_come(trial):
+async def test_run_pauses_until_missing_shares_arrive(trial):
     async with serving(trial.local, *trial.homes[:4]):
         slow = [await trial.raw(home) for home in trial.homes[5:]]
         cohort = {"minimum": 6, "quorum": 5, "deadline_seconds": 2.0}
@@ -158,7 +158,7 @@ async def test_a_run_that_lacks_shares_is_held_and_ends_exactly_once_they_have_c
         shown = await trial.local.ended(run)
         assert shown.state == "paused"
         assert "shares of site" in shown.reason
-        assert "resume once more sites are back" in shown.reason
+        assert "resume the run once more sites have reconnected" in shown.reason
         assert trial.phase(run) is SumPhase.UNMASK
         for member, message in zip(slow, withheld, strict=True):
             member.say(message)

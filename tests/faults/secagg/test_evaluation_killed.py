@@ -26,7 +26,7 @@ def task(loss):
 EVALUATION = {"protection": "masks", "privacy": {"bounds": {"loss": [0, 1]}, "target_epsilon": 2}}
 # Each of the five phases records three messages and its close.
 KILLS = {
-    "opened": ("opening a secure sum", 0, "after"),
+    "opened": ("opening secure aggregation", 0, "after"),
     **{f"message{number}": ("recording a message of", number, "after") for number in (1, 7, 9, 13, 17)},
     "unmasked": ("evaluating round", 0, "before"),
     "recorded": ("evaluating round", 0, "after"),

@@ -26,11 +26,11 @@ MESSAGES = sorted({6 * phase + which for phase in range(5) for which in (2, 5)} 
 CASES = [
     ("creating a query", 0),
     ("asking query", 0),
-    ("opening a secure sum", 0),
+    ("opening secure aggregation", 0),
     *((MESSAGE, number) for number in MESSAGES),
     ("settling", 2),
     ("answering query", 0),
-    ("forgetting secure sums", 0),
+    ("deleting secure aggregation", 0),
 ]
 EXACT = asked(
     {"kind": "variance", "column": "age", "low": 0, "high": 120},

@@ -17,8 +17,8 @@ PREPARED = "prepare"  # a site says that it is ready, which is recorded
 SERVER = [
     (PREPARED, 0, "after"),
     (PREPARED, -1, "after"),
-    ("asking those who are ready", 0, "before"),
-    ("asking those who are ready", 0, "after"),
+    ("requesting prepared updates", 0, "before"),
+    ("requesting prepared updates", 0, "after"),
     ("recording a message of", 6, "after"),  # keys are exchanged
     ("recording a message of", 20, "after"),  # masked words have come
     ("closing round", 0, "after"),

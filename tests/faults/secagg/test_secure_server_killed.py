@@ -17,13 +17,13 @@ MESSAGES = sorted({6 * phase + which for phase in range(5) for which in (0, 4, 5
 OTHERS = (
     "creating a run",
     "opening round",
-    "opening a secure sum",
+    "opening secure aggregation",
     "replace",  # the model and the updates appear under their names
     "fsync",
     "recording a in",
     "closing round",
     "committing round",
-    "forgetting secure sums",
+    "deleting secure aggregation",
 )
 CASES = [(MESSAGE, number) for number in MESSAGES] + [(name, 0) for name in OTHERS] + [("replace", -1), ("fsync", -1)]
 

@@ -17,7 +17,12 @@ pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 VALUES = {f"site-{n}": n / 8 for n in range(9)} | {"eve": 7.0}
 # Around what is recorded between the two rounds.
-CASES = (("ending round", 0), ("forgetting secure sums", 0), ("opening round", 1), ("opening a secure sum", 1))
+CASES = (
+    ("ending round", 0),
+    ("deleting secure aggregation", 0),
+    ("opening round", 1),
+    ("opening secure aggregation", 1),
+)
 
 
 class Sweep:

@@ -268,7 +268,7 @@ def test_a_database_of_a_newer_foedus_is_refused(trial):
         db.execute("PRAGMA user_version = 999")
     process = trial.spawn("server", [*trial.command, "server", "up", str(trial.folder / "server")])
     assert process.wait() == 2
-    assert "has schema version 999, this foedus knows up to" in trial.fed.log("server")
+    assert "has schema version 999, but this foedus supports up to" in trial.fed.log("server")
 
 
 def test_a_damaged_model_pauses_the_run_until_it_is_restored(trial):

@@ -77,14 +77,14 @@ def read(page):
     return reader
 
 
-def test_it_tells_what_happened():
+def test_report_summarises_run():
     reader = read(render(run()))
     text = " ".join(" ".join(reader.text).split())
     assert "Run 3fa9 (toy)" in text
     assert "auc: 0.7" in text
     assert "Finished after 2 of 1 rounds" in text
     assert "berlin 2 2 7" in text
-    assert "Trust" not in text  # the mean neither scores nor leaves out
+    assert "Update scores" not in text  # the mean neither scores nor leaves out
     assert "paris 2 0 0" in text
     assert "SiteVeto no" in text
     assert reader.tags.count("polyline") == 1
@@ -93,7 +93,7 @@ def test_it_tells_what_happened():
 def test_a_run_without_rounds():
     text = " ".join(read(render(run(rounds=[], round=0))).text)
     assert "No evaluation." in text
-    assert "every site that was asked took part" in text
+    assert "every selected site took part" in text
 
 
 def scored(site, score, verdict="accepted", weight=0.5):
@@ -113,19 +113,19 @@ ATTACKED = rounds_of(
 )
 
 
-def test_who_was_left_out_and_how_far_it_was_trusted():
+def test_report_shows_scores_and_exclusions():
     page = render(run(rounds=ATTACKED))
     reader = read(page)
     text = " ".join(" ".join(reader.text).split())
-    assert "How far the rule mean trusted each update" in text
+    assert "Scores from the aggregation rule mean" in text
     assert "a 0 2" in text  # never left out, median score 2
     assert "b 1 3" in text
     assert "eve 2 40" in text
-    assert "round 2: left out, score 40" in text
+    assert "round 2: excluded, score 40" in text
     assert "1 eve train rejected LeftOut multi-krum left it out 300" in text
     assert reader.tags.count("rect") == 9
     assert reader.tags.count("path") == 3  # a cross for each that was left out
-    assert 'aria-label="eve was left out of 2 of 3 rounds"' in page
+    assert 'aria-label="eve was excluded from 2 of 3 rounds"' in page
 
 
 def test_a_score_is_shaded_by_how_far_it_is_above_its_rounds_median():
@@ -139,10 +139,10 @@ def test_a_score_is_shaded_by_how_far_it_is_above_its_rounds_median():
     assert [row.cells[0].shade for row in (x, y, z)] == [0.08, 0.08, 1.0]
 
 
-def test_a_rule_without_scores_that_leaves_out():
+def test_score_map_shows_exclusions_without_scores():
     a, eve = score_map(rounds_of([scored("a", None), scored("eve", None, "rejected")]))
     assert (a.num_excluded, a.median_score, eve.num_excluded) == (0, None, 1)
-    assert eve.cells[0].tooltip == "round 1: left out"
+    assert eve.cells[0].tooltip == "round 1: excluded"
 
 
 def test_a_site_that_was_away_has_no_cell():

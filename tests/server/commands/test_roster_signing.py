@@ -115,7 +115,7 @@ async def test_publishing_twice_sends_the_same_bytes():
 @pytest.mark.adversarial
 async def test_a_server_that_answers_with_another_roster():
     server = Server(lambda request: operations_pb2.Roster(version=1, signed=roster(1).to_bytes()))
-    with pytest.raises(ProtocolError, match="another roster"):
+    with pytest.raises(ProtocolError, match="differs from the signed version"):
         await publish(server, drawn(member("berlin", A)), OPERATOR)
 
 
@@ -143,7 +143,7 @@ def test_no_roster_key_inside_a_servers_home(server_home, tmp_path, monkeypatch)
     monkeypatch.chdir(server_home.operator)
     inside = server_home.operator / "roster.key"
     for path in (inside, tmp_path / "link" / "roster.key", type(inside)("roster.key")):
-        with pytest.raises(ConfigError, match="can invent sites"):
+        with pytest.raises(ConfigError, match="can add fake sites"):
             make_roster_key(path)
     assert not inside.exists()
     assert make_roster_key(inside, on_server_anyway=True)

@@ -103,24 +103,24 @@ def test_a_transaction_that_fails_leaves_nothing(store):
         "UPDATE events SET seq = 99 WHERE seq = 1",
     ],
 )
-def test_tampering_shows(store, tampering):
+def test_audit_log_tampering_is_detected(store, tampering):
     add(store, "a", "b", "c")
     count, head = verify_audit_log(store)
     assert (count, len(head)) == (3, 64)
     with store.transaction("tampering") as db:
         db.execute(tampering)
-    with pytest.raises(Corrupt, match="does not follow"):
+    with pytest.raises(Corrupt, match="breaks the hash chain"):
         verify_audit_log(store)
 
 
-def test_a_journal_that_was_cut_off_has_another_head(store):
+def test_audit_log_truncation_is_detected(store):
     """The chain alone cannot show it; whoever keeps the head somewhere else sees it."""
     add(store, "a", "b")
     head = verify_audit_log(store)
     with store.transaction("cutting") as db:
         db.execute("DELETE FROM events WHERE seq = 2")
     assert verify_audit_log(store) != head
-    with pytest.raises(Corrupt, match="none of the journal's 1 entries has the digest"):
+    with pytest.raises(Corrupt, match="none of the audit log's 1 entries has the digest"):
         verify_audit_log(store, noted=head[1])
 
 

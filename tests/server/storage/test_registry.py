@@ -314,12 +314,12 @@ def test_the_site_of_an_id(registry):
 
 @pytest.mark.adversarial
 @pytest.mark.parametrize("state", ["pending", "active", "suspended"])
-def test_the_signing_key_of_another_living_member_is_refused(registry, state):
+def test_duplicate_signing_key_is_rejected(registry, state):
     redeem(registry, invite(registry, approved=state != "pending"), KEY, SIGNS)
     if state == "suspended":
         registry.change("site", "berlin", "suspend")
     secret = invite(registry, "paris")
-    with pytest.raises(EnrolmentError, match=f"already signs with the key {site_id(SIGNS).hex()}") as caught:
+    with pytest.raises(EnrolmentError, match=f"already uses the signing key {site_id(SIGNS).hex()}") as caught:
         redeem(registry, secret, OTHER, SIGNS)
     assert "berlin" not in str(caught.value)  # sites do not learn each other's names
     assert redeem(registry, secret, OTHER, SIGNS_TOO).name == "paris"  # the invitation is not spent

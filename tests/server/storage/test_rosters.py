@@ -94,8 +94,8 @@ def test_another_roster_of_the_same_version_is_refused(rosters):
         rosters.publish(signed(1, "berlin", "paris"))
 
 
-def test_of_another_federation(rosters):
-    with pytest.raises(ConfigError, match="of federation 'lungs', expected 'hearts'"):
+def test_roster_for_another_federation_is_rejected(rosters):
+    with pytest.raises(ConfigError, match="for federation 'lungs', expected 'hearts'"):
         rosters.publish(signed(1, "berlin", federation="lungs"))
 
 
@@ -122,7 +122,7 @@ def test_an_empty_roster_ends_all_secure_sums(rosters):
 
 
 @pytest.mark.adversarial
-def test_what_is_no_roster(rosters, store):
+def test_malformed_roster_is_rejected(rosters, store):
     good = signed(1, "berlin", "paris")
     backwards = tuple(sorted((KEYS["berlin"], KEYS["paris"]), key=site_id, reverse=True))
     twice = (KEYS["berlin"], KEYS["berlin"])
@@ -131,7 +131,7 @@ def test_what_is_no_roster(rosters, store):
         encode_text("hearts") + encode_uint(1, 8) + encode_list(twice) + bytes(64),
     )
     for data in (b"", good[:-1], good + b"\0", *wrong_order, encode_uint(255, 1) * 300):
-        with pytest.raises(ProtocolError, match="this is no roster"):
+        with pytest.raises(ProtocolError, match="invalid roster"):
             rosters.publish(data)
     with pytest.raises(MessageTooLarge, match=f"at most {MAX_ROSTER_BYTES}"):
         rosters.publish(bytes(MAX_ROSTER_BYTES + 1))
