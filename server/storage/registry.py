@@ -21,28 +21,6 @@ from .database import Store
 from .members import Member, MemberState, member_from
 
 
-def active_keys(store: Store) -> dict[str, bytes]:
-    """Return the Ed25519 public keys of the active sites, by name."""
-    rows = store.query(
-        "SELECT name, signing_key FROM members WHERE role = 'site' AND state = 'active' "
-        "AND signing_key IS NOT NULL ORDER BY name"
-    )
-    return {row["name"]: row["signing_key"] for row in rows}
-
-
-def signer(store: Store, id: bytes) -> str:
-    """Return the name of the site with this key id, preferring one that is not revoked, or raise NotFound."""
-    rows = store.query(
-        "SELECT name, signing_key FROM members WHERE role = 'site' AND signing_key IS NOT NULL "
-        "ORDER BY state = 'revoked', name"
-    )
-    for row in rows:
-        if site_id(row["signing_key"]) == id:
-            name: str = row["name"]
-            return name
-    raise NotFound(f"no site has a signing key with the id {id.hex()}")
-
-
 def check_signing_key(store: Store, key: bytes, role: str, name: str) -> None:
     """Raise EnrolmentError unless a signing key is empty, or has 32 bytes and is unique among non-revoked members.
 
@@ -120,11 +98,23 @@ class Registry:
 
     def signing_keys(self) -> Mapping[str, bytes]:
         """Return the Ed25519 public keys of the active sites, by name."""
-        return active_keys(self._store)
+        rows = self._store.query(
+            "SELECT name, signing_key FROM members WHERE role = 'site' AND state = 'active' "
+            "AND signing_key IS NOT NULL ORDER BY name"
+        )
+        return {row["name"]: row["signing_key"] for row in rows}
 
     def find_signer(self, id: bytes) -> str:
-        """Return the name of the site with this key id, in any state, or raise NotFound."""
-        return signer(self._store, id)
+        """Return the name of the site with this key id, preferring one that is not revoked, or raise NotFound."""
+        rows = self._store.query(
+            "SELECT name, signing_key FROM members WHERE role = 'site' AND signing_key IS NOT NULL "
+            "ORDER BY state = 'revoked', name"
+        )
+        for row in rows:
+            if site_id(row["signing_key"]) == id:
+                name: str = row["name"]
+                return name
+        raise NotFound(f"no site has a signing key with the id {id.hex()}")
 
     def invite(self, name: str, role: Role, *, lifetime_seconds: float, approved: bool) -> tuple[Secret, float]:
         """Create a one-time invitation secret, and return it with its expiry time.
