@@ -22,7 +22,8 @@ class Version:
     @property
     def environment(self):
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FOEDUS_")}
-        return inherited | {"OMP_NUM_THREADS": "1"} | ({"PYTHONPATH": str(self.path)} if self.path else {})
+        folders = filter(None, (self.path, Path(__file__).parent, os.environ.get("PYTHONPATH")))
+        return inherited | {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(map(str, folders))}
 
     def python(self, *arguments, cwd=None):
         """Run the interpreter and return its standard output."""
@@ -54,13 +55,10 @@ def export_release(folder):
     return release
 
 
-def parse_snapshot(text):
-    """Parse lines of the form ``item<TAB>description``. The description is optional."""
-    return dict(line.partition("\t")[::2] for line in text.splitlines())
-
-
 def read_snapshot(name):
-    return parse_snapshot((RECORDED / f"{name}.tsv").read_text(encoding="utf-8"))
+    """Read lines of the form ``item<TAB>description``. The description is optional."""
+    text = (RECORDED / f"{name}.tsv").read_text(encoding="utf-8")
+    return dict(line.partition("\t")[::2] for line in text.splitlines())
 
 
 def write_snapshot(name, items):

@@ -1,0 +1,110 @@
+"""Run every command that has ``--json`` and print the keys and value types of its output. Run it in an empty folder."""
+
+import json
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+import click
+from foedus.cli import root
+from release_federation import GOSSIP, MASKS, TASK, Federation
+
+HEART = "foedus.examples.heart.task:task_for"
+DP_SGD = 'privacy = { unit = "example", noise_multiplier = 2.0 }'
+TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number"}
+found = defaultdict(set)
+
+
+def add_keys(path, value):
+    found[path] |= set() if value is None else {TYPES[type(value)]}
+    if isinstance(value, dict):
+        for key, element in value.items():
+            add_keys(f"{path}.{'SITE' if key.startswith('site-') else key}", element)
+    elif isinstance(value, list):
+        for element in value:
+            add_keys(f"{path}[]", element)
+
+
+class RecordingFederation(Federation):
+    def json(self, *arguments):
+        command, depth = root, 0
+        while isinstance(command, click.Group):
+            command, depth = command.get_command(None, arguments[depth]), depth + 1
+        for line in self.invoke(*arguments, "--json").splitlines():
+            add_keys(f"foedus {' '.join(arguments[:depth])} $", output := json.loads(line))
+        return output.get("data")
+
+
+def run_training_commands(federation):
+    run = federation.submit_plan('aggregator = { name = "multi-krum", f = 1 }', sites=5, rounds=2, seed=1)
+    for index in range(5):  # the sites start last, so that `watch` sees the whole run
+        federation.start(index)
+    federation.json("run", "watch", run)
+    federation.last_model(run)
+    federation.json("run", "show", run)
+    federation.json("site", "preview", "toy", "preview-plain", "--home", "site-0")
+    for seed, settings in enumerate((MASKS, GOSSIP), 2):
+        run = federation.submit_plan(settings, sites=5, rounds=2, seed=seed)
+        federation.finish(run)
+        federation.json("run", "show", run)
+        federation.json("site", "preview", "toy", f"preview-{seed}", "--plan", "plan.toml", "--home", "site-0")
+    federation.json("site", "model", run, "--home", "site-0")
+    federation.json("audit", "verify", *(f"site-{index}/merges/{run}" for index in range(5)))
+    federation.run_query()
+    federation.json("analytics", "show", federation.json("analytics", "ls")[0]["id"])
+    federation.json("site", "preview", "--query", "query.toml", "--home", "site-0")
+    run = federation.submit_plan(sites=9, rounds=1, seed=0)
+    federation.wait(run, lambda shown: shown.state != "queued")
+    for verb in ("pause", "resume", "stop"):
+        federation.json("run", verb, run, "--yes")
+
+
+def run_torch_commands(federation):
+    federation.add_site("site-5", HEART, {"hospital": "cleveland"})
+    federation.start(5)
+    federation.json("task", "init", HEART, "heart", "--with", "hospital=cleveland")
+    Path("dp.toml").write_text(f'name = "dp"\ntask = "heart"\nrounds = 1\ntraining = {{ steps = 1 }}\n{DP_SGD}')
+    run = federation.json("run", "submit", "dp.toml", "--model", "heart")["id"]
+    federation.finish(run)
+    federation.json("run", "show", run)
+    federation.json("site", "plan", "heart", "--processes", 2, "--home", "site-5")
+    federation.json("site", "profile", "heart", "--steps", 1, "--home", "site-5")
+    federation.json("audit", "privacy", "dp.toml", "--examples", 200)
+    federation.json("simulate")
+    federation.json("simulate", "fed-heart", "--case", "FedAvg", "--set", "plan.rounds=1")
+
+
+def run_administration_commands(federation):
+    for command in ("site status", "site doctor", "ledger show", "ledger export", "ledger verify"):
+        for home in ("site-0", "site-5"):
+            federation.json(*command.split(), "--home", home)
+    for command in (
+        "run ls",
+        "roster show",
+        "roster key --file other.key --on-server-anyway",
+        "server init other --federation other --address 127.0.0.1:8443",
+        "server status",
+        "server sites ls",
+        "server sites suspend site-0 --yes",
+        "server sites approve site-0 --yes",
+        "server sites revoke site-0 --yes",
+        "server audit server",
+        "server drain",
+    ):
+        federation.json(*command.split())
+    federation.json("task", "digest", f"{TASK}:task_for")
+
+
+if __name__ == "__main__":
+    with RecordingFederation(Path.cwd()) as federation:
+        federation.start_server()
+        for index in range(5):
+            federation.enrol(index)
+        federation.json("roster", "sign", "--yes")
+        run_training_commands(federation)
+        run_torch_commands(federation)
+        run_administration_commands(federation)
+    failed = subprocess.run([sys.executable, "-m", "foedus", "run", "ls", "--json"], capture_output=True)
+    add_keys("error $", json.loads(failed.stdout))
+    print(json.dumps({path: " ".join(sorted(types)) for path, types in found.items()}))

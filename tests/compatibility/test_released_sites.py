@@ -1,0 +1,76 @@
+"""Site processes of the release work with the current server, in cohorts shared with current sites."""
+
+import foedus
+import numpy as np
+import pytest
+from foedus.protos.v1.common_pb2 import PHASE_TRAIN
+from release import COMMIT, CURRENT, export_release, has_history
+from release_federation import GOSSIP, MASKS, Federation, reference_model
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    if not has_history():
+        pytest.skip(f"needs commit {COMMIT} (release 0.1.0); run `git fetch --unshallow`")
+    return export_release(tmp_path_factory.mktemp("release"))
+
+
+def run_federation(folder, versions):
+    with Federation(folder) as federation:
+        federation.start_server()
+        for index, version in enumerate(versions):
+            federation.enrol(index, version)
+            federation.start(index, version)
+        federation.sign_roster()
+        yield federation
+        for index, version in enumerate(versions):
+            assert f"imported {version.path or foedus.__file__}" in federation.log(f"site-{index}")
+
+
+@pytest.fixture(scope="module")
+def five_sites(tmp_path_factory, release):
+    yield from run_federation(tmp_path_factory.mktemp("five"), [release, CURRENT, release, CURRENT, CURRENT])
+
+
+@pytest.fixture(scope="module")
+def ten_sites(tmp_path_factory, release):
+    yield from run_federation(tmp_path_factory.mktemp("ten"), [release, CURRENT] * 5)
+
+
+@pytest.mark.quick("masks")
+@pytest.mark.parametrize(("settings", "seed"), [("", 1), (MASKS, 2)], ids=["plain", "masks"])
+def test_fedavg_matches_reference(five_sites, settings, seed):
+    run = five_sites.submit_plan(settings, sites=5, rounds=2, seed=seed)
+    five_sites.finish(run)
+    np.testing.assert_allclose(five_sites.last_model(run), reference_model(range(5), rounds=2, seed=seed), atol=1e-4)
+
+
+def test_query_counts_every_site(five_sites):
+    mean, histogram = five_sites.run_query()["answer"]["answers"]  # of the ages 0 to 49
+    assert mean["estimates"][0]["value"] == pytest.approx(24.5)
+    assert [estimate["value"] for estimate in histogram["estimates"][:2]] == [15, 35]
+
+
+def test_gossip_ends_with_the_mean_at_every_site(five_sites):
+    run = five_sites.submit_plan(GOSSIP, sites=5, rounds=2, seed=3)
+    five_sites.finish(run)
+    expected_D = reference_model(range(5), rounds=2, seed=3, weighted=False)
+    for index in range(5):
+        np.testing.assert_allclose(five_sites.own_model(f"site-{index}", run).trainable_D, expected_D, atol=1e-5)
+    five_sites.json("audit", "verify", *(five_sites.home(index) / "merges" / run for index in range(5)))
+
+
+@pytest.mark.parametrize(("protection", "seed"), [("sketch", 1), ("shares", 2)])
+def test_secure_multi_krum_excludes_the_outlier(ten_sites, protection, seed):
+    settings = f'protection = "{protection}"\naggregator = {{ name = "multi-krum", f = 1, m = 7 }}'
+    run = ten_sites.submit_plan(settings, sites=10, rounds=1, seed=seed)
+    (round,) = ten_sites.finish(run).rounds
+    selected = [
+        int(part.site[-1]) for part in round.participations if (part.phase, part.verdict) == (PHASE_TRAIN, "accepted")
+    ]
+    assert len(selected) == 7
+    assert 9 not in selected
+    expected_D = reference_model(selected, rounds=1, seed=seed, weighted=False)
+    np.testing.assert_allclose(ten_sites.last_model(run), expected_D, atol=1e-3)

@@ -1,0 +1,29 @@
+"""A task and records for compatibility tests. Training moves the model halfway to a target that depends on the site."""
+
+import sys
+from pathlib import Path
+
+import foedus
+import numpy as np
+
+
+def task_for(*, index):
+    if "up" in sys.argv:  # lets tests check which version the site runs
+        print(f"imported {foedus.__file__}", flush=True)
+
+    def train(arrays, job):
+        with Path(__file__).with_name("trained-rounds").open("a") as file:
+            file.write(f"{job.round}\n")
+        target_D = np.float32([index, index**2 / 10, -5]) / 10
+        return {"w": (arrays["w"] + target_D) / 2}, 10 * (index + 1), {"loss": 1.0}
+
+    return foedus.ArrayTask(
+        name="toy",
+        initial=lambda seed: {"w": np.full(3, seed / 10, np.float32)},
+        train=train,
+        evaluate=lambda arrays: (10, {"loss": float(arrays["w"][0])}),
+    )
+
+
+def records_for(*, index):
+    return {"age": list(range(10 * index, 10 * index + 10))}
