@@ -1,7 +1,6 @@
 """Federated learning for sites that must not share data.
 
-The public face: what a site's or researcher's own code imports. Everything else is reached
-through its folder (``foedus.server``, ``foedus.client_sdk``, ``foedus.aggregators``, …).
+This package exports the main API. The rest is in subpackages such as ``foedus.server`` and ``foedus.aggregators``.
 """
 
 from __future__ import annotations

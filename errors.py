@@ -1,23 +1,7 @@
-"""Every error foedus raises on purpose, with its exit status and its gRPC status.
+"""Exception classes, each with its exit status and gRPC status. See docs/reference/errors.md.
 
-FoedusError
-  ConfigError                          a file, plan or argument is wrong
-  EnrolmentError    TokenRefused, NotApproved, CertificateExpired
-  ConnectionFailed  ServerUnreachable, PeerUntrusted, VersionMismatch
-  AccessDenied      the caller may not do this
-  NotFound          no such run, site, model or file
-  ProtocolError     StaleRound, LayoutMismatch, MessageTooLarge, CorruptTransfer, InvalidUpdate
-  RateLimited       the caller asks more often than it may
-  RoundFailed       QuorumNotMet, TooFewSites, TooFewExamples, TooFewUpdates, SecureSumFailed
-  TaskFailed        a site's own training code raised
-  RunStateError     the run's state does not allow this
-  PolicyRefused     BudgetExhausted, SiteVeto
-  StoreError        SchemaTooNew, DiskFull, Corrupt
-  Draining          the server takes no new work
-  Deadlock          under virtual time, nothing can happen any more
-
-A message says what happened, the value seen and the value expected; ``hint`` says what to do.
-The class name travels on the wire, so that the SDK raises what the server raised.
+A message gives the cause, the offending value and the expected one; ``hint`` gives the fix. Class names are error codes
+on the wire and in stored data, so they must not change.
 """
 
 from __future__ import annotations
@@ -33,12 +17,12 @@ EXIT_BUG = 70
 
 
 class FoedusError(Exception):
-    """Base of every deliberate error.
+    """Base class of all foedus errors.
 
     Attributes:
-        hint: one sentence that tells the reader what to do, or "".
-        exit_status: what a command exits with when this error ends it.
-        grpc_status: name of the ``grpc.StatusCode`` under which it travels.
+        hint: A suggested fix, or "".
+        exit_status: Exit status of a command that fails with this error.
+        grpc_status: Name of the ``grpc.StatusCode`` that it is sent with.
     """
 
     exit_status: ClassVar[int] = EXIT_FAILED
@@ -55,7 +39,7 @@ class FoedusError(Exception):
 
 
 class ConfigError(FoedusError):
-    """A configuration file, plan or argument is malformed or impossible."""
+    """A configuration file, plan or argument is invalid."""
 
     exit_status = EXIT_USAGE
     grpc_status = "INVALID_ARGUMENT"
@@ -77,7 +61,7 @@ class NotApproved(EnrolmentError):
 
 
 class CertificateExpired(EnrolmentError):
-    """The caller's certificate is past its end, or the machine's clock is wrong."""
+    """The caller's certificate has expired, or the machine's clock is wrong."""
 
     grpc_status = "UNAUTHENTICATED"
 
@@ -90,7 +74,7 @@ class ConnectionFailed(FoedusError):
 
 
 class ServerUnreachable(ConnectionFailed):
-    """Nothing answered at the server's address."""
+    """The server did not respond at its address."""
 
 
 class PeerUntrusted(ConnectionFailed):
@@ -113,14 +97,14 @@ class AccessDenied(FoedusError):
 
 
 class NotFound(FoedusError):
-    """The named run, site, model or file does not exist, or is not the caller's to see."""
+    """The run, site, model or file does not exist, or the caller may not access it."""
 
     exit_status = EXIT_USAGE
     grpc_status = "NOT_FOUND"
 
 
 class ProtocolError(FoedusError):
-    """A message breaks the protocol."""
+    """A message violates the protocol."""
 
     grpc_status = "INVALID_ARGUMENT"
 
@@ -136,30 +120,30 @@ class LayoutMismatch(ProtocolError):
 
 
 class MessageTooLarge(ProtocolError):
-    """A declared or actual size exceeds its bound."""
+    """A declared or actual size exceeds its limit."""
 
     grpc_status = "RESOURCE_EXHAUSTED"
 
 
 class CorruptTransfer(ProtocolError):
-    """The bytes received do not have the digest that was declared."""
+    """The received data does not match its checksum."""
 
     grpc_status = "DATA_LOSS"
 
 
 class InvalidUpdate(ProtocolError):
-    """An update holds values or a weight that cannot be used."""
+    """An update has invalid values or an invalid weight."""
 
 
 class RateLimited(FoedusError):
-    """The caller exceeded its rate."""
+    """The caller exceeded its rate limit."""
 
     exit_status = EXIT_REFUSED
     grpc_status = "RESOURCE_EXHAUSTED"
 
 
 class RoundFailed(FoedusError):
-    """A round ended without a new model; the old model stands."""
+    """A round failed; the global model is unchanged."""
 
     grpc_status = "ABORTED"
 
@@ -173,11 +157,11 @@ class TooFewSites(RoundFailed):
 
 
 class TooFewExamples(RoundFailed):
-    """The accepted updates rest on no example at all, so their mean is undefined."""
+    """All accepted updates report zero examples, so their weighted mean is undefined."""
 
 
 class TooFewUpdates(RoundFailed):
-    """Fewer updates than the aggregation rule's theorem asks for at the plan's f."""
+    """The aggregation rule needs more updates to tolerate f Byzantine sites."""
 
 
 class SecureSumFailed(RoundFailed):
@@ -195,7 +179,7 @@ class SecureSumFailed(RoundFailed):
 
 
 class TaskFailed(FoedusError):
-    """A site's own training code raised an error of its own."""
+    """The task's code raised an exception at a site."""
 
 
 class RunStateError(FoedusError):
@@ -213,7 +197,7 @@ class PolicyRefused(FoedusError):
 
 
 class BudgetExhausted(PolicyRefused):
-    """The site's budget of rounds (or privacy) is spent."""
+    """The site has used up its round limit or privacy budget."""
 
 
 class SiteVeto(PolicyRefused):
@@ -221,7 +205,7 @@ class SiteVeto(PolicyRefused):
 
 
 class StoreError(FoedusError):
-    """The server's or the site's own storage failed."""
+    """A storage operation failed at the server or a site."""
 
 
 class SchemaTooNew(StoreError):
@@ -231,13 +215,13 @@ class SchemaTooNew(StoreError):
 
 
 class DiskFull(StoreError):
-    """No space is left; nothing was half-written."""
+    """The disk is full; no partial data was kept."""
 
     grpc_status = "RESOURCE_EXHAUSTED"
 
 
 class Corrupt(StoreError):
-    """A stored file does not have the digest under which it was recorded."""
+    """A stored file is damaged or does not match its checksum."""
 
 
 class Draining(FoedusError):
@@ -248,11 +232,11 @@ class Draining(FoedusError):
 
 
 class Deadlock(FoedusError):
-    """In a simulation everybody waits for somebody else, and no time that passes can change that."""
+    """A simulation cannot continue because all participants are waiting for each other."""
 
 
 def error_classes() -> dict[str, type[FoedusError]]:
-    """Every error class by the code under which it travels."""
+    """Return all error classes by error code."""
     found: dict[str, type[FoedusError]] = {}
     pending = [FoedusError]
     while pending:

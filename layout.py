@@ -1,6 +1,6 @@
-"""The ordered tensors of a model, and how they become one flat vector.
+"""Model layouts: the ordered tensors of a model and their mapping to flat vectors.
 
-Shape suffixes: D trainable values, B floating buffer values, C integer counters.
+Shape suffixes: D trainable values, B floating-point buffer values, C integer counters.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from .errors import ConfigError, LayoutMismatch
 MAX_TENSORS = 100_000
 MAX_NAME_LENGTH = 512
 MAX_VALUES = 1 << 40
-RESERVED_NAME = "__metadata__"  # safetensors keeps it for itself
+RESERVED_NAME = "__metadata__"  # reserved by safetensors
 
 FLOAT_DTYPES = frozenset({"float16", "bfloat16", "float32", "float64"})
 INTEGER_DTYPES = frozenset({"int8", "int16", "int32", "int64", "uint8", "bool"})
 
 
 class Role(StrEnum):
-    """What a tensor is to the federation."""
+    """A tensor's role in federated training."""
 
-    TRAINABLE = "trainable"  # moved by the optimizers, travels as a difference
-    BUFFER = "buffer"  # floating state such as running means: averaged, never optimized
+    TRAINABLE = "trainable"  # trained, and uploaded as a difference
+    BUFFER = "buffer"  # floating-point state such as running means: averaged, never trained
     COUNTER = "counter"  # integer state such as num_batches_tracked: takes the maximum
     FROZEN = "frozen"  # part of the model file, never trained, never sent back
 
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One tensor: its name in the model, its shape, the dtype the task holds it in, its role."""
+    """Name, shape, dtype (as the task uses it) and role of one tensor."""
 
     name: str
     shape: tuple[int, ...]
@@ -54,14 +54,14 @@ class TensorSpec:
 
 @dataclass(frozen=True)
 class Layout:
-    """The ordered tensors of a model; its digest pins the model on every side.
+    """An ordered list of a model's tensors. Server and sites compare its digest to agree on the architecture.
 
-    Trainable tensors come first, in the model's own order, then buffers, counters, frozen
-    tensors, so that each group is one contiguous window of the model file. Trainable values
-    and buffers travel as float32, counters as int64, whatever dtype the task holds them in.
+    Tensors are sorted by role (trainable, buffer, counter, frozen) and otherwise keep the model's order, so each role
+    occupies one contiguous range of the model file. Trainable values and buffers are sent as float32 and counters as
+    int64, regardless of the task's dtypes.
 
     Raises:
-        ConfigError: a name repeats, a shape is negative, a dtype does not suit its role.
+        ConfigError: a name is repeated, a dimension is negative, or a dtype is invalid for its role.
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -72,9 +72,9 @@ class Layout:
             raise ConfigError(f"the model has {len(self.tensors)} tensors, more than {MAX_TENSORS}")
         seen: set[str] = set()
         for tensor in self.tensors:
-            _check(tensor)
+            _validate_tensor(tensor)
             if tensor.name in seen:
-                raise ConfigError(f"the model names the tensor {tensor.name!r} twice")
+                raise ConfigError(f"the tensor name {tensor.name!r} occurs twice in the model")
             seen.add(tensor.name)
         if sum(tensor.size for tensor in self.tensors) > MAX_VALUES:
             raise ConfigError(f"the model has more than {MAX_VALUES} values")
@@ -82,26 +82,26 @@ class Layout:
             raise ConfigError("the model has no trainable tensor", hint="mark at least one as trainable")
 
     def of(self, role: Role) -> tuple[TensorSpec, ...]:
-        """The tensors of one role, in order."""
+        """Return the tensors with this role, in order."""
         return tuple(tensor for tensor in self.tensors if tensor.role is role)
 
     def count(self, role: Role) -> int:
-        """How many values the tensors of one role hold together."""
+        """Return the total number of values in the tensors with this role."""
         return sum(tensor.size for tensor in self.of(role))
 
     @cached_property
     def num_trainable(self) -> int:
-        """D, the length of an update."""
+        """Number of trainable values, D."""
         return self.count(Role.TRAINABLE)
 
     @cached_property
     def num_buffers(self) -> int:
-        """B, the floating buffer values."""
+        """Number of floating-point buffer values, B."""
         return self.count(Role.BUFFER)
 
     @cached_property
     def num_counters(self) -> int:
-        """C, the integer counters."""
+        """Number of integer counters, C."""
         return self.count(Role.COUNTER)
 
     @property
@@ -115,18 +115,14 @@ class Layout:
         return hashlib.sha256(self.to_json().encode()).hexdigest()
 
     def to_json(self) -> str:
-        """Canonical text: a list of [name, shape, dtype, role] in order."""
+        """Return the canonical JSON: an ordered list of [name, shape, dtype, role]."""
         rows = [[t.name, list(t.shape), t.dtype, t.role.value] for t in self.tensors]
         return json.dumps(rows, separators=(",", ":"), ensure_ascii=True)
 
     @staticmethod
-    @lru_cache(maxsize=4)  # the models of a run all have the same
+    @lru_cache(maxsize=4)  # all models of a run share one layout
     def from_json(text: str) -> Layout:
-        """Read what ``to_json`` wrote.
-
-        Raises:
-            ConfigError: the text is not a layout.
-        """
+        """Parse the output of ``to_json``; raise ConfigError if the text is not a layout."""
         try:
             rows = json.loads(text)
             tensors = tuple(
@@ -138,7 +134,7 @@ class Layout:
         return Layout(tensors)
 
     def require(self, other: Layout, whose: str) -> None:
-        """Raise LayoutMismatch, naming the first tensor that differs, unless both are equal."""
+        """Raise LayoutMismatch at the first tensor that differs. ``whose`` describes ``other`` in the message."""
         if self.digest == other.digest:
             return
         mine = {tensor.name: tensor for tensor in self.tensors}
@@ -154,10 +150,10 @@ class Layout:
         raise LayoutMismatch(f"{whose} orders its tensors differently from the run's model")
 
     def flatten(self, arrays: Mapping[str, npt.ArrayLike], role: Role) -> npt.NDArray[Any]:
-        """The tensors of ``role`` as one vector: float32, or int64 for counters.
+        """Concatenate the tensors of ``role`` into one vector: float32, or int64 for counters.
 
         Raises:
-            LayoutMismatch: a tensor is missing or has another shape.
+            LayoutMismatch: a tensor is missing or has the wrong shape.
         """
         dtype = np.int64 if role is Role.COUNTER else np.float32
         flat = np.empty(self.count(role), dtype)
@@ -173,11 +169,7 @@ class Layout:
         return flat
 
     def unflatten(self, flat: npt.NDArray[Any], role: Role) -> dict[str, npt.NDArray[Any]]:
-        """Views into ``flat`` by tensor name, the reverse of ``flatten``.
-
-        Raises:
-            LayoutMismatch: the vector has another length.
-        """
+        """Split ``flat`` into views by tensor name; raise LayoutMismatch if it has the wrong length."""
         if flat.shape != (self.count(role),):
             raise LayoutMismatch(f"the {role} vector has shape {flat.shape}, expected ({self.count(role)},)")
         views: dict[str, npt.NDArray[Any]] = {}
@@ -189,14 +181,14 @@ class Layout:
 
 
 def infer_layout(arrays: Mapping[str, npt.NDArray[Any]], roles: Mapping[str, Role] | None = None) -> Layout:
-    """The layout of named arrays: floats are trainable, integers counters, unless ``roles`` says else."""
+    """Infer a layout from named arrays. Floats are trainable and integers are counters, unless set in ``roles``."""
     roles = roles or {}
     return Layout(tuple(_spec(name, array, roles.get(name)) for name, array in arrays.items()))
 
 
 def first_not_finite(values: npt.NDArray[Any]) -> int | None:
-    """The index of the first NaN or infinity in a vector of floats, or None."""
-    # No sum with a NaN or an infinity in it is finite, and a sum is quicker than a mask.
+    """Return the index of the first NaN or infinity, or None."""
+    # A finite sum proves that all values are finite, and is faster to compute than a mask.
     with np.errstate(over="ignore", invalid="ignore"):
         if np.isfinite(values.sum()):
             return None
@@ -205,7 +197,7 @@ def first_not_finite(values: npt.NDArray[Any]) -> int | None:
 
 
 def names(tensors: Iterable[TensorSpec]) -> tuple[str, ...]:
-    """The names of some tensors, in order."""
+    """Return the tensors' names, in order."""
     return tuple(tensor.name for tensor in tensors)
 
 
@@ -220,12 +212,12 @@ def _role_order(tensor: TensorSpec) -> int:
     return list(Role).index(tensor.role)
 
 
-def _check(tensor: TensorSpec) -> None:
+def _validate_tensor(tensor: TensorSpec) -> None:
     name = tensor.name
     if not name or len(name) > MAX_NAME_LENGTH or not name.isprintable() or name == RESERVED_NAME:
-        raise ConfigError(f"a tensor has the name {name[:80]!r}, which cannot be used")
+        raise ConfigError(f"{name[:80]!r} is not a valid tensor name")
     if any(n < 0 for n in tensor.shape) or len(tensor.shape) > 32:
-        raise ConfigError(f"tensor {tensor.name!r} has the impossible shape {tensor.shape}")
+        raise ConfigError(f"tensor {tensor.name!r} has the invalid shape {tensor.shape}")
     allowed = {
         Role.TRAINABLE: FLOAT_DTYPES,
         Role.BUFFER: FLOAT_DTYPES,

@@ -1,8 +1,7 @@
-"""Models at rest: a safetensors file whose groups of tensors are contiguous windows.
+"""In-memory models and their safetensors files.
 
-Any safetensors reader opens the file. Because ``Layout`` orders tensors by role and this module
-writes them in that order, the trainable vector, the buffers and the counters can be read and
-written in blocks, without holding a model in memory.
+Any safetensors reader can open these files. Tensors are stored in ``Layout`` order, so trainable values, buffers and
+counters each occupy a contiguous byte range (a window) and can be streamed without loading the whole model.
 """
 
 from __future__ import annotations
@@ -43,20 +42,20 @@ _WIDTHS = {"F16": 2, "BF16": 2, "F32": 4, "F64": 8, "I8": 1, "I16": 2, "I32": 4,
 
 
 def stored_dtype(tensor: TensorSpec) -> str:
-    """The dtype in which the file holds a tensor: float32, int64, or a frozen tensor's own."""
+    """Return a tensor's dtype in the file: float32, int64, or the original dtype of a frozen tensor."""
     if tensor.role is Role.FROZEN:
         return tensor.dtype
     return "int64" if tensor.role is Role.COUNTER else "float32"
 
 
 def stored_bytes(tensor: TensorSpec) -> int:
-    """How many bytes the file spends on a tensor."""
+    """Return a tensor's size in the file."""
     return tensor.size * _WIDTHS[_CODES[stored_dtype(tensor)]]
 
 
-@lru_cache(maxsize=4)  # the models of a run all have the same
+@lru_cache(maxsize=4)  # all models of a run share one layout
 def header(layout: Layout) -> bytes:
-    """The file's first bytes: length and JSON, padded so that the data starts on a multiple of 8."""
+    """Build the safetensors header, padded so that the data is aligned to 8 bytes."""
     table: dict[str, Any] = {"__metadata__": {LAYOUT_KEY: layout.to_json(), "format": "pt"}}
     offset = 0
     for tensor in layout.tensors:
@@ -73,20 +72,20 @@ def header(layout: Layout) -> bytes:
 
 
 def model_bytes(layout: Layout) -> int:
-    """The exact size of a model file with this layout."""
+    """Return the exact size of a model file with this layout."""
     return len(header(layout)) + sum(stored_bytes(tensor) for tensor in layout.tensors)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Model:
-    """A model in memory.
+    """A model in memory, as flat vectors.
 
     Attributes:
-        layout: its tensors.
-        trainable_D: float32, the values the optimizers move.
-        buffers_B: float32, floating buffers.
-        counters_C: int64, integer counters.
-        frozen: raw little-endian bytes of each frozen tensor in its own dtype, by name.
+        layout: Names, shapes and roles of its tensors.
+        trainable_D: Trainable values, float32.
+        buffers_B: Floating-point buffers, float32.
+        counters_C: Integer counters, int64.
+        frozen: Raw little-endian bytes of each frozen tensor in its original dtype, by name.
     """
 
     layout: Layout
@@ -97,10 +96,10 @@ class Model:
 
     @staticmethod
     def of(layout: Layout, arrays: Mapping[str, npt.ArrayLike], frozen: Mapping[str, bytes] | None = None) -> Model:
-        """Build a model from named arrays, copied; frozen tensors may come as raw bytes instead.
+        """Build a model by copying named arrays. Frozen tensors may be given as raw bytes in ``frozen``.
 
         Raises:
-            LayoutMismatch: a tensor is missing or has another shape.
+            LayoutMismatch: a tensor is missing or has the wrong shape.
         """
         raw = dict(frozen or {})
         for tensor in layout.of(Role.FROZEN):
@@ -119,7 +118,7 @@ class Model:
         )
 
     def arrays(self) -> dict[str, npt.NDArray[Any]]:
-        """Views of the trainable tensors, buffers and counters by name (not the frozen ones)."""
+        """Return views of all tensors except the frozen ones, by name."""
         return {
             **self.layout.unflatten(self.trainable_D, Role.TRAINABLE),
             **self.layout.unflatten(self.buffers_B, Role.BUFFER),
@@ -129,10 +128,7 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class ModelFile:
-    """A model file, opened lazily, read by window.
-
-    ``data_offset`` is where the first tensor starts in the file.
-    """
+    """A model file whose tensors are read on demand. The first tensor starts at byte ``data_offset``."""
 
     path: Path
     layout: Layout
@@ -140,13 +136,13 @@ class ModelFile:
 
     @staticmethod
     def open(path: Path) -> ModelFile:
-        """Read and check the header.
+        """Read and validate the header.
 
-        A safetensors file that foedus did not write is accepted when every tensor is float32 or
-        int64, floats first: floats are then trainable, integers counters, in the file's order.
+        A safetensors file from another tool is accepted if it holds only float32 tensors followed by int64 tensors.
+        These become trainable tensors and counters, in file order.
 
         Raises:
-            ConfigError: the file is missing or is no safetensors file with a usable layout.
+            ConfigError: the file is missing, is not in safetensors format, or has an unsupported layout.
         """
         try:
             with path.open("rb") as file:
@@ -156,13 +152,13 @@ class ModelFile:
             raise ConfigError(f"there is no model file {path}") from None
         except OSError as error:
             raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-        layout = _layout_in(table, path)
+        layout = _parse_layout(table, path)
         if data_offset + sum(stored_bytes(t) for t in layout.tensors) != size:
             raise ConfigError(f"{path} is truncated or has trailing bytes ({size} bytes)")
         return ModelFile(path, layout, data_offset)
 
     def offsets(self) -> dict[str, int]:
-        """Where each tensor starts in the file, in bytes, by name."""
+        """Return each tensor's byte offset in the file, by name."""
         found: dict[str, int] = {}
         start = self.data_offset
         for tensor in self.layout.tensors:
@@ -171,7 +167,7 @@ class ModelFile:
         return found
 
     def window(self, role: Role) -> tuple[int, int]:
-        """Offset and length in bytes of a role's tensors in the file."""
+        """Return the byte offset and length of the tensors with this role."""
         start = self.data_offset
         for tensor in self.layout.tensors:
             if tensor.role is role:
@@ -180,7 +176,7 @@ class ModelFile:
         return start, sum(stored_bytes(tensor) for tensor in self.layout.of(role))
 
     def vector(self, role: Role) -> npt.NDArray[Any]:
-        """A role's values as one vector in memory: float32, or int64 for counters."""
+        """Read a role's values into one vector: float32, or int64 for counters."""
         dtype = np.dtype(np.int64 if role is Role.COUNTER else np.float32)
         start, length = self.window(role)
         flat = np.fromfile(self.path, dtype, length // dtype.itemsize, offset=start)
@@ -189,7 +185,7 @@ class ModelFile:
         return flat
 
     def mapped(self, role: Role) -> npt.NDArray[Any]:
-        """As ``vector``, mapped from the file: read when touched; writing to it changes the memory alone."""
+        """Memory-map a role's values copy-on-write, so that writes never reach the file."""
         dtype = np.dtype(np.int64 if role is Role.COUNTER else np.float32)
         start, length = self.window(role)
         if not length:
@@ -197,7 +193,7 @@ class ModelFile:
         return np.memmap(self.path, dtype, "c", start, (length // dtype.itemsize,))
 
     def frozen_bytes(self) -> Iterator[bytes]:
-        """The frozen tensors' bytes, in blocks."""
+        """Yield the bytes of the frozen tensors in blocks."""
         start, remaining = self.window(Role.FROZEN)
         with self.path.open("rb") as file:
             file.seek(start)
@@ -209,7 +205,7 @@ class ModelFile:
                 yield block
 
     def read(self) -> Model:
-        """The whole model in memory."""
+        """Load the whole model into memory."""
         start, _ = self.window(Role.FROZEN)
         frozen: dict[str, bytes] = {}
         with self.path.open("rb") as file:
@@ -228,16 +224,12 @@ class ModelFile:
                     raise ConfigError(f"{self.path} holds a value that is not finite in tensor {name!r}")
 
     def digest(self) -> str:
-        """The hex SHA-256 of the whole file: the model's name everywhere."""
+        """Return the file's hex SHA-256, which identifies the model throughout foedus."""
         return sha256_file(self.path)
 
 
 def write_model(path: Path, model: Model) -> ModelFile:
-    """Write a model file.
-
-    Raises:
-        StoreError: the file could not be written; nothing is left behind.
-    """
+    """Write ``model`` to ``path`` atomically; raise StoreError on failure."""
     with atomic_write(path) as file:
         for block in _blocks(model):
             file.write(block)
@@ -245,7 +237,7 @@ def write_model(path: Path, model: Model) -> ModelFile:
 
 
 def model_sha256(model: Model) -> str:
-    """The hex SHA-256 of the file that ``write_model`` makes of a model."""
+    """Return the hex SHA-256 of the file that ``write_model`` would write."""
     digest = hashlib.sha256()
     for block in _blocks(model):
         digest.update(block)
@@ -283,7 +275,7 @@ def _suggest_format(start: bytes) -> str:
     return f"PyTorch, NumPy and pickle files are not read: {fix}" if start.startswith((b"PK", b"\x80")) else fix
 
 
-def _layout_in(table: dict[str, Any], path: Path) -> Layout:
+def _parse_layout(table: dict[str, Any], path: Path) -> Layout:
     metadata = table.pop("__metadata__", {})
     if isinstance(metadata, dict) and LAYOUT_KEY in metadata:
         layout = Layout.from_json(str(metadata[LAYOUT_KEY]))
@@ -297,7 +289,7 @@ def _layout_in(table: dict[str, Any], path: Path) -> Layout:
     del expected["__metadata__"]
     if expected != table:
         raise ConfigError(
-            f"{path} holds its tensors in another order, shape or dtype than foedus stores them in",
+            f"the order, shapes or dtypes of the tensors in {path} do not match the foedus model format",
             hint="write the initial model with 'foedus task init TASK FILE'",
         )
     return layout
@@ -307,7 +299,7 @@ def _foreign_tensor(name: str, row: dict[str, Any], path: Path) -> TensorSpec:
     kind = {"F32": ("float32", Role.TRAINABLE), "I64": ("int64", Role.COUNTER)}.get(row["dtype"])
     if kind is None:
         raise ConfigError(
-            f"{path} holds tensor {name!r} as {row['dtype']}; an initial model holds F32 and I64",
+            f"{path} holds tensor {name!r} as {row['dtype']}, expected F32 or I64",
             hint="write the initial model with 'foedus task init TASK FILE'",
         )
     return TensorSpec(name, tuple(int(n) for n in row["shape"]), *kind)

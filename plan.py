@@ -1,7 +1,4 @@
-"""A run's plan: what is trained, by whom, how, and how the updates become a model.
-
-Written by the operator as TOML, validated once, immutable afterwards, the same on every side.
-"""
+"""Run plans: the validated, immutable configuration of a training run, loaded from the operator's TOML file."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
 
-MIN_CLIP_NORM, MAX_CLIP_NORM = 1e-6, 1e6  # beyond, float32 can clip to twice as much, or to nothing
+MIN_CLIP_NORM, MAX_CLIP_NORM = 1e-6, 1e6  # outside this range, float32 clipping can give twice the bound, or zero
 ClipNorm = Annotated[float, Field(ge=MIN_CLIP_NORM, le=MAX_CLIP_NORM)]
 
 Protection = Literal["none", "masks", "groups", "sketch", "shares"]
@@ -32,18 +29,20 @@ _ADAPTIVE_KEYS = ("clip_norm", "examples_per_weight", "min_sites", "min_honest")
 
 
 class Cohort(Settings):
-    """Who takes part in a round, and when it closes.
+    """Site sampling, quorum and deadlines of a round. The cohort is the set of sampled sites.
 
-    ``size`` sites are chosen from the connected ones: ``count``, or ``fraction`` of them, never
-    fewer than ``minimum``. With ``over_selection`` more are asked, and the round closes as soon
-    as ``size`` updates are in. A site that shows no progress for ``deadline_seconds`` counts as
-    absent; the round then closes with what it has if that meets ``quorum`` (default: ``size``).
-    ``round_seconds`` bounds a round in which something still moves, so that a site that only claims
-    progress cannot hold the others up; without it there is no such bound.
-    A late update is dropped, or kept for the next round in place of one its site did not send; it then weighs
-    2^-½ of what it would, as one from the model before does in an asynchronous run.
-    Before a round, the run waits for ``minimum`` connected sites, for ``patience_seconds`` at
-    most if that is set.
+    Attributes:
+        fraction: Fraction of the connected sites to sample. Cannot be combined with ``count``.
+        count: Number of sites to sample.
+        minimum: Smallest cohort. A round waits until this many sites are connected.
+        over_selection: Extra sites to sample against stragglers, as a fraction of the cohort size. The round still
+            closes once it has as many updates as the cohort size.
+        quorum: Fewest updates with which a round may finish. Defaults to the cohort size.
+        deadline_seconds: Time without progress after which a site counts as absent.
+        round_seconds: Time limit of a round, even if sites keep reporting progress. Unlimited if unset.
+        late: With "keep", a late update counts in the next round at 1/√2 of its weight, unless its site sends a new
+            one. With "drop", it is discarded.
+        patience_seconds: Longest wait for enough sites to connect. Unlimited if unset.
     """
 
     fraction: Annotated[float, Field(gt=0, le=1)] = 1.0
@@ -58,17 +57,17 @@ class Cohort(Settings):
 
     @property
     def sites_needed(self) -> int:
-        """How many sites must be there before a round may start."""
+        """Number of connected sites required to start a round."""
         return max(self.minimum, self.count or 0, self.quorum or 0)
 
     @property
     def fewest_updates(self) -> int:
-        """How many updates a round may close with at the least."""
+        """Smallest number of updates with which a round can finish."""
         return self.quorum or self.count or self.minimum
 
     @model_validator(mode="after")
-    def _consistent(self) -> Cohort:
-        # A plan that was written out states the default fraction beside the count, and must be read again.
+    def _validate_combination(self) -> Cohort:
+        # A serialised plan lists the default fraction next to count, and must still load.
         if self.count is not None and self.fraction != 1.0:
             raise ValueError("give count or fraction, not both")
         if self.count is not None and self.count < self.minimum:
@@ -79,19 +78,20 @@ class Cohort(Settings):
 
 
 class Buffer(Settings):
-    """When the updates that come one by one make a model, and what a late one weighs.
+    """Buffered asynchronous aggregation. An update's staleness δ is the age of its base model, in rounds.
 
-    A model is made of ``size`` updates as soon as they are there (FedBuff: Nguyen et al. 2022, algorithm 1), or of
-    fewer if nothing of any other site at work has moved for ``cohort.deadline_seconds``. An update to the model of δ
-    models ago weighs s(δ) times what it would in a mean: under "polynomial" (1 + δ)^-``exponent``, under "constant" 1,
-    under "hinge" 1 up to δ = ``grace``, then 1 / (``slope`` (δ - ``grace``) + 1) (Xie et al. 2019). None is taken that
-    is more than ``max_staleness`` models late.
-
-    A site begins only if it is at most ``max_lead`` trainings ahead of the slowest one that is there (SSP: Ho et al.
-    2013); with 0 all begin together, as in synchronous rounds.
-
-    FedBuff adds differences, wherever they began. Under the ``algorithm`` "fedasync" the model moves towards the one
-    that a site has trained: w ← (1 - α) w + α w_k with α = ``mixing`` s(δ), as published with ``size`` 1.
+    Attributes:
+        size: Updates per aggregation. Fewer are used if no other site makes progress for ``cohort.deadline_seconds``.
+        algorithm: "fedbuff" adds the updates to the current model (Nguyen et al. 2022, algorithm 1). "fedasync"
+            interpolates towards the site's model, w ← (1 − α) w + α w_k (Xie et al. 2019, with ``size`` 1).
+        mixing: FedAsync's mixing rate: α = ``mixing`` · s(δ).
+        staleness: Function s(δ) that scales the weight of an update. "constant" is 1.
+        exponent: For "polynomial": s(δ) = (1 + δ)^−``exponent``.
+        slope: For "hinge": s(δ) = 1 / (``slope`` · (δ − ``grace``) + 1) above ``grace``.
+        grace: For "hinge": largest staleness that gets full weight.
+        max_staleness: Largest staleness that is accepted.
+        max_lead: Number of training jobs by which a site may lead the slowest connected site (stale synchronous
+            parallel, Ho et al. 2013). With 0, all sites start together. Unlimited if unset.
     """
 
     size: PositiveInt
@@ -106,15 +106,20 @@ class Buffer(Settings):
 
 
 class Gossip(Settings):
-    """Who sends models to whom in a round, and how each mixes what came with its own.
+    """Topology and mixing method of decentralised training. See docs/guides/gossip.md.
 
-    Under "random-regular" each site has ``degree`` neighbours all run long, under "random-peer" it sends to ``peers``
-    others, drawn anew every round; "groups" average among ``group_size`` sites or a few more, other ones each round;
-    ``edges`` are links of one's own choice, used both ways. Under "choco" a site sends the share ``compression`` of its
-    values and moves by ``step_size`` times what neighbours are apart; unset, by as much as it sends, since models part
-    for good under much larger steps. Under "clipped" no neighbour pulls from farther than ``clip``; unset, than the
-    farthest of one's neighbours but ``liars`` of them. Under "masked" sites that all average with all learn their mean,
-    and no model.
+    Attributes:
+        topology: Graph along which sites send their models.
+        degree: For "random-regular": neighbours per site, fixed for the run.
+        peers: For "random-peer": receivers per site, sampled every round.
+        group_size: For "groups": smallest group size. Groups change every round.
+        edges: For "edges": undirected links, as pairs of site names.
+        mixing: Method that combines received models with the local one. "masked" reveals only each group's mean.
+        compression: For "choco": fraction of the values to send.
+        step_size: For "choco": consensus step size. Defaults to ``compression``; much larger values diverge.
+        clip: For "clipped": L2 bound on the difference to each neighbour's model. Defaults to the largest distance
+            after ignoring the ``liars`` farthest neighbours.
+        liars: For "clipped": number of Byzantine neighbours to tolerate.
     """
 
     topology: Literal[
@@ -142,42 +147,53 @@ class Gossip(Settings):
 
     @property
     def unites(self) -> bool:
-        """Whether all models are made one in the end: not where a site may lie, for it might be the one to do it."""
+        """True if the run ends with a global merge. "clipped" has none, since its leader could be Byzantine."""
         return self.mixing != "clipped"
 
     @property
     def hands_on(self) -> bool:
-        """Whether others take over what a site has when it leaves, since a part of the mean would be lost with it."""
+        """True if a departing site must hand over its model, because part of the global mean would be lost."""
         return self.mixing == "push-sum" or self.topology == "cyclic"
 
     @model_validator(mode="after")
-    def _suited(self) -> Gossip:
+    def _validate_mixing(self) -> Gossip:
         if (self.topology == "edges") != bool(self.edges):
-            raise ValueError("topology edges needs edges, and no other has a use for them")
+            raise ValueError('topology = "edges" and a list of edges must be set together')
         if self.topology == "random-peer" and self.mixing not in ("epidemic", "push-sum"):
             raise ValueError(
-                f"random-peer sends one way, and {self.mixing} needs an answer: mix by push-sum or epidemic"
+                f'topology "random-peer" has one-way links, but mixing "{self.mixing}" needs two-way links: '
+                'set mixing to "push-sum" or "epidemic"'
             )
         if self.topology in ("leader", "cyclic") and self.mixing != "average":
-            raise ValueError(f"under topology {self.topology} there is one model, and nothing to mix: leave mixing out")
+            raise ValueError(f'topology "{self.topology}" uses a single shared model: remove the key mixing')
         if self.mixing == "masked" and (self.topology not in ("full", "groups") or self.group_size < 3):
-            raise ValueError("masks hide models where all average with all: take topology full, or groups of 3 or more")
-        few = {"ring": 2, "one-peer-exponential": 1, "random-regular": self.degree, "groups": self.group_size - 1}
-        num_neighbours = few.get(self.topology)
+            raise ValueError('mixing "masked" needs topology "full" or "groups", and a group_size of at least 3')
+        degrees = {"ring": 2, "one-peer-exponential": 1, "random-regular": self.degree, "groups": self.group_size - 1}
+        num_neighbours = degrees.get(self.topology)
         if self.mixing == "clipped" and self.clip is None and num_neighbours and num_neighbours <= 2 * self.liars:
             raise ValueError(
-                f"{self.liars} of {num_neighbours} neighbours cannot be outvoted: set clip, or take a torus"
+                f"tolerating {self.liars} Byzantine neighbour(s) needs {2 * self.liars + 1} neighbours per site, "
+                f'but topology "{self.topology}" gives {num_neighbours}: set clip, or use a denser topology'
             )
         return self
 
 
 class LocalTraining(Settings):
-    """What each site does between receiving the model and sending its update.
+    """Local training at each site in one round. Set exactly one of ``epochs`` and ``steps``.
 
-    Exactly one of ``epochs`` and ``steps``. ``proximal_mu`` is FedProx's μ (Li et al. 2020,
-    eq. 2): the local loss gains μ/2·‖w − w_received‖². A gradient longer than ``max_gradient_norm``, that of the
-    proximal term included, is scaled back to it. The learning rate rises over the first ``warmup_steps`` steps of each
-    round, and then stays, or falls to 0 at the round's end along a line or half a cosine.
+    Attributes:
+        epochs: Passes over the site's training data.
+        steps: Optimizer steps.
+        batch_size: Examples per step; under DP-SGD, the expected batch size.
+        optimizer: Local optimizer. Its state is reset every round.
+        learning_rate: Local learning rate at the end of warm-up.
+        momentum: Momentum, for "sgd" only.
+        weight_decay: Weight decay, as in the PyTorch optimizer.
+        proximal_mu: FedProx's μ, which adds μ/2·‖w − w_received‖² to the loss (Li et al. 2020, eq. 2).
+        max_seconds: Time after which a site stops training and sends its partial result.
+        max_gradient_norm: L2 norm to which the batch gradient is clipped, including the proximal term.
+        schedule: Learning rate schedule after warm-up. "linear" and "cosine" decay to 0 within each round.
+        warmup_steps: Steps of linear warm-up at the start of each round.
     """
 
     epochs: PositiveInt | None = None
@@ -194,25 +210,35 @@ class LocalTraining(Settings):
     warmup_steps: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
 
     @model_validator(mode="after")
-    def _one_length(self) -> LocalTraining:
+    def _validate_training(self) -> LocalTraining:
         if (self.epochs is None) == (self.steps is None):
             raise ValueError("give exactly one of epochs and steps")
         if self.momentum and self.optimizer != "sgd":
-            raise ValueError(f"momentum belongs to sgd, not to {self.optimizer}")
+            raise ValueError(f'momentum requires optimizer "sgd", got "{self.optimizer}"')
         return self
 
 
 class AggregatorPlan(Settings):
-    """How updates are combined, and what is believed of them.
+    """Aggregation rule and pre-aggregation steps. See docs/guides/robust-aggregation.md.
 
-    ``name`` is one of the rules of ``foedus.aggregators``, or one that a package brings;
-    ``f``, ``m``, ``iterations``, ``clip``, ``selections`` and ``coordinates`` are the rule's own,
-    and ``parameters`` those of a package's rule. A number of examples is what a site says of itself:
-    by default it weighs the mean alone, ``max_examples`` at most. Before the rule looks, an update
-    longer than ``reject_norm`` is refused, one longer than ``clip_norm`` is scaled back to it, and
-    ``pre`` mixes what is left: by nearest neighbours, in buckets of ``buckets`` updates, or both.
-    ``reference`` names the site that the rule fltrust measures the others by. Floating buffers
-    are averaged, or the median where the rule withstands liars, or stay each site's own.
+    Attributes:
+        name: A rule from ``foedus.aggregators`` or an installed plugin, such as "median" or "multi-krum".
+        f: Number of Byzantine updates to tolerate per round.
+        m: For "multi-krum": number of updates to average. Defaults to n − f − 2 of the n updates.
+        iterations: Iterations of "geometric-median", "centered-clipping" or "dnc".
+        clip: For "centered-clipping": clipping radius.
+        selections: For "bulyan" and "bulyan-selection": number of updates to select. Defaults to "n-2f-2".
+        coordinates: For "dnc": number of coordinates to sample.
+        parameters: Further keyword arguments of the rule.
+        weighting: Weighting of the updates. Example counts are self-reported, so by default only "mean" uses them.
+        max_examples: Cap on the example count of one site.
+        clip_norm: L2 norm to which updates are clipped before the rule runs.
+        reject_norm: L2 norm above which an update is excluded, before clipping.
+        pre: Steps after clipping: nearest-neighbour mixing ("nnm"), bucketing, or both.
+        buckets: Updates per bucket.
+        reference: For "fltrust": name of the trusted site.
+        buffers: "average" aggregates floating-point buffers such as BatchNorm statistics, robustly if the rule is
+            robust. "local" does not aggregate them.
     """
 
     name: Name = "mean"
@@ -233,33 +259,39 @@ class AggregatorPlan(Settings):
     buffers: Literal["average", "local"] = "average"
 
     @model_validator(mode="after")
-    def _each_in_its_place(self) -> AggregatorPlan:
+    def _validate_parameters(self) -> AggregatorPlan:
         for key in self.parameters:
             if key in type(self).model_fields:
-                raise ValueError(f"{key} is no key of parameters: write it beside name")
+                raise ValueError(f"{key} does not belong in parameters: set aggregator.{key} instead")
         return self
 
 
 class SecureAggregation(Settings):
-    """What the sites' updates must be for a secure sum, and how many sites there must be in it.
+    """Secure aggregation settings. ``protection`` selects the mode, and a site's policy may require stricter limits.
 
-    Each site clips its update to the L2 norm ``clip_norm`` and rounds it to ``scale`` steps per unit. By default,
-    "masks" and "groups" without noise do not clip, and take words wide enough to match plain aggregation, up to
-    ``max_word_bits``; the other modes clip to ``DEFAULT_CLIP_NORM``. A site's weight is its number of examples, or,
-    with ``examples_per_weight``, that number in such units, at most 1024. No stage goes on with fewer than
-    ``min_sites`` sites, of which ``colluders`` may be in league with the server; unset, a fifth, rounded up.
-    Under "masks", a sum has at least ``min_honest`` sites beside the colluders, and the defaults of both limits are
-    lowered for a small cohort (``Plan.resolve_secure_defaults``). A site's own policy may demand more of all of this.
-
-    Groups have ``group_size`` sites or more, and are drawn once for a run or anew for every round
-    (``regroup``). Of the sites that share sketches or updates, ``wrong_holders`` may answer falsely and
-    ``dropouts`` not at all; unset, as many lie as the rule withstands, and as many sketches may be missing as the
-    number of sites leaves room for, but a twentieth of the updates. With ``strict`` each proves that its sketch is
-    short; an update always is. It is shared in ``packing`` blocks; unset, as many as there is room for.
-    A round whose sum was opened and cannot be used is spent. Under "sketch" the next one starts from the same model
-    under ``fallback``; unset, "shares" if plan and model allow it.
-    With ``noise`` every site adds its part of what makes the mean differentially private:
-    its standard deviation in the sum is ``noise_multiplier`` times ``clip_norm``.
+    Attributes:
+        clip_norm: L2 norm to which each site clips its update. If unset, "masks" and "groups" without noise do not
+            clip, and the other modes use the default.
+        scale: Fixed-point quantisation steps per unit. Chosen automatically if unset.
+        max_word_bits: Largest width of a masked integer. If unset, it is wide enough to match plain aggregation.
+        examples_per_weight: If set, a site's weight is its example count in units of this size, at most 1024. If unset,
+            the exact count is used.
+        min_sites: Fewest sites with which any protocol stage may continue. Under "masks", the default is lowered to fit
+            a cohort of three or four.
+        min_honest: For "masks": fewest non-colluding sites in a sum. The default is lowered for sums of three sites.
+        colluders: Number of sites that may collude with the server. Defaults to a fifth, rounded up.
+        group_size: Smallest group, in modes that reveal group sums.
+        regroup: Sample the groups once per "run", or every "round".
+        wrong_holders: For "sketch" and "shares": faulty share holders to tolerate. Defaults to ``aggregator.f``, at
+            least 1.
+        dropouts: Unresponsive share holders to tolerate. Defaults to as many as the cohort allows for "sketch", and to
+            5% for "shares".
+        strict: For "sketch": require a proof that each sketch has a bounded norm. "shares" always proves the norm.
+        packing: For "shares": number of blocks in packed secret sharing. Defaults to the most that the cohort allows.
+        fallback: For "sketch": mode for retrying from the same model when a round aborts after unmasking. Defaults to
+            "shares" if the plan and model allow it.
+        noise: Distribution of the noise that each site adds for distributed DP.
+        noise_multiplier: Standard deviation of the total noise in the sum, divided by ``clip_norm``.
     """
 
     clip_norm: Positive = DEFAULT_CLIP_NORM
@@ -286,7 +318,7 @@ class SecureAggregation(Settings):
 
     @property
     def exact_weights(self) -> bool:
-        """Whether the plan leaves ``examples_per_weight`` out, so that weights are not capped at 1024."""
+        """True if ``examples_per_weight`` is unset, so that weights are not capped at 1024."""
         return "examples_per_weight" not in self.model_fields_set
 
     @model_serializer(mode="wrap")
@@ -308,11 +340,11 @@ class SecureAggregation(Settings):
     @model_validator(mode="after")
     def _require_range(self) -> SecureAggregation:
         if self.max_word_bits == 32 and self.explicit_clip_norm is None and self.scale is None:
-            raise ValueError("32-bit words cannot hold updates of every size: set clip_norm just above their norm")
+            raise ValueError("max_word_bits = 32 needs bounded updates: set clip_norm just above their norm")
         return self
 
     @model_validator(mode="after")
-    def _noise_has_a_size(self) -> SecureAggregation:
+    def _validate_noise(self) -> SecureAggregation:
         if (self.noise == "none") != (self.noise_multiplier == 0):
             raise ValueError(
                 f"noise is {self.noise!r} and noise_multiplier {self.noise_multiplier}: give both or neither"
@@ -321,15 +353,23 @@ class SecureAggregation(Settings):
 
 
 class ExamplePrivacy(Settings):
-    """DP-SGD at every site: what is protected is one of its examples (Abadi et al. 2016, algorithm 1).
+    """Record-level differential privacy by DP-SGD at each site (Abadi et al. 2016, algorithm 1).
 
-    Of N examples each step draws each with probability ``training.batch_size`` / N, clips its gradient to the L2
-    norm ``clip_norm`` and adds to the sum Gaussian noise with ``noise_multiplier`` times that as its standard
-    deviation; or with as much as makes all rounds of the run (``target_epsilon``, ``delta``)-differentially private,
-    which every site works out from its own N. Clipping "per-layer" gives each tensor an equal part of the bound;
-    "adaptive" moves the bound towards the ``quantile`` of the norms, by a factor of e^``clip_learning_rate`` a step at
-    the most (Andrew et al. 2021, algorithm 1). ``clipper`` names what computes clipped sums: foedus' own, or one of
-    Opacus' modes.
+    A site with N examples uses Poisson sampling at the rate ``training.batch_size`` / N. Set exactly one of
+    ``noise_multiplier`` and ``target_epsilon``.
+
+    Attributes:
+        unit: "example" protects each training example.
+        clip_norm: L2 bound on each per-sample gradient; ``max_grad_norm`` in Opacus.
+        noise_multiplier: Standard deviation of the Gaussian noise, divided by ``clip_norm``.
+        target_epsilon: ε of the whole run. Each site calibrates its noise to its own dataset size.
+        delta: δ of the (ε, δ) guarantee.
+        clipping: "flat" clips the whole gradient, "per-layer" splits the bound equally among the tensors, and
+            "adaptive" adjusts it during training (Andrew et al. 2021, algorithm 1).
+        quantile: For "adaptive": quantile of the gradient norms that the bound tracks.
+        clip_learning_rate: For "adaptive": learning rate of the bound's logarithm.
+        clipper: Method of batched clipping. "foedus" and "ghost" use built-in ghost clipping; "hooks" and "functorch"
+            use Opacus. "auto" uses ghost clipping if it supports all trainable layers, otherwise "functorch".
     """
 
     unit: Literal["example"] = "example"
@@ -343,24 +383,31 @@ class ExamplePrivacy(Settings):
     clipper: Literal["auto", "foedus", "hooks", "functorch", "ghost"] = "auto"
 
     @model_validator(mode="after")
-    def _one_size(self) -> ExamplePrivacy:
+    def _validate_noise_level(self) -> ExamplePrivacy:
         if (self.noise_multiplier is None) == (self.target_epsilon is None):
             raise ValueError("give exactly one of noise_multiplier and target_epsilon")
         return self
 
 
 class SitePrivacy(Settings):
-    """Noise at the server: what is protected is everything that one site ever sends (McMahan et al. 2018).
+    """Central, client-level differential privacy: the server clips updates and adds noise (McMahan et al. 2018).
 
-    Each update is clipped to the L2 norm ``clip_norm``, all tensors together. The sum gets Gaussian noise once, with
-    ``noise_multiplier`` times that as its standard deviation, and is divided by ``cohort.count``, however many sites
-    have answered. With ``target_epsilon`` alone the server takes as much noise as makes the whole run
-    (``target_epsilon``, ``delta``)-differentially private; with both, the run ends before the round that would exceed
-    it. Clipping "adaptive" moves the bound towards the ``quantile`` of the norms, as for examples.
+    The noisy sum is divided by ``cohort.count``, however many sites respond.
 
-    With a ``population`` each site is drawn into a round by itself, with probability ``cohort.count`` / ``population``,
-    and the account counts on nobody knowing who was. Mechanism "tree" needs no sampling: its noise is correlated over
-    the rounds (Kairouz et al. 2021), and a site is in one of ``separation`` rounds in a row; unset, in one of the run.
+    Attributes:
+        unit: "site" protects all contributions of one site.
+        clip_norm: L2 bound on each whole update.
+        noise_multiplier: Standard deviation of the Gaussian noise on the sum, divided by ``clip_norm``.
+        target_epsilon: ε of the whole run, to which the noise is calibrated. If ``noise_multiplier`` is also set, the
+            run instead ends before it would exceed this ε.
+        delta: δ of the (ε, δ) guarantee.
+        clipping: "adaptive" adjusts the bound every round (Andrew et al. 2021).
+        quantile: For "adaptive": quantile of the update norms that the bound tracks.
+        clip_learning_rate: For "adaptive": learning rate of the bound's logarithm.
+        population: Enables Poisson sampling of sites at the rate ``cohort.count`` / ``population``. The accounting then
+            assumes that the sample stays secret.
+        mechanism: "tree" correlates the noise across rounds and needs no sampling (DP-FTRL, Kairouz et al. 2021).
+        separation: For "tree": a site takes part at most once in this many consecutive rounds; if unset, once per run.
     """
 
     unit: Literal["site"]
@@ -376,13 +423,13 @@ class SitePrivacy(Settings):
     separation: PositiveInt | None = None
 
     @model_validator(mode="after")
-    def _consistent(self) -> SitePrivacy:
+    def _validate_combination(self) -> SitePrivacy:
         if self.noise_multiplier is None and self.target_epsilon is None:
             raise ValueError("give noise_multiplier, target_epsilon or both")
         if self.mechanism == "tree" and (self.population is not None or self.clipping == "adaptive"):
-            raise ValueError("the noise of a tree is for a fixed clip norm and no sampling: leave the others out")
+            raise ValueError('mechanism "tree" needs a fixed clip norm and no sampling: remove clipping and population')
         if self.mechanism != "tree" and self.separation is not None:
-            raise ValueError("separation belongs to mechanism tree")
+            raise ValueError('separation requires mechanism = "tree"')
         return self
 
 
@@ -390,14 +437,25 @@ PrivacyPlan = Annotated[ExamplePrivacy | SitePrivacy, Field(discriminator="unit"
 
 
 class FedAvg(Settings):
-    """w ← w + η Δ (McMahan et al. 2017)."""
+    """FedAvg: w ← w + ηΔ, where Δ is the aggregated update (McMahan et al. 2017).
+
+    Attributes:
+        name: Selects this optimizer.
+        learning_rate: Server learning rate η.
+    """
 
     name: Literal["fedavg"] = "fedavg"
     learning_rate: Positive = 1.0
 
 
 class FedAvgM(Settings):
-    """u ← βu + Δ, w ← w + ηu (Hsu et al. 2019)."""
+    """FedAvg with server momentum: u ← βu + Δ, w ← w + ηu (Hsu et al. 2019).
+
+    Attributes:
+        name: Selects this optimizer.
+        learning_rate: Server learning rate η.
+        momentum: Server momentum β.
+    """
 
     name: Literal["fedavgm"]
     learning_rate: Positive = 1.0
@@ -405,7 +463,15 @@ class FedAvgM(Settings):
 
 
 class FedAdam(Settings):
-    """Reddi et al. 2021, algorithm 2, ADAM; no bias correction."""
+    """Adam at the server, without bias correction (Reddi et al. 2021, algorithm 2).
+
+    Attributes:
+        name: Selects this optimizer.
+        learning_rate: Server learning rate.
+        beta1: Decay of the first moment.
+        beta2: Decay of the second moment.
+        tau: Adaptivity τ, added to the denominator like ``eps`` in Adam.
+    """
 
     name: Literal["fedadam"]
     learning_rate: Positive = 0.1
@@ -415,7 +481,15 @@ class FedAdam(Settings):
 
 
 class FedYogi(Settings):
-    """Reddi et al. 2021, algorithm 2, YOGI; no bias correction."""
+    """Yogi at the server, without bias correction (Reddi et al. 2021, algorithm 2).
+
+    Attributes:
+        name: Selects this optimizer.
+        learning_rate: Server learning rate.
+        beta1: Decay of the first moment.
+        beta2: Decay of the second moment.
+        tau: Adaptivity τ, added to the denominator like ``eps`` in Adam.
+    """
 
     name: Literal["fedyogi"]
     learning_rate: Positive = 0.1
@@ -425,7 +499,14 @@ class FedYogi(Settings):
 
 
 class FedAdagrad(Settings):
-    """Reddi et al. 2021, algorithm 2, ADAGRAD; β1 = 0 as in the paper."""
+    """Adagrad at the server (Reddi et al. 2021, algorithm 2).
+
+    Attributes:
+        name: Selects this optimizer.
+        learning_rate: Server learning rate.
+        beta1: Decay of the first moment; 0 in the paper.
+        tau: Adaptivity τ, added to the denominator like ``eps`` in Adam.
+    """
 
     name: Literal["fedadagrad"]
     learning_rate: Positive = 0.1
@@ -444,9 +525,10 @@ class EvaluationPrivacy(Settings):
     """Differentially private evaluation: each site clips its per-example metrics and adds Gaussian noise to their sums.
 
     Attributes:
-        bounds: the metrics to release, each with the range to which one example's value is clipped.
-        target_epsilon: for all evaluations of the run together, at ``delta``.
-        noise_multiplier: instead of a target, the noise of each evaluation in units of the L2 sensitivity.
+        bounds: Metrics to release, each with the range to which one example's value is clipped.
+        target_epsilon: ε of all evaluations of the run together.
+        noise_multiplier: Alternative to ``target_epsilon``: noise per evaluation, in units of the L2 sensitivity.
+        delta: δ of the (ε, δ) guarantee.
     """
 
     bounds: Annotated[dict[MetricName, tuple[MetricBound, MetricBound]], Field(min_length=1, max_length=64)]
@@ -465,13 +547,19 @@ class EvaluationPrivacy(Settings):
 
 
 class Evaluation(Settings):
-    """Federated evaluation: how often, which metric is watched, and when it is good enough.
+    """Federated evaluation, best-model selection and early stopping.
 
-    A round's metrics are means over all examples of all sites, or medians over the sites where the
-    aggregator withstands liars, since the sites' word chooses the best model and ends the run.
+    Metrics are averaged over all examples of all sites. With a robust aggregation rule the median over sites is used
+    instead, because reported metrics select the best model and can end the run.
 
-    With ``protection = "masks"`` the server learns only the pooled means of "loss", ``metric`` and ``metrics``.
-    With ``privacy`` sites release only noisy means of the metrics that it bounds. The two can be combined.
+    Attributes:
+        every: Rounds between evaluations. The last round is also evaluated; 0 disables evaluation.
+        metric: Metric that selects the best model.
+        goal: Direction in which ``metric`` improves. If unset, it is inferred from the name, or else "max".
+        target: Value of ``metric`` at which the run stops early.
+        protection: With "masks", the server learns only the pooled means of "loss", ``metric`` and ``metrics``.
+        metrics: For "masks" without ``privacy``: further metrics to pool.
+        privacy: Differential privacy for the metrics. Can be combined with ``protection``.
     """
 
     every: Annotated[int, Field(ge=0)] = 1
@@ -484,37 +572,37 @@ class Evaluation(Settings):
 
     @property
     def protected(self) -> bool:
-        """Whether a site's exact metrics must not reach the server."""
+        """True if a site's exact metrics must not reach the server."""
         return self.protection != "none" or self.privacy is not None
 
     @property
     def pooled_metrics(self) -> list[str]:
-        """The metrics that go through secure aggregation, sorted."""
+        """Sorted names of the metrics that go through secure aggregation."""
         if self.protection == "none":
             return []
         return sorted(self.privacy.bounds if self.privacy else {"loss", self.metric, *self.metrics})
 
     @property
     def larger_is_better(self) -> bool:
-        """Whether a larger value of ``metric`` is better: by ``goal``, else by its name, else assumed."""
+        """True unless ``goal``, or else the metric's name, indicates that it is minimised."""
         return (self.goal or infer_goal(self.metric)) != "min"
 
     def due(self, round: int, rounds: int) -> bool:
-        """Whether the model of a round is evaluated; that of the last, or a later one, is, unless ``every`` is 0."""
+        """Return whether to evaluate after ``round`` in a run of ``rounds`` rounds."""
         return bool(self.every) and (round % self.every == 0 or round >= rounds)
 
     def improves(self, value: float, best: float | None) -> bool:
-        """Whether ``value`` beats the best so far."""
+        """Return whether ``value`` is better than ``best``."""
         return best is None or (value > best if self.larger_is_better else value < best)
 
     def reached(self, value: float) -> bool:
-        """Whether ``value`` meets the target, if there is one."""
+        """Return whether a target is set and ``value`` meets it."""
         if self.target is None:
             return False
         return value >= self.target if self.larger_is_better else value <= self.target
 
     @model_validator(mode="after")
-    def _reachable(self) -> Evaluation:
+    def _validate_metrics(self) -> Evaluation:
         if self.target is not None and not self.every:
             raise ValueError("a target needs evaluation: set every to 1 or more")
         if self.metrics and (self.protection == "none" or self.privacy is not None):
@@ -525,18 +613,29 @@ class Evaluation(Settings):
 
 
 class Plan(Settings):
-    """One run, from its initial to its final model.
+    """Configuration of one training run.
 
-    ``model`` is the path of the initial model, relative to the plan; it is uploaded with the
-    plan and no longer read afterwards. A round that misses its quorum is tried again up to
-    ``max_failed_rounds`` times in a row before the run fails, and so many rounds in a row may be
-    spent. ``protection`` says what the server
-    learns of the updates: every one ("none"), their sum alone ("masks"), sums over groups ("groups"), the
-    distances of sketches and the sum of those selected ("sketch"), or exact distances and one weighted sum
-    ("shares"); ``secure`` says how. Under the coordinator "asynchronous" a round is what fills the ``buffer``
-    once, and slower sites go on beside it; under "gossip" sites exchange models among themselves, as the table of that
-    name says, and the server has none. ``privacy`` says whose part in the model nobody may make out from it,
-    and how surely: one example's ("example") or one site's ("site").
+    Attributes:
+        name: Name of the run.
+        task: Name of the task, as installed at the sites.
+        model: Path of the initial model, relative to the plan file. It is read once, at submission.
+        rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer.
+        seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
+        coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
+        buffer: Settings of the "asynchronous" coordinator, which requires them.
+        gossip: Settings of the "gossip" coordinator, which requires them.
+        protection: Secure aggregation mode. The server sees every update ("none"), only their sum ("masks"), group sums
+            ("groups"), approximate distances and the sum of the selected updates ("sketch"), or exact distances and one
+            weighted sum ("shares").
+        secure: Secure aggregation settings.
+        max_failed_rounds: Consecutive retries after a missed quorum before the run fails. Also limits consecutive
+            rounds that abort after unmasking.
+        cohort: Site sampling, quorum and deadlines.
+        training: Local training settings.
+        aggregator: Aggregation rule.
+        server_optimizer: Optimizer that applies the aggregated update to the global model.
+        evaluation: Evaluation and early stopping.
+        privacy: Differential privacy: DP-SGD with ``unit = "example"``, or central DP with ``unit = "site"``.
     """
 
     name: Name
@@ -558,15 +657,11 @@ class Plan(Settings):
     privacy: PrivacyPlan | None = None
 
     @model_validator(mode="after")
-    def _with_its_table(self) -> Plan:
+    def _validate_coordinator(self) -> Plan:
         if (self.coordinator == "asynchronous") != (self.buffer is not None):
-            raise ValueError(
-                "coordinator asynchronous needs a table buffer with a size, and no other has a use for one"
-            )
+            raise ValueError('coordinator = "asynchronous" and a [buffer] table with a size must be set together')
         if (self.coordinator == "gossip") != (self.gossip is not None):
-            raise ValueError(
-                'coordinator gossip needs a table gossip, such as topology = "ring", and no other has a use for one'
-            )
+            raise ValueError('coordinator = "gossip" and a [gossip] table must be set together')
         return self
 
     @model_validator(mode="after")
@@ -593,17 +688,17 @@ class Plan(Settings):
 
     @property
     def fewest_updates(self) -> int:
-        """How many updates a model may be made of at the least."""
+        """Smallest number of updates in one aggregation."""
         if self.coordinator == "synchronous":
             return self.cohort.fewest_updates
         return self.cohort.quorum or (1 if self.protection == "none" else self.secure.min_sites)
 
     @property
     def example_privacy(self) -> ExamplePrivacy | None:
-        """What each site does itself, in training."""
+        """DP-SGD settings, if the plan uses DP-SGD."""
         return self.privacy if isinstance(self.privacy, ExamplePrivacy) else None
 
     @property
     def site_privacy(self) -> SitePrivacy | None:
-        """What the server does."""
+        """Central DP settings, if the plan uses central DP."""
         return self.privacy if isinstance(self.privacy, SitePrivacy) else None

@@ -1,4 +1,4 @@
-"""What a site knows how to train: the contract between the SDK and a user's own code."""
+"""Task protocols: the interface between foedus and a site's training code."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from ..privacy.events import Event, PoissonSampledGaussian
 
 @dataclass(frozen=True, slots=True)
 class DpSgdParameters:
-    """One round of DP-SGD at a site.
+    """DP-SGD parameters of one round at one site.
 
     Attributes:
-        privacy: the plan's.
-        num_examples: N, which is taken to be public, as in the sampling rate.
-        batch_size: L, the plan's: how many examples a step draws on average, and what its sum is divided by.
-        steps: how many are taken at the most.
-        noise_multiplier: σ, the standard deviation of the noise over the clip norm.
+        privacy: The plan's DP-SGD settings.
+        num_examples: Dataset size, which is treated as public.
+        batch_size: Expected batch size, by which the noisy gradient sum is divided.
+        steps: Maximum number of steps.
+        noise_multiplier: Standard deviation of the noise, divided by the clip norm.
     """
 
     privacy: ExamplePrivacy
@@ -36,12 +36,12 @@ class DpSgdParameters:
 
     @property
     def sampling_probability(self) -> float:
-        """q, with which each example is drawn into a step."""
+        """Poisson sampling rate; ``sample_rate`` in Opacus."""
         return self.batch_size / self.num_examples
 
     @property
     def events(self) -> tuple[Event, ...]:
-        """What the round does to the examples, to be charged for before it starts."""
+        """Privacy events to charge to the ledger before the round starts."""
         return (
             PoissonSampledGaussian(
                 noise_multiplier=self.noise_multiplier, sampling_probability=self.sampling_probability, steps=self.steps
@@ -50,35 +50,33 @@ class DpSgdParameters:
 
 
 def no_report(_steps: int) -> None:
-    """Tells nobody of progress."""
+    """Ignore a progress report."""
 
 
 def never_stop() -> bool:
-    """Nobody asks to stop."""
     return False
 
 
 def no_check() -> None:
-    """Nobody calls it off."""
+    """Do nothing; the default cancellation check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingJob:
-    """One round's local training.
+    """Inputs of one round of local training.
 
     Attributes:
-        run: the run's id.
-        round: the round, from 1.
-        site: this site's name.
-        training: how long, with which optimizer, how strong the proximal term.
-        seed: everything random in this job derives from it, but noise and samples that must be private; the same job
-            has the same seed again.
-        privacy: DP-SGD, or None.
-        rounds: how many rounds the run plans, over all of which a target ε holds.
-        checkpoints: a folder that outlives the process, for resuming inside the round; or None.
-        report: called with the number of steps done so far; progress keeps the round alive.
-        should_stop: asked between steps; once true, the task returns what it has (partial work).
-        clock: what ``training.max_seconds`` is measured with.
+        run: Run id.
+        round: Round number, starting at 1.
+        site: This site's name.
+        training: The plan's local training settings.
+        seed: Seed for all randomness except DP noise and sampling. A repeated job gets the same seed.
+        privacy: DP-SGD settings, or None.
+        rounds: Planned number of rounds, over which a target ε is spread.
+        checkpoints: Persistent folder for resuming within the round, or None.
+        report: Call this with the number of completed steps. Progress keeps the site from timing out.
+        should_stop: Poll this between steps, and return the partial result once it is true.
+        clock: Clock for ``training.max_seconds``.
     """
 
     run: str
@@ -96,13 +94,13 @@ class TrainingJob:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalResult:
-    """What local training produced: the *trained* model, not the difference.
+    """Result of local training.
 
     Attributes:
-        model: same layout as the model received.
-        num_examples: how many of the site's examples the training rests on (its weight).
-        num_steps: optimizer steps taken.
-        metrics: means over the examples, by name, such as {"loss": 0.4}.
+        model: The trained model (not the difference), with the layout of the received one.
+        num_examples: Number of training examples, used as the aggregation weight.
+        num_steps: Optimizer steps taken.
+        metrics: Means over the examples, such as ``{"loss": 0.4}``.
     """
 
     model: Model
@@ -113,74 +111,64 @@ class LocalResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurement:
-    """Metrics of one model on the site's held-out data: means over ``num_examples``."""
+    """An evaluation result: ``metrics`` averaged over ``num_examples`` held-out examples."""
 
     num_examples: int
     metrics: Mapping[str, float]
 
 
 class Task(Protocol):
-    """A named piece of training code that lives at the site and never crosses the wire."""
+    """Training and evaluation code installed at a site. It is never sent over the network."""
 
     @property
     def name(self) -> str:
-        """The name under which plans ask for it."""
+        """Name by which plans refer to the task."""
         ...
 
     def layout(self) -> Layout:
-        """The tensors of its model."""
+        """Return the layout of the model."""
         ...
 
     def initial(self, seed: int) -> Model:
-        """A fresh model; the same seed gives the same model."""
+        """Create an initial model, deterministically from ``seed``."""
         ...
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
-        """Train from ``received``, which must not be changed."""
+        """Train starting from ``received``, without modifying it."""
         ...
 
     def evaluate(self, model: Model) -> Measurement:
-        """Measure ``model`` on held-out data."""
+        """Evaluate ``model`` on held-out data."""
         ...
 
 
 @runtime_checkable
 class InterruptibleTask(Protocol):
-    """A task whose evaluation can be called off while it goes on."""
+    """A task whose evaluation can be cancelled."""
 
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
-        """As ``Task.evaluate``. ``check`` is called again and again, and what it raises ends the evaluation."""
+        """Evaluate like ``Task.evaluate``, and regularly call ``check``, which raises to cancel."""
         ...
 
 
 @runtime_checkable
 class PrivateTask(Protocol):
-    """A task that can train by DP-SGD."""
+    """A task that supports DP-SGD. Its methods raise ConfigError if the model, data or target ε rule it out."""
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
-        """What ``job.privacy`` comes to at this site; what its ``events`` cost is charged before training begins.
-
-        Raises:
-            ConfigError: the task, its data or the target allow no such training.
-        """
+        """Compute this site's DP-SGD parameters. Their ``events`` are charged before training starts."""
         ...
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
-        """As ``Task.train``, with ``job.privacy``, which is not None.
-
-        Raises:
-            ConfigError: the model or the training cannot be had with such privacy.
-        """
+        """Train like ``Task.train``, with DP-SGD as set in ``job.privacy``."""
         ...
 
 
 def train_model(task: Task, received: Model, job: TrainingJob) -> LocalResult:
-    """Train as the job says; a task that knows of no privacy never gets a job that asks for it.
-
-    Metrics of private training are dropped, since nothing noises them.
+    """Run a training job, with DP-SGD if it requires privacy. DP-SGD metrics have no noise and are dropped.
 
     Raises:
-        ConfigError: privacy is asked for, and the task cannot have it.
+        ConfigError: the job requires DP-SGD and the task does not support it.
     """
     if job.privacy is None:
         return task.train(received, job)
@@ -188,36 +176,28 @@ def train_model(task: Task, received: Model, job: TrainingJob) -> LocalResult:
 
 
 def dp_sgd_parameters(task: Task, job: TrainingJob) -> DpSgdParameters | None:
-    """What the job's privacy comes to, to be charged for before it is trained; None if it asks for none.
-
-    Raises:
-        ConfigError: as ``trained``, and ``PrivateTask.private_terms``.
-    """
+    """Return the job's DP-SGD parameters, or None if it does not use DP-SGD."""
     return None if job.privacy is None else as_private(task).private_terms(job)
 
 
 def as_private(task: Task) -> PrivateTask:
-    """The task, if it can train by DP-SGD.
-
-    Raises:
-        ConfigError: it cannot.
-    """
+    """Return the task as a PrivateTask; raise ConfigError if it does not support DP-SGD."""
     if not isinstance(task, PrivateTask):
         raise ConfigError(
-            f"task {task.name!r} cannot train by DP-SGD, which the plan's [privacy] asks for",
-            hint="only tasks whose training loop is foedus' own can, as TorchTask",
+            f"task {task.name!r} does not support DP-SGD, which the plan's [privacy] table requires",
+            hint="use a TorchTask with the built-in training loop",
         )
     return task
 
 
 def evaluate_model(task: Task, model: Model, check: Callable[[], None]) -> Measurement:
-    """``task.evaluate(model)``, ended by what ``check`` raises as soon as the task lets it."""
+    """Evaluate ``model``. If the task is interruptible, an exception from ``check`` cancels the evaluation."""
     if isinstance(task, InterruptibleTask):
         return task.evaluate_interruptibly(model, check)
     return task.evaluate(model)
 
 
 def job_seed(run_seed: int, round: int, site: str) -> int:
-    """The seed of one site's work in one round: 63 bits of SHA-256 over all three."""
+    """Derive the 63-bit seed of one site's job in one round."""
     text = f"foedus/job-seed/{run_seed}/{round}/{site}".encode()
     return int.from_bytes(hashlib.sha256(text).digest()[:8], "big") >> 1

@@ -1,4 +1,4 @@
-"""Time as an argument: the wall clock in production, a clock that is set by hand in tests."""
+"""Injectable clocks: the system clock for production and a manual clock for tests."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Where now comes from."""
+    """A source of wall-clock and monotonic time."""
 
     def now(self) -> float:
-        """Seconds since the Unix epoch."""
+        """Return the seconds since the Unix epoch."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds that never run backwards, for measuring durations and deadlines."""
+        """Return monotonic seconds, for durations and deadlines."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class SystemClock:
-    """The machine's clock."""
+    """A clock that reads the system time."""
 
     def now(self) -> float:
         return time.time()
@@ -32,7 +32,7 @@ class SystemClock:
 
 @dataclass(slots=True)
 class ManualClock:
-    """A clock that stands still until it is moved."""
+    """A clock that only moves when ``advance`` is called."""
 
     seconds: float = 1_700_000_000.0
 

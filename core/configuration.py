@@ -37,7 +37,7 @@ _TYPE_RULES = {
 
 
 class Settings(BaseModel):
-    """Base of every configuration model: immutable, and unknown keys are refused."""
+    """Base class of configuration models, which are immutable and reject unknown keys."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
@@ -64,29 +64,20 @@ S = TypeVar("S", bound=BaseModel)
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Read the tables of a TOML file.
-
-    Raises:
-        ConfigError: the file is missing, exceeds a limit, or is not TOML.
-    """
+    """Parse a TOML file; raise ConfigError if it is missing, too large or malformed."""
     return parse_toml(read_text(path), str(path))
 
 
 def load(model: type[S], path: Path) -> S:
-    """Read and validate a TOML file.
-
-    Raises:
-        ConfigError: as ``read_toml`` and ``validate``.
-    """
+    """Load the TOML file ``path`` as ``model``; raise ConfigError if it is unreadable or invalid."""
     return validate(model, read_toml(path), str(path))
 
 
 def validate(model: type[S], values: Mapping[str, Any], source: str) -> S:
-    """Validate values read from ``source``.
+    """Build ``model`` from ``values``. ``source`` names their origin in error messages.
 
     Raises:
-        ConfigError: with the first fault, its key, the value seen and, for an unknown key, the
-            nearest known one.
+        ConfigError: a value is invalid. It names the first such key and its value, or suggests a known key.
     """
     try:
         return model.model_validate(values, context=_USER_INPUT)
@@ -95,7 +86,7 @@ def validate(model: type[S], values: Mapping[str, Any], source: str) -> S:
 
 
 def validate_json(model: type[S], text: str, source: str) -> S:
-    """Validate JSON text, as ``validate``."""
+    """Build ``model`` from JSON text, with the same errors as ``validate``."""
     try:
         return model.model_validate_json(text)
     except ValidationError as error:

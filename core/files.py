@@ -1,4 +1,4 @@
-"""Files that are complete or absent, and private where they must be."""
+"""File helpers: atomic and durable writes, owner-only permissions, locks and hashes."""
 
 from __future__ import annotations
 
@@ -17,29 +17,28 @@ from ..errors import Corrupt, DiskFull, StoreError
 
 DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
-_numbers = itertools.count()  # of files being written; a thread whose work was called off goes on writing
-_FORCING: ContextVar[bool] = ContextVar("forcing", default=True)
+_temp_ids = itertools.count()  # keeps temporary names unique: the thread of a cancelled job may still be writing
+_FSYNC: ContextVar[bool] = ContextVar("forcing", default=True)
 
 
 @contextmanager
 def disable_fsync() -> Iterator[None]:
-    """Within the block, and in tasks begun there, nothing waits for the disk: for a simulation's folder, which is
-    thrown away with its process."""
-    before = _FORCING.get()
-    _FORCING.set(False)
+    """Skip fsync in this block and in tasks started from it. Intended for a simulation's temporary files."""
+    before = _FSYNC.get()
+    _FSYNC.set(False)
     try:
         yield
     finally:
-        _FORCING.set(before)
+        _FSYNC.set(before)
 
 
 def is_fsync_enabled() -> bool:
-    """Whether what must be durable is forced to the disk; always, but in ``never_forcing``."""
-    return _FORCING.get()
+    """Return False inside ``disable_fsync``, otherwise True."""
+    return _FSYNC.get()
 
 
 def store_error(error: OSError, doing: str) -> StoreError:
-    """The typed error for an operating-system error met while ``doing`` something."""
+    """Convert an OSError to a StoreError. ``doing`` names the operation, such as "writing FILE"."""
     if error.errno in DISK_FULL_ERRNOS:
         return DiskFull(f"{doing}: no space left on the disk", hint="free some space; the run can then be resumed")
     return StoreError(f"{doing}: {error.strerror or error}")
@@ -47,7 +46,7 @@ def store_error(error: OSError, doing: str) -> StoreError:
 
 @contextmanager
 def storage_errors(doing: str) -> Iterator[None]:
-    """Turn an OSError into the StoreError that says what could not be stored."""
+    """Re-raise an OSError as a StoreError that names the operation ``doing``."""
     try:
         yield
     except OSError as error:
@@ -56,14 +55,14 @@ def storage_errors(doing: str) -> Iterator[None]:
 
 @contextmanager
 def atomic_write(path: Path, *, mode: int = 0o644, durable: bool = True) -> Iterator[BinaryIO]:
-    """Write a file that appears under ``path`` only when it is whole, whoever else writes it at the same time.
+    """Open a temporary file that atomically replaces ``path`` when the block ends. Concurrent writers are safe.
 
-    With ``durable`` it is on the disk before it appears, and so is its name.
+    With ``durable``, the content is synced before the rename and the folder after it.
 
     Raises:
-        StoreError: nothing is left under ``path`` but what was there before.
+        StoreError: writing failed; no partial file is left.
     """
-    temporary = path.with_name(f".{path.name}.{os.getpid()}-{next(_numbers)}.tmp")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}-{next(_temp_ids)}.tmp")
     with storage_errors(f"writing {path}"):
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
@@ -82,28 +81,28 @@ def atomic_write(path: Path, *, mode: int = 0o644, durable: bool = True) -> Iter
 
 
 def write(path: Path, content: bytes | str, *, mode: int = 0o644, durable: bool = True) -> None:
-    """Replace ``path`` by ``content``, whole or not at all."""
+    """Atomically replace ``path`` with ``content``, with permissions ``mode``. ``durable`` also syncs it to disk."""
     with atomic_write(path, mode=mode, durable=durable) as file:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
 def write_private(path: Path, content: bytes | str) -> None:
-    """As ``write``, readable by the owner alone."""
+    """Atomically write a file that only its owner can read."""
     write(path, content, mode=0o600)
 
 
 def private_folder(path: Path) -> Path:
-    """Make a folder, if need be, that only its owner may enter."""
+    """Create an owner-only folder unless it exists, and return its path."""
     with storage_errors(f"creating {path}"):
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
     return path
 
 
 def lock_folder(folder: Path, *, hint: str) -> int:
-    """Keep a folder for this process until the descriptor returned is closed, or the process ends.
+    """Lock a folder until the returned descriptor is closed or the process exits.
 
     Raises:
-        StoreError: another process keeps it; ``hint`` is what to do then.
+        StoreError: another process holds the lock. The error carries ``hint``.
     """
     with storage_errors(f"opening {folder / 'lock'}"):
         descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -111,12 +110,12 @@ def lock_folder(folder: Path, *, hint: str) -> int:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         os.close(descriptor)
-        raise StoreError(f"another process works in {folder}", hint=hint) from None
+        raise StoreError(f"another process is using {folder}", hint=hint) from None
     return descriptor
 
 
 def sync_file(path: Path) -> None:
-    """Force a file's content to the disk."""
+    """Flush a file's content to disk."""
     if not is_fsync_enabled():
         return
     descriptor = os.open(path, os.O_RDONLY)
@@ -127,32 +126,26 @@ def sync_file(path: Path) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """Make the names in a folder durable."""
-    if not is_fsync_enabled():
-        return
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    """Flush a folder's entries to disk."""
+    sync_file(path)
 
 
 def sha256_file(path: Path) -> str:
-    """The hex SHA-256 of a file's content."""
+    """Return the hex SHA-256 of a file."""
     return hash_file(path)[1].hexdigest()
 
 
 def hash_file(path: Path) -> tuple[int, hashlib._Hash]:
-    """The size of a file and the SHA-256 over it, to be continued with what is appended."""
+    """Return a file's size and a SHA-256 object that can be updated with appended data."""
     with path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256")
         return file.tell(), digest
 
 
 def read_exactly(path: Path, offset_bytes: int, into: memoryview) -> None:
-    """Fill ``into`` (writable, contiguous bytes) with what the file holds from ``offset_bytes`` on.
+    """Fill the contiguous buffer ``into`` from the file, starting at ``offset_bytes``.
 
-    Positioned reads, never a memory map: a file cut short is an error here, not a killed process.
+    This avoids a memory map, through which a truncated file would kill the process with SIGBUS.
 
     Raises:
         Corrupt: the file ends too early.

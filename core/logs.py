@@ -1,8 +1,8 @@
-"""Logs: events in the past tense, with fields. Text on a terminal, one JSON object a line elsewhere.
+"""Structured logging: named events with fields, as text on a terminal and as JSON lines elsewhere.
 
-What a field may show is an allow-list: numbers, short text, paths, errors and small collections
-of them. Secrets show as ``***``, arrays and bytes by their size, anything else by its type; so a
-model, an update or a key cannot reach a log by accident. Text is escaped: no value can forge a line.
+Only numbers, short text, paths, errors and small collections of them are logged by value. Secrets appear as ``***``,
+arrays and bytes as their size, and other objects as their type, so models and keys cannot leak by accident. Text is
+escaped to prevent log injection.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ Format = Literal["auto", "text", "json"]
 
 
 def configure(level: str = "info", stream: TextIO | None = None, format: Format = "auto") -> None:
-    """Send logs to ``stream`` (the standard error by default), replacing what an earlier call set up.
+    """Send logs to ``stream`` (stderr by default), replacing the handler of any earlier call.
 
-    ``level`` is foedus's own; other libraries are heard from warnings upwards.
+    ``level`` applies to foedus only; other libraries log warnings and errors.
 
     Raises:
-        ConfigError: the level or the format is none of the known ones.
+        ConfigError: the level or format is unknown.
     """
     if format not in ("auto", "text", "json"):
         raise ConfigError(f"there is no log format {format!r}", hint="use auto, text or json")
@@ -58,11 +58,7 @@ def configure(level: str = "info", stream: TextIO | None = None, format: Format 
 
 
 def set_level(level: str) -> None:
-    """Change foedus's level from now on.
-
-    Raises:
-        ConfigError: the level is none of ``LEVELS``.
-    """
+    """Set the log level of foedus; raise ConfigError if it is not in ``LEVELS``."""
     if level.lower() not in LEVELS:
         raise ConfigError(f"there is no log level {level!r}", hint=f"use one of {', '.join(LEVELS)}")
     logging.getLogger("foedus").setLevel(level.upper())
@@ -71,9 +67,9 @@ def set_level(level: str) -> None:
 def log_event(
     logger: logging.Logger, event: str, /, level: int = logging.INFO, error: BaseException | None = None, **fields: Any
 ) -> None:
-    """Log something that happened, such as ``log_event(log, "round_committed", run=run, round=3)``.
+    """Log an event named in the past tense, such as ``log_event(log, "round_committed", run=run, round=3)``.
 
-    ``error`` adds the error's code and message; a bug (any error but ours) comes with its trace.
+    ``error`` adds its code and message, and a traceback unless it is a FoedusError.
     """
     if not logger.isEnabledFor(level):
         return
@@ -85,7 +81,7 @@ def log_event(
 
 
 class JsonLines(logging.Formatter):
-    """A record as one JSON object on one line."""
+    """Formatter that writes one JSON object per line."""
 
     def format(self, record: logging.LogRecord) -> str:
         fields: Mapping[str, Any] | None = getattr(record, "fields", None)
@@ -103,20 +99,20 @@ class JsonLines(logging.Formatter):
 
 
 class TextLines(logging.Formatter):
-    """A record as a line for the eye: time, level, event, name=value."""
+    """Formatter for terminals: time, level, event and name=value pairs."""
 
     def format(self, record: logging.LogRecord) -> str:
         fields: Mapping[str, Any] = getattr(record, "fields", {})
-        words = [_time(record), f"{record.levelname.lower():7}", _message(record)]
-        words += [f"{name}={_word(_field(name, value))}" for name, value in fields.items()]
-        line = " ".join(words)
+        parts = [_time(record), f"{record.levelname.lower():7}", _message(record)]
+        parts += [f"{name}={_format_value(_field(name, value))}" for name, value in fields.items()]
+        line = " ".join(parts)
         if record.exc_info:
             line += "\n" + _PEM_KEY.sub(HIDDEN, self.formatException(record.exc_info))
         return line
 
 
 def render(value: Any, depth: int = 0) -> Any:
-    """What a log may show of ``value``: text, a number, a truth value, None, or a list or dict of these."""
+    """Return a redacted, size-limited and JSON-compatible form of ``value``."""
     if hasattr(value, "reveal"):
         return HIDDEN
     if hasattr(value, "shape") and hasattr(value, "dtype") and tuple(value.shape):
@@ -132,10 +128,10 @@ def render(value: Any, depth: int = 0) -> Any:
     if isinstance(value, str | PurePath | BaseException):
         return _clean(str(value))
     if depth < MAX_DEPTH and isinstance(value, Mapping):
-        shown = {
+        rendered = {
             _clean(str(name)): _field(str(name), item, depth + 1) for name, item in list(value.items())[:MAX_ITEMS]
         }
-        return shown if len(value) <= MAX_ITEMS else shown | {"…": f"{len(value) - MAX_ITEMS} more"}
+        return rendered if len(value) <= MAX_ITEMS else rendered | {"…": f"{len(value) - MAX_ITEMS} more"}
     if depth < MAX_DEPTH and isinstance(value, Sequence | Set):
         listed = [render(item, depth + 1) for item in list(value)[:MAX_ITEMS]]
         return listed if len(value) <= MAX_ITEMS else [*listed, f"… {len(value) - MAX_ITEMS} more"]
@@ -159,7 +155,7 @@ def _message(record: logging.LogRecord) -> str:
     try:
         return _clean(str(record.msg) % arguments)
     except (TypeError, ValueError):
-        # A library asked for a number where the allow-list left text; its message matters more.
+        # Redaction replaced an argument that a library formats as a number. Keep the message anyway.
         return _clean(str(record.msg)) + f" {arguments}"
 
 
@@ -170,7 +166,7 @@ def _clean(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def _word(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, str):
         return value if _BARE.fullmatch(value) else json.dumps(value, ensure_ascii=False)
     return json.dumps(value, ensure_ascii=False)

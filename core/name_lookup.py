@@ -1,4 +1,4 @@
-"""Things that plans and commands ask for by name: what exists, what it takes, and what was meant."""
+"""Spelling suggestions and argument checks for components that are selected by name."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ..errors import ConfigError
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """A hint for whoever asked for ``name``: the known name most like it, or all of them."""
+    """Return a hint with the known name closest to ``name``, or with all known names if none is close."""
     names = list(known)
     near = difflib.get_close_matches(name, names, 1)
     return f"did you mean {near[0]}?" if near else f"known: {', '.join(names) or 'none'}"
@@ -20,12 +20,9 @@ def nearest(name: str, known: Iterable[str]) -> str:
 def require_parameters(
     what: str, make: Callable[..., Any], parameters: Mapping[str, Any], beside: Iterable[str] = ()
 ) -> None:
-    """Check that ``make`` can be called with these parameters alone.
+    """Raise ConfigError unless ``make(**parameters)`` is a valid call.
 
-    ``beside`` names what the caller may also have meant, since somebody else takes it.
-
-    Raises:
-        ConfigError: it takes no such parameter, or one that it needs is missing.
+    ``what`` names the component in the message. ``beside`` lists further names to suggest for a misspelt parameter.
     """
     signature = inspect.signature(make)
     try:

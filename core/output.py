@@ -1,4 +1,4 @@
-"""What commands print: data to stdout, as text for people or one JSON envelope for programs."""
+"""Command output, as text or as a JSON envelope."""
 
 from __future__ import annotations
 
@@ -34,24 +34,24 @@ def echo(text: str, *, err: bool = False) -> None:
 
 
 def emit(data: object, text: str, *, as_json: bool) -> None:
-    """Print ``data`` in the envelope, or ``text``."""
+    """Print ``data`` in the JSON envelope if ``as_json`` is set, otherwise ``text``."""
     echo(json.dumps({"schema": JSON_SCHEMA, "status": "ok", "data": data}) if as_json else text)
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Plain columns, wide enough for what is in them."""
+    """Format rows as a plain-text table with left-aligned columns."""
     cells = [[escape(str(cell)) for cell in row] for row in (headings, *rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     return "\n".join("  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in cells)
 
 
 def format_time(unix_seconds: float) -> str:
-    """A time as people read it, in UTC; "never" for 0."""
+    """Format a Unix time in UTC, or return "never" for 0."""
     if not unix_seconds:
         return "never"
     return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 def format_metrics(metrics: dict[str, float]) -> str:
-    """Metrics on one line."""
+    """Format metrics as name=value pairs on one line."""
     return " ".join(f"{escape(name)}={value:.4g}" for name, value in sorted(metrics.items()))

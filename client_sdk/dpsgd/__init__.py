@@ -1,1 +1,1 @@
-"""DP-SGD at a site: sums of clipped gradients, Poisson samples and noise."""
+"""DP-SGD at a site: Poisson sampling, per-sample gradient clipping and Gaussian noise."""

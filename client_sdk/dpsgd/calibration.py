@@ -1,4 +1,4 @@
-"""What a plan's DP-SGD comes to at a site: steps, sampling rate and noise, and the events to be charged for."""
+"""Calibration of DP-SGD steps, sample rate and noise multiplier to a site's dataset size."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from ..training.schedule import planned_steps
 def calibrate_dp_sgd(
     privacy: ExamplePrivacy, training: LocalTraining, num_examples: int, rounds: int
 ) -> DpSgdParameters:
-    """What one of ``rounds`` equal rounds comes to with so many examples; the same whenever it is asked.
+    """Compute the DP-SGD parameters of one of ``rounds`` equal rounds. The result is deterministic.
 
-    A site with fewer examples than the plan's batch takes all of them in every step.
+    A dataset smaller than the plan's batch size is used whole in every step.
 
     Raises:
-        ConfigError: there are no examples, or no noise meets the target.
+        ConfigError: the dataset is empty, or the target ε is unreachable.
     """
     if num_examples < 1:
-        raise ConfigError("there are no examples to train on by DP-SGD")
+        raise ConfigError("DP-SGD cannot run: the training set has no examples")
     batch_size, steps = min(training.batch_size, num_examples), planned_steps(training, num_examples)
     noise_multiplier = privacy.noise_multiplier or find_noise_multiplier(
         privacy.target_epsilon or 0.0, privacy.delta, batch_size / num_examples, steps * rounds
@@ -28,6 +28,8 @@ def calibrate_dp_sgd(
     return DpSgdParameters(privacy, num_examples, batch_size, steps, noise_multiplier)
 
 
-def resolve_privacy(terms: DpSgdParameters) -> ExamplePrivacy:
-    """The plan's privacy with the noise that it came to, from which the same terms follow without a search."""
-    return terms.privacy.model_copy(update={"noise_multiplier": terms.noise_multiplier, "target_epsilon": None})
+def resolve_privacy(parameters: DpSgdParameters) -> ExamplePrivacy:
+    """Replace the target ε with the calibrated noise multiplier, so that the search is not repeated."""
+    return parameters.privacy.model_copy(
+        update={"noise_multiplier": parameters.noise_multiplier, "target_epsilon": None}
+    )

@@ -1,4 +1,4 @@
-"""Sums of clipped per-example gradients from one forward and one backward pass."""
+"""Built-in clippers, which sum clipped per-sample gradients in one forward and one backward pass."""
 
 from __future__ import annotations
 
@@ -14,35 +14,29 @@ from .hooks import capture_gradients, upcast_half
 
 
 class Clipper(Protocol):
-    """What computes sums of clipped gradients of one model."""
+    """A method of per-sample gradient clipping for one model."""
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        """Of ``size`` examples; ``losses`` runs the model and returns each one's loss, [B], or their sum."""
+        """Clip and sum the gradients of ``size`` examples. ``losses()`` returns their losses, [B], or the sum."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class GhostClipper:
-    """Clips the gradients of layers that have a rule, and holds no example's.
+    """Ghost clipping: computes norms and clipped sums from each layer's activations and backprops.
 
-    Attributes:
-        model: see ``capture.captured`` for what it must be.
+    See ``capture_gradients`` for the supported models.
     """
 
     model: nn.Module
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        """Of ``size`` examples; ``losses`` runs the model and returns each one's loss, [B], or their sum.
-
-        Raises:
-            ConfigError: as ``captured``.
-        """
         gradients = capture_gradients(self.model, losses, size)
         return clip_and_sum(trainable_parameters(self.model), gradients, size, bound)
 
 
 class SingleExampleClipper:
-    """Clips the autograd gradient of one example, and so supports any model and loss."""
+    """A clipper for one example at a time. It uses plain autograd, so it supports any model and loss."""
 
     def __init__(self, model: nn.Module) -> None:
         self._parameters = trainable_parameters(model)
@@ -76,5 +70,5 @@ class SingleExampleClipper:
 
 
 def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
-    """The parameters that are trained, by name."""
+    """Return the parameters that require gradients, by name."""
     return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}

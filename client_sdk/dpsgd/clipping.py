@@ -1,7 +1,4 @@
-"""Each example's gradient is clipped, over all tensors together or each by itself, and the results are summed.
-
-Disable reduced-precision matrix products while gradients are clipped.
-"""
+"""Flat and per-layer clipping of per-sample gradients, in full float32 precision."""
 
 from __future__ import annotations
 
@@ -51,13 +48,13 @@ NormReducer = Callable[[Tensor], Tensor]
 
 
 def no_reduction(squared: Tensor) -> Tensor:
-    """The total of squared norms where this process holds all parameters."""
+    """Return the squared norms unchanged, for a model that is not sharded."""
     return squared
 
 
 @dataclass(frozen=True, slots=True)
 class ClipBound:
-    """The L2 norm that no example's gradient exceeds; with ``per_layer`` each of K tensors has 1/√K of it."""
+    """L2 bound on a per-sample gradient. With ``per_layer``, each of K tensors is clipped to ``clip_norm`` / √K."""
 
     clip_norm: float
     per_layer: bool = False
@@ -65,7 +62,7 @@ class ClipBound:
 
 @dataclass(frozen=True, slots=True)
 class ClippedSums:
-    """Sums of clipped gradients by parameter name, in float32 at least; each example's norm before clipping, [B]."""
+    """Sums of clipped gradients by parameter name (float32 or wider), and the per-sample norms before clipping."""
 
     sums: dict[str, Tensor]
     norms_B: Tensor
@@ -78,23 +75,22 @@ def clip_and_sum(
     bound: ClipBound,
     total: NormReducer = no_reduction,
 ) -> ClippedSums:
-    """Clip the gradients of ``size`` examples, and sum; zeros for parameters that have none.
+    """Clip and sum the gradients of ``size`` examples. Missing gradients and non-finite examples count as zero.
 
-    ``total`` adds squared norms, [B] or with ``per_layer`` [K, B], over the ranks that hold shards of the same
-    parameters. An example whose gradient is not finite counts as zero.
+    ``total`` sums squared norms, [B] or with ``per_layer`` [K, B], over the ranks that shard the parameters.
     """
-    one = next(iter(parameters.values()))
-    with torch.no_grad(), full_precision(one.device):
-        zeros_B = torch.zeros(size, device=one.device, dtype=torch.promote_types(one.dtype, torch.float32))
-        found = {name: gradients.get(name) or ZeroGradient(zeros_B, p.shape) for name, p in parameters.items()}
-        squared = [gradient.squared_norms() for gradient in found.values()]
+    first = next(iter(parameters.values()))
+    with torch.no_grad(), full_precision(first.device):
+        zeros_B = torch.zeros(size, device=first.device, dtype=torch.promote_types(first.dtype, torch.float32))
+        per_sample = {name: gradients.get(name) or ZeroGradient(zeros_B, p.shape) for name, p in parameters.items()}
+        squared = [gradient.squared_norms() for gradient in per_sample.values()]
         squared_KB = torch.stack(squared) if bound.per_layer else sum(squared, zeros_B)[None]
         norms_KB = total(squared_KB if bound.per_layer else squared_KB[0]).reshape(squared_KB.shape).sqrt()
         factors_KB, finite_B = clip_factors(norms_KB, bound)
-        factors = factors_KB.expand(len(found), -1)
+        factors = factors_KB.expand(len(per_sample), -1)
         sums = {
             name: _sum(gradient, factors_B, finite_B)
-            for (name, gradient), factors_B in zip(found.items(), factors, strict=True)
+            for (name, gradient), factors_B in zip(per_sample.items(), factors, strict=True)
         }
         return ClippedSums(sums, torch.linalg.vector_norm(norms_KB, dim=0))
 
@@ -107,6 +103,6 @@ def clip_factors(norms_KB: Tensor, bound: ClipBound) -> tuple[Tensor, Tensor]:
 
 
 def _sum(gradient: PerSampleGradient, factors_B: Tensor, finite_B: Tensor) -> Tensor:
-    if not finite_B.all():  # nought times NaN is NaN, so examples that are not finite leave before the sum
+    if not finite_B.all():  # 0 * NaN is NaN, so drop non-finite examples before summing
         gradient, factors_B = gradient.select(finite_B), factors_B[finite_B]
     return gradient.weighted_sum(factors_B)

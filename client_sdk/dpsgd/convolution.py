@@ -1,4 +1,4 @@
-"""The gradients of convolutions' weights."""
+"""Per-sample gradients of convolution weights, computed from unfolded input patches."""
 
 from __future__ import annotations
 
@@ -14,18 +14,12 @@ from .per_sample_gradients import NORM_FLOOR, DenseGradient, PerSampleGradient, 
 
 Convolution = nn.Conv1d | nn.Conv2d | nn.Conv3d
 
-_CHUNK = 1 << 18  # values in the patches that are held at a time
+_CHUNK = 1 << 18  # patch values in memory at a time
 
 
 @dataclass(frozen=True, slots=True)
 class ConvGradient:
-    """A kernel's gradient: at every place the output's gradient times the patch below, both by group.
-
-    Attributes:
-        layer: the convolution.
-        input_B: its input, [B, inputs, ...].
-        grad_B: the gradient of its output, [B, outputs, ...].
-    """
+    """Per-sample kernel gradients, stored as the input [B, I, ...] and output gradient [B, O, ...] of the layer."""
 
     layer: Convolution
     input_B: Tensor
@@ -36,7 +30,7 @@ class ConvGradient:
         return torch.cat(parts).reshape(-1, *self.layer.weight.shape)
 
     def squared_norms(self) -> Tensor:
-        return torch.cat([_squared(patches_BGIT, grad_BGOT) for patches_BGIT, grad_BGOT in self._chunks()])
+        return torch.cat([_squared_norms(patches_BGIT, grad_BGOT) for patches_BGIT, grad_BGOT in self._chunks()])
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
         # Use the same patches as the norm. Convolution kernels may round differently (TF32, Winograd, FFT).
@@ -51,33 +45,33 @@ class ConvGradient:
         return replace(self, input_B=self.input_B[kept_B], grad_B=self.grad_B[kept_B])
 
     def _chunks(self) -> Iterator[tuple[Tensor, Tensor]]:
-        """Patches [b, groups, I, T] and output gradients [b, groups, O, T], some examples at a time."""
+        """Yield patches [b, groups, I, T] and output gradients [b, groups, O, T] for b examples at a time."""
         groups = self.layer.groups
         kernel = self.layer.weight[0].numel() * groups
         size = max(1, _CHUNK // max(1, kernel * self.grad_B.shape[2:].numel()))
         for start in range(0, len(self.grad_B), size):
             grad_B = self.grad_B[start : start + size]
-            padded_B = _padded(self.layer, self.input_B[start : start + size])
-            yield _patches(self.layer, padded_B), grad_B.reshape(len(grad_B), groups, -1, grad_B[0, 0].numel())
+            padded_B = _pad(self.layer, self.input_B[start : start + size])
+            yield _unfold(self.layer, padded_B), grad_B.reshape(len(grad_B), groups, -1, grad_B[0, 0].numel())
 
 
 def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> PerSampleGradient:
-    """Of the weight of a convolution with this input and gradient of its output."""
+    """Return per-sample kernel gradients, materialised if that takes no more memory than their factors."""
     gradient = ConvGradient(layer, input_B, grad_B)
     small = layer.weight.numel() <= input_B[0].numel() + grad_B[0].numel()
     return DenseGradient(gradient.materialise()) if small else gradient
 
 
-def _squared(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
+def _squared_norms(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
     inputs, positions, outputs = *patches_BGIT.shape[2:], grad_BGOT.shape[2]
-    longest_B = squared_norm_bound(grad_BGOT, patches_BGIT).sum(1)
+    bound_B = squared_norm_bound(grad_BGOT, patches_BGIT).sum(1)
     if positions * positions < inputs * outputs:
         products_B = inner(grad_BGOT.mT @ grad_BGOT, patches_BGIT.mT @ patches_BGIT)
-        return products_B.maximum(NORM_FLOOR * longest_B)
-    return (grad_BGOT @ patches_BGIT.mT).square().sum((1, 2, 3)).maximum(NORM_FLOOR**2 * longest_B)
+        return products_B.maximum(NORM_FLOOR * bound_B)
+    return (grad_BGOT @ patches_BGIT.mT).square().sum((1, 2, 3)).maximum(NORM_FLOOR**2 * bound_B)
 
 
-def _padded(layer: Convolution, input_B: Tensor) -> Tensor:
+def _pad(layer: Convolution, input_B: Tensor) -> Tensor:
     if layer.padding == "valid":
         return input_B
     spans = [d * (k - 1) for d, k in zip(layer.dilation, layer.kernel_size, strict=True)]
@@ -90,12 +84,12 @@ def _padded(layer: Convolution, input_B: Tensor) -> Tensor:
     return functional.pad(input_B, list(itertools.chain(*reversed(sides))), mode)
 
 
-def _patches(layer: Convolution, padded_B: Tensor) -> Tensor:
-    """[B, groups, I, T]: I in the order of the weight's dimensions from the second."""
+def _unfold(layer: Convolution, padded_B: Tensor) -> Tensor:
+    """Unfold the input to [B, groups, I, T], with I ordered like ``weight.flatten(1)``."""
     dims = padded_B.dim() - 2
     views = padded_B.reshape(len(padded_B), layer.groups, -1, *padded_B.shape[2:])
     for dim, (size, stride, dilation) in enumerate(zip(layer.kernel_size, layer.stride, layer.dilation, strict=True)):
         views = views.unfold(3 + dim, dilation * (size - 1) + 1, stride)[..., ::dilation]
-    # from [B, groups, inputs, *places, *kernel]; places last, so that whole rows are copied
+    # views is [B, groups, inputs, *positions, *kernel]. Move positions last, so that whole rows are copied.
     order = (0, 1, 2, *range(3 + dims, 3 + 2 * dims), *range(3, 3 + dims))
     return views.permute(order).flatten(3 + dims).flatten(2, 2 + dims)

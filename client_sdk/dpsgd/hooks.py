@@ -1,4 +1,4 @@
-"""Each example's gradients from one forward and one backward pass, of layers that have a rule."""
+"""Hooks that capture each layer's activations and backprops for ghost clipping."""
 
 from __future__ import annotations
 
@@ -22,34 +22,33 @@ _HALF = (torch.float16, torch.bfloat16)
 
 
 class LayerView(Protocol):
-    """How this process sees layers that it may share with others."""
+    """Access to a layer's tensors, which may be sharded across ranks."""
 
     def input(self, given: Tensor) -> Tensor:
-        """What a layer's rule takes, [B, ...], of the ``given`` input."""
+        """Convert a layer's input to the activations that its rule expects, [B, ...]."""
         ...
 
     def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> PerSampleGradient:
-        """The gradient of the layer's ``own`` parameter, where ``grad`` is that of its output."""
+        """Return the per-sample gradients of the parameter named ``own``, given the output gradient ``grad``."""
         ...
 
 
 class LocalView:
-    """The view of a process that has all layers to itself."""
+    """A LayerView for a model that is not sharded."""
 
     def input(self, given: Tensor) -> Tensor:
-        """All of it."""
         return given
 
     def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> PerSampleGradient:
-        """By the layer's rule."""
         return layer_gradient(module, own, upcast_half(input_B), upcast_half(grad))
 
 
 @dataclass(frozen=True, slots=True)
-class _Use:
-    """One call of a layer: its input, and where in the graph its output stood, whatever later changes it in place.
+class _LayerCall:
+    """One forward call of a layer.
 
-    ``names`` are those of its trained parameters, by the layer's own names for them.
+    ``edge`` locates its output in the autograd graph, even after in-place changes. ``names`` maps the local names of
+    its trainable parameters to their full names.
     """
 
     module: nn.Module
@@ -63,38 +62,39 @@ def capture_gradients(
     model: nn.Module,
     losses: Callable[[], Tensor],
     size: int,
-    view: LayerView = LocalView(),  # noqa: B008  (without state)
+    view: LayerView = LocalView(),  # noqa: B008  (stateless)
 ) -> dict[str, PerSampleGradient]:
-    """The gradients of ``size`` examples by parameter name, without those that no example reaches.
+    """Return the per-sample gradients of ``size`` examples by parameter name, omitting unused parameters.
 
-    ``losses`` runs the model and returns the examples' losses or their sum; every layer's first dimension is that of
-    the examples, or 1 in a table's ids, which are then the same for all. The backward pass asks for gradients of
-    layers' outputs only, so no unclipped gradient of a weight ever exists. Half precision is worked with in float32.
+    ``losses`` runs the model and returns per-sample losses or their sum. Every layer must be batch-first; embedding
+    indices with a batch dimension of 1 are broadcast. The backward pass differentiates only layer outputs, so no
+    unclipped weight gradient is accumulated. Half precision is upcast to float32.
 
     Raises:
-        ConfigError: a trainable parameter lies in a layer without a rule or is used outside its layer, a layer mixes
-            examples (BatchNorm), a layer's first dimension is another, its input is changed in place after its use,
-            or gradients are recomputed where nobody sees them.
+        ConfigError: a trainable parameter has no layer rule or is used outside its layer, a layer mixes examples or is
+            not batch-first, its input is later modified in place, or the model uses reentrant checkpointing.
     """
     names = {id(p): name for name, p in model.named_parameters() if p.requires_grad}
     validate_norm_layers(model)
-    uses: list[_Use] = []
-    with _watching(model, names, uses, size, view):
-        summed = losses().sum()
-    _check_uses(summed, names, uses)
-    if not uses or not summed.requires_grad:
+    uses: list[_LayerCall] = []
+    with _record_calls(model, names, uses, size, view):
+        loss = losses().sum()
+    _check_uses(loss, names, uses)
+    if not uses or not loss.requires_grad:
         return {}
-    grads = torch.autograd.grad(summed, [use.edge for use in uses], allow_unused=True)
-    with torch.no_grad(), full_precision(summed.device):
-        found = _gradients(uses, grads, size, view)
-        return {name: sum_gradients(rules) for name, rules in found.items()}
+    grads = torch.autograd.grad(loss, [use.edge for use in uses], allow_unused=True)
+    with torch.no_grad(), full_precision(loss.device):
+        gradients = _collect_gradients(uses, grads, size, view)
+        return {name: sum_gradients(parts) for name, parts in gradients.items()}
 
 
 @contextmanager
-def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: int, view: LayerView) -> Iterator[None]:
-    """Note what layers with trainable parameters take and give, and the parameters, which may be others in a call."""
+def _record_calls(
+    model: nn.Module, names: dict[int, str], uses: list[_LayerCall], size: int, view: LayerView
+) -> Iterator[None]:
+    """Record calls of trainable layers in ``uses``. Parameters swapped in during a call are added to ``names``."""
 
-    def spread(_module: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...] | None:
+    def broadcast_ids(_module: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...] | None:
         ids = inputs[0] if inputs else None
         return (ids.expand(size, *ids.shape[1:]),) if ids is not None and ids.dim() > 1 and len(ids) == 1 else None
 
@@ -104,7 +104,7 @@ def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: i
         names.update((id(module.get_parameter(short)), name) for short, name in own.items())
         if output.requires_grad:
             input_B = view.input(args[0] if args else kwargs["input"]).detach()
-            uses.append(_Use(module, own, input_B, input_B._version, get_gradient_edge(output)))
+            uses.append(_LayerCall(module, own, input_B, input_B._version, get_gradient_edge(output)))
 
     handles = []
     try:
@@ -115,11 +115,11 @@ def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: i
             if not has_rule(module):
                 first = next(iter(own.values()))
                 raise ConfigError(
-                    f"{first!r} lies in layer {path!r}, a {type(module).__name__}, which has no rule for DP-SGD",
+                    f"ghost clipping does not support {type(module).__name__} (layer {path!r}, parameter {first!r})",
                     hint='freeze it, replace it, or use clipper = "auto" without shard and tp',
                 )
             if isinstance(module, nn.Embedding):
-                handles.append(module.register_forward_pre_hook(spread))
+                handles.append(module.register_forward_pre_hook(broadcast_ids))
             handles.append(module.register_forward_hook(partial(capture, own), prepend=True, with_kwargs=True))
         yield
     finally:
@@ -127,50 +127,50 @@ def _watching(model: nn.Module, names: dict[int, str], uses: list[_Use], size: i
             handle.remove()
 
 
-def _gradients(
-    uses: list[_Use], grads: tuple[Tensor | None, ...], size: int, view: LayerView
+def _collect_gradients(
+    uses: list[_LayerCall], grads: tuple[Tensor | None, ...], size: int, view: LayerView
 ) -> dict[str, list[PerSampleGradient]]:
-    found: dict[str, list[PerSampleGradient]] = {}
+    gradients: dict[str, list[PerSampleGradient]] = {}
     for use, grad_B in zip(uses, grads, strict=True):
         if grad_B is None:
             continue
         if use.input_B._version != use.version:
             raise ConfigError(
-                f"the input of a {type(use.module).__name__} was changed in place after its use: copy it first"
+                f"the input of a {type(use.module).__name__} was changed in place after the call: clone it first"
             )
         for own, name in use.names.items():
             if len(use.input_B) != size or len(grad_B) != size:
                 raise ConfigError(
-                    f"the layer of {name!r} sees {len(use.input_B)} rows for {size} examples: give it one each"
+                    f"the layer of {name!r} got {len(use.input_B)} rows for {size} examples: make it batch-first"
                 )
-            found.setdefault(name, []).append(view.gradient(use.module, own, use.input_B, grad_B))
-    return found
+            gradients.setdefault(name, []).append(view.gradient(use.module, own, use.input_B, grad_B))
+    return gradients
 
 
 def upcast_half(values: Tensor) -> Tensor:
-    """Half precision in float32, all else as it is."""
+    """Convert float16 and bfloat16 to float32, and leave other dtypes unchanged."""
     return values.float() if values.dtype in _HALF else values
 
 
-def _check_uses(summed: Tensor, names: Mapping[int, str], uses: list[_Use]) -> None:
-    """Refuse a parameter that the loss reaches past its layer: its gradient would escape the clipping."""
+def _check_uses(loss: Tensor, names: Mapping[int, str], uses: list[_LayerCall]) -> None:
+    """Reject parameters used outside their layer, since that part of the gradient would bypass clipping."""
     seen_by_layers = Counter(name for use in uses for name in use.names.values())
     reached: Counter[str] = Counter()
-    seen, waiting = set(), [summed.grad_fn]
-    while waiting:
-        node = waiting.pop()
+    seen, stack = set(), [loss.grad_fn]
+    while stack:
+        node = stack.pop()
         if node is None or node in seen:
             continue
         seen.add(node)
         if node.name() == "CheckpointFunctionBackward":
             raise ConfigError(
-                "the model recomputes activations where its gradients cannot be seen",
+                "ghost clipping does not support reentrant activation checkpointing",
                 hint="call torch.utils.checkpoint.checkpoint with use_reentrant=False",
             )
-        for after, _ in node.next_functions:
-            if after is not None and (name := names.get(id(getattr(after, "variable", None)))) is not None:
+        for next_node, _ in node.next_functions:
+            if next_node is not None and (name := names.get(id(getattr(next_node, "variable", None)))) is not None:
                 reached[name] += 1
-            waiting.append(after)
+            stack.append(next_node)
     for name, times in reached.items():
         if times > seen_by_layers[name]:
             raise ConfigError(

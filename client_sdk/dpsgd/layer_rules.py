@@ -1,4 +1,4 @@
-"""Which layers' gradients are known for each example, from the layer's input and the gradient of its output."""
+"""Per-sample gradient rules for each supported layer type, like the grad samplers of Opacus."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from .model_state import has_statistics
 from .per_sample_gradients import DenseGradient, EmbeddingGradient, LinearGradient, PerSampleGradient
 
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
-_RULED = (nn.Linear, *_CONVOLUTIONS, nn.Embedding, nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _BatchNorm)
-_FORWARDS = {layer.forward for layer in _RULED}
+_SUPPORTED = (nn.Linear, *_CONVOLUTIONS, nn.Embedding, nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _BatchNorm)
+_FORWARDS = {layer.forward for layer in _SUPPORTED}
 
 
 def has_rule(module: nn.Module) -> bool:
-    """Whether ``gradient`` knows the module's own parameters."""
+    """Return whether ``layer_gradient`` supports the module."""
     if type(module).forward not in _FORWARDS:  # a subclass may compute something else
         return False
     return not isinstance(module, nn.Embedding) or (module.max_norm is None and not module.scale_grad_by_freq)
 
 
 def layer_gradient(module: nn.Module, name: str, input_B: Tensor, grad_B: Tensor) -> PerSampleGradient:
-    """The gradient of the parameter ``name`` of a module that has a rule."""
+    """Return the per-sample gradients of parameter ``name`` from the layer's input and output gradient."""
     match module:
         case nn.Linear():
             grad_BTO = _positions(grad_B)
@@ -40,41 +40,37 @@ def layer_gradient(module: nn.Module, name: str, input_B: Tensor, grad_B: Tensor
             return EmbeddingGradient(ids_BT, _positions(grad_B), module.num_embeddings)
         case nn.LayerNorm():
             normal = functional.layer_norm(input_B, module.normalized_shape, eps=module.eps)
-            return _scale(name, normal, grad_B, len(module.normalized_shape))
+            return _affine_gradient(name, normal, grad_B, len(module.normalized_shape))
         case nn.RMSNorm():
             normal = functional.rms_norm(input_B, module.normalized_shape, eps=module.eps)
-            return _scale(name, normal, grad_B, len(module.normalized_shape))
+            return _affine_gradient(name, normal, grad_B, len(module.normalized_shape))
         case nn.GroupNorm():
             normal = functional.group_norm(input_B, module.num_groups, eps=module.eps)
-            return _scale(name, normal.movedim(1, -1), grad_B.movedim(1, -1), 1)
+            return _affine_gradient(name, normal.movedim(1, -1), grad_B.movedim(1, -1), 1)
         case _BatchNorm() if module.running_mean is not None and module.running_var is not None:
             mean, variance = module.running_mean.to(input_B), module.running_var.to(input_B)
             normal = functional.batch_norm(input_B, mean, variance, eps=module.eps)
-            return _scale(name, normal.movedim(1, -1), grad_B.movedim(1, -1), 1)
+            return _affine_gradient(name, normal.movedim(1, -1), grad_B.movedim(1, -1), 1)
         case _:
-            raise ConfigError(f"{type(module).__name__} has no rule for DP-SGD")
+            raise ConfigError(f"ghost clipping does not support {type(module).__name__}")
 
 
 def validate_norm_layers(model: nn.Module) -> None:
-    """Refuse layers whose output for one example depends on the others, or that keep what they saw.
-
-    Raises:
-        ConfigError: there is one.
-    """
+    """Raise ConfigError if a normalisation layer mixes examples or updates running statistics."""
     for path, module in model.named_modules():
         if has_statistics(module) and not module.training:
             continue
         if isinstance(module, _BatchNorm):
             raise ConfigError(f"layer {path!r} is {type(module).__name__}, which mixes examples: use GroupNorm")
         if getattr(module, "track_running_stats", False):
-            raise ConfigError(f"layer {path!r} keeps statistics of what it saw: set track_running_stats=False")
+            raise ConfigError(f"layer {path!r} tracks statistics without noise: set track_running_stats=False")
 
 
 def _positions(values_B: Tensor) -> Tensor:
-    """[B, ..., D] as [B, T, D]."""
+    """Reshape [B, ..., D] to [B, T, D]."""
     return values_B.reshape(len(values_B), -1, values_B.shape[-1])
 
 
-def _scale(name: str, normal_B: Tensor, grad_B: Tensor, dims: int) -> DenseGradient:
+def _affine_gradient(name: str, normal_B: Tensor, grad_B: Tensor, dims: int) -> DenseGradient:
     grad_B = grad_B if name == "bias" else grad_B * normal_B
     return DenseGradient(grad_B.reshape(len(grad_B), -1, *grad_B.shape[grad_B.dim() - dims :]).sum(1))

@@ -1,4 +1,4 @@
-"""Each example's loss, however the task gives it."""
+"""Per-sample losses from a task's ``loss`` or ``example_losses``."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ NEEDS_BATCH = "more than 1 value per channel"  # from BatchNorm's error message
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """What DP-SGD differentiates.
+    """Loss functions for DP-SGD.
 
     Attributes:
-        loss: the scalar loss of a batch; DP-SGD applies it to one example at a time.
-        example_losses: one loss per example, [B], used instead of ``loss``; or None.
+        loss: Scalar loss of a batch, applied to one example at a time.
+        example_losses: One loss per example, [B]. Replaces ``loss`` if given.
     """
 
     loss: Loss
     example_losses: Loss | None
 
     def __call__(self, model: Any, batch: Any, size: int) -> Tensor:
-        """The losses of ``size`` examples, [B], or where the task gives none their sum.
+        """Return the losses of ``size`` examples, [B], or their sum if there is no ``example_losses``.
 
         Raises:
             ConfigError: the result has the wrong shape, or a normalization layer needs several examples.

@@ -1,7 +1,4 @@
-"""What a step of DP-SGD lets out of its examples: the noised sum of clipped gradients, and the bound that follows.
-
-Gaussian noise on a grid, from a secret stream that nothing repeats.
-"""
+"""Gaussian mechanism of DP-SGD: cryptographically secure noise and adaptive clipping."""
 
 from __future__ import annotations
 
@@ -22,28 +19,28 @@ from .clipping import ClipBound
 
 @dataclass(frozen=True, slots=True)
 class GaussianNoise:
-    """Adds noise to sums; every step, name and shard has a stream of its own (AES-256 in counter mode).
+    """Gaussian noise from a separate AES-256-CTR stream for each step, tensor name and shard.
 
-    Whoever shares the secret adds the same noise under the same name, so replicas stay equal. It must be new whenever
-    steps may be counted from the start again: in every round, and where training goes on from a checkpoint.
+    Ranks that share the secret add identical noise, which keeps replicas in sync. The secret must be fresh whenever
+    step numbers can repeat: in every round, and after resuming from a checkpoint.
 
-    The sum is rounded to a grid of standard deviation * 2^-30, and a whole number of grid steps is added: a Gaussian
-    in double precision, rounded. So all sums give the same set of values, and which of them float arithmetic leaves
-    out says nothing (Mironov 2012, "On significance of the least significant bits for differential privacy"). The
-    Gaussian is made of 64-bit words (Box and Muller 1958); tails end beyond 9.4 standard deviations.
+    Both the sum and the float64 noise are rounded to a grid of 2^-30 standard deviations. The set of possible outputs
+    is then independent of the sum, which prevents floating-point attacks (Mironov 2012, "On significance of the least
+    significant bits for differential privacy"). Samples come from 64-bit integers (Box and Muller 1958), so the tails
+    are cut off at about 9.4 standard deviations.
     """
 
     secret: bytes = field(default_factory=fresh_secret, repr=False)
 
     def add(self, sums: Tensor, deviation: float, *, step: int, name: str, shard: int = 0) -> Tensor:
-        """``sums`` with noise of this standard deviation on every coordinate, of the same shape, dtype and device."""
+        """Return ``sums`` plus noise with standard deviation ``deviation``, keeping shape, dtype and device."""
         grid = deviation / GRID_STEPS
         flat = sums.detach().to("cpu").flatten()
         noised, stream = torch.empty_like(flat), self._stream(step, name, shard)
         for start in range(0, len(flat), CHUNK):
-            places = flat[start : start + CHUNK].to(torch.float64).div(grid).round_()
-            places += _gaussian(stream, len(places)).mul_(GRID_STEPS).round_()
-            noised[start : start + CHUNK] = places.mul_(grid)
+            grid_points = flat[start : start + CHUNK].to(torch.float64).div(grid).round_()
+            grid_points += _gaussian(stream, len(grid_points)).mul_(GRID_STEPS).round_()
+            noised[start : start + CHUNK] = grid_points.mul_(grid)
         return noised.reshape(sums.shape).to(sums.device)
 
     def _stream(self, step: int, name: str, shard: int) -> CipherContext:
@@ -52,7 +49,7 @@ class GaussianNoise:
 
 
 def _gaussian(stream: CipherContext, count: int) -> Tensor:
-    """Standard normal values, float64 [count]. In torch, which takes half the time of numpy."""
+    """Sample ``count`` standard normal float64 values. torch is about twice as fast as numpy here."""
     half = (count + 1) // 2
     signed = torch.from_numpy(np.frombuffer(stream.update(bytes(16 * half)), dtype="<i8").astype(np.float64))
     radii = signed[:half].abs_().add_(0.5).mul_(2.0**-63).log_().mul_(-2).sqrt_()
@@ -60,17 +57,17 @@ def _gaussian(stream: CipherContext, count: int) -> Tensor:
     return torch.cat([angles.cos().mul_(radii), angles.sin_().mul_(radii)])[:count]
 
 
-COUNT_STREAM = "examples within the bound"  # has a stream of noise of its own; no parameter's name has spaces
+COUNT_STREAM = "examples within the bound"  # noise stream label; the spaces set it apart from parameter names
 
 
 @dataclass(slots=True)
 class DpSgdMechanism:
-    """Noises a step's sums as the site agreed to; all processes that share the noise's secret get the same.
+    """Noise addition and clip norm adaptation for the steps of one round.
 
     Attributes:
-        terms: what the site agreed to.
-        noise: from a secret that is new for the round, and wherever training goes on from a checkpoint.
-        clip_norm: the bound of the next step.
+        terms: The DP-SGD parameters that were charged to the ledger.
+        noise: Noise source with a fresh secret.
+        clip_norm: Clip norm of the next step.
     """
 
     terms: DpSgdParameters
@@ -82,26 +79,26 @@ class DpSgdMechanism:
 
     @property
     def bound(self) -> ClipBound:
-        """What the next step's gradients are clipped to."""
+        """Clipping bound of the next step."""
         return ClipBound(self.clip_norm, self.terms.privacy.clipping == "per-layer")
 
     def deviation(self, num_coordinates: int) -> float:
-        """The standard deviation of the noise on every coordinate of a step's sum, which has so many in all."""
+        """Return the noise standard deviation for a model with ``num_coordinates`` trainable values."""
         noise_multiplier = self.terms.noise_multiplier
         if self.terms.privacy.clipping == "adaptive":
             noise_multiplier = sum_multiplier(noise_multiplier, self.terms.batch_size)
         return deviation(noise_multiplier, self.clip_norm, num_coordinates)
 
     def gradient(self, sums: Tensor, deviation: float, *, step: int, name: str, shard: int = 0) -> Tensor:
-        """One parameter's gradient, or a shard of it: the noised sum over the public batch size."""
+        """Add noise to the clipped sum of a parameter or shard, and divide by the expected batch size."""
         return self.noise.add(sums, deviation, step=step, name=name, shard=shard).div_(self.terms.batch_size)
 
     def adapt(self, step: int, within: int, drawn: int) -> None:
-        """Let an adaptive bound follow a step's norms: of ``drawn`` examples ``within`` were no longer than it."""
+        """Update an adaptive clip norm, given that ``within`` of the ``drawn`` examples were not clipped."""
         privacy = self.terms.privacy
         if privacy.clipping != "adaptive":
             return
-        # every example adds ±1/2, so that the count's sensitivity is 1/2
+        # Each example contributes ±1/2, so the count has sensitivity 1/2.
         count = torch.tensor([within - drawn / 2], dtype=torch.float64)
         noised = self.noise.add(count, count_deviation(self.terms.batch_size), step=step, name=COUNT_STREAM)
         fraction = 0.5 + float(noised) / self.terms.batch_size

@@ -1,4 +1,4 @@
-"""Clipping by Opacus (Yousefpour et al. 2021, arXiv 2109.12298), in what its modes compute rightly."""
+"""Per-sample gradient clipping with Opacus (Yousefpour et al. 2021, arXiv 2109.12298)."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _RECURRENT = (nn.RNNBase, nn.RNNCellBase, nn.MultiheadAttention)
 
 @dataclass(slots=True)
 class OpacusClipper:
-    """Holds every example's gradient: by Opacus' rule for the layer ("hooks"), or by vmap of the layer ("functorch").
+    """A clipper that materialises per-sample gradients with Opacus' grad samplers ("hooks") or vmap ("functorch").
 
     Raises:
-        ConfigError: Opacus refuses a layer, or is known to clip it wrongly.
+        ConfigError: a layer is not batch-first, or Opacus rejects it or is known to get its gradients wrong.
     """
 
     model: nn.Module
@@ -37,64 +37,59 @@ class OpacusClipper:
     _hooks: GradSampleHooks = field(init=False)
 
     def __post_init__(self) -> None:
-        with frozen_statistics(self.model), _explained(self.mode):
-            _require_right(self.model, self.mode)
+        with frozen_statistics(self.model), _opacus_errors(self.mode):
+            _validate_model(self.model, self.mode)
             self._hooks = GradSampleHooks(self.model, loss_reduction="sum", force_functorch=self.mode == "functorch")
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        """Of ``size`` examples; ``losses`` runs the model and returns each one's loss, [B], or their sum.
-
-        Raises:
-            ConfigError: Opacus cannot tell the examples of a layer apart.
-        """
         parameters, gradients = trainable_parameters(self.model), dict[str, PerSampleGradient]()
-        with _explained(self.mode):
+        with _opacus_errors(self.mode):
             losses().sum().backward()  # type: ignore[no-untyped-call]
         for name, parameter in parameters.items():
             parameter.grad = None
-            held = vars(parameter)
-            examples_B, held["grad_sample"] = held.get("grad_sample"), None
-            if examples_B is None:
+            attributes = vars(parameter)
+            grad_sample, attributes["grad_sample"] = attributes.get("grad_sample"), None
+            if grad_sample is None:
                 continue
-            if not isinstance(examples_B, Tensor) or len(examples_B) != size:
+            if not isinstance(grad_sample, Tensor) or len(grad_sample) != size:
                 raise ConfigError(
-                    f"the layer of {name!r} does not see {size} rows for {size} examples: give it one each"
+                    f"the layer of {name!r} did not get {size} rows for {size} examples: make it batch-first"
                 )
-            gradients[name] = DenseGradient(upcast_half(examples_B))
+            gradients[name] = DenseGradient(upcast_half(grad_sample))
         return clip_and_sum(parameters, gradients, size, bound)
 
 
 # Opacus' ghost clipping takes norms and sums from two backward passes, which round differently, and cannot drop a
-# non-finite example. OnePass computes both from the same pass.
+# non-finite example. GhostClipper computes both from the same pass.
 Ghost = GhostClipper
 
 
-def _require_right(model: nn.Module, mode: str) -> None:
+def _validate_model(model: nn.Module, mode: str) -> None:
     validate_norm_layers(model)
     for path, module in model.named_modules():
         if not any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
             continue
         if isinstance(module, _RECURRENT):
             raise ConfigError(
-                f"layer {path!r} is {type(module).__name__}, whose examples' gradients cannot be told apart",
-                hint="replace it by what opacus.validators.ModuleValidator.fix makes of it",
+                f"layer {path!r} is {type(module).__name__}, for which Opacus has no per-sample gradients",
+                hint="replace it using opacus.validators.ModuleValidator.fix",
             )
         if isinstance(module, nn.EmbeddingBag):
             raise ConfigError(f"layer {path!r} is EmbeddingBag: use Embedding, and take the mean of its rows")
         if isinstance(module, nn.Embedding) and module.padding_idx is not None and mode != "functorch":
             raise ConfigError(
-                f'clipper "{mode}" moves the padding row of layer {path!r}',
+                f'clipper "{mode}" would update the padding row of layer {path!r}',
                 hint='set clipper = "foedus" or "functorch"',
             )
 
 
 @contextmanager
-def _explained(mode: str) -> Iterator[None]:
+def _opacus_errors(mode: str) -> Iterator[None]:
     try:
         with warnings.catch_warnings():
-            # The first layer's input needs no gradient, which is as it should be.
+            # Expected: the first layer's input does not require a gradient.
             warnings.filterwarnings("ignore", message="Full backward hook is firing")
-            # functorch asks for the autocast of a float64 model, which there is none of.
+            # functorch requests autocast for float64 models, which does not exist.
             warnings.filterwarnings("ignore", message="In CPU autocast")
             yield
     except torch.OutOfMemoryError:

@@ -1,7 +1,7 @@
-"""The gradients of one parameter for each example of a batch, in factors from which norms and sums follow.
+"""Factored per-sample gradients, whose norms and weighted sums can be computed without materialising them.
 
-Everything comes from a layer's input and the gradient of its output (Goodfellow 2015, arXiv 1510.01799; Gram form:
-Li et al. 2022, arXiv 2110.05679). Legend: B examples, T positions, I inputs, O outputs.
+The factors are a layer's activations and backprops (Goodfellow 2015, arXiv 1510.01799; ghost clipping: Li et al. 2022,
+arXiv 2110.05679). Shape suffixes: B examples, T positions, I inputs, O outputs.
 """
 
 from __future__ import annotations
@@ -13,31 +13,31 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-# A server may choose a model in which what an example's positions add to a gradient all but cancels. What float32 makes
-# of such a sum, and of its norm, is rounding that no clip norm bounds. So none counts as shorter than this part of what
-# it could be, or where its square comes from inner products than the root of this part.
+# A malicious server can choose weights for which the terms of a per-sample gradient nearly cancel. In float32, the sum
+# and its norm are then rounding error, which clipping does not bound. Norms are therefore floored at this fraction of
+# their upper bound, or at the square root of this fraction if they are computed from Gram matrices.
 NORM_FLOOR = 2.0**-12
 
 
 class PerSampleGradient(Protocol):
-    """What one parameter's gradient is for each of B examples."""
+    """Gradients of one parameter for each of B examples."""
 
     def materialise(self) -> Tensor:
-        """Each example's gradient in full, [B, *parameter shape]."""
+        """Return the full per-sample gradients, [B, *parameter shape]; ``grad_sample`` in Opacus."""
 
     def squared_norms(self) -> Tensor:
-        """Each example's squared gradient norm, [B]."""
+        """Return the squared per-sample norms, [B]."""
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
-        """The examples' gradients times their factors, summed: [*parameter shape]."""
+        """Scale each gradient by its factor and sum over the examples."""
 
     def select(self, kept_B: Tensor) -> PerSampleGradient:
-        """Of these examples alone, bool [B]."""
+        """Keep only the examples in the boolean mask ``kept_B``."""
 
 
 @dataclass(frozen=True, slots=True)
 class DenseGradient:
-    """Gradients held in full: of vectors, and of what is no larger than its factors would be."""
+    """Materialised per-sample gradients, for vectors and for tensors no larger than their factors."""
 
     grad_BP: Tensor
 
@@ -56,7 +56,7 @@ class DenseGradient:
 
 @dataclass(frozen=True, slots=True)
 class ZeroGradient:
-    """The gradients of a parameter that no example reaches."""
+    """Per-sample gradients of an unused parameter."""
 
     zeros_B: Tensor
     shape: tuple[int, ...]
@@ -76,7 +76,7 @@ class ZeroGradient:
 
 @dataclass(frozen=True, slots=True)
 class LinearGradient:
-    """A matrix's gradient, the sum over positions of output gradient times input."""
+    """Per-sample gradients of a linear weight: outer products of backprops and activations, summed over positions."""
 
     input_BTI: Tensor
     grad_BTO: Tensor
@@ -94,7 +94,7 @@ class LinearGradient:
         return self.materialise().square().sum((1, 2)).maximum(NORM_FLOOR**2 * self.squared_norm_bound())
 
     def squared_norm_bound(self) -> Tensor:
-        """What no example's squared norm could exceed, [B], whatever cancels."""
+        """Return an upper bound on each squared norm that ignores cancellation, [B]."""
         return squared_norm_bound(self.grad_BTO, self.input_BTI)
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
@@ -107,7 +107,7 @@ class LinearGradient:
 
 @dataclass(frozen=True, slots=True)
 class EmbeddingGradient:
-    """A table's gradient: output gradients added to the rows that were looked up; negative ids add nothing."""
+    """Per-sample gradients of an embedding: backprops added to the indexed rows. Negative ids are ignored."""
 
     ids_BT: Tensor
     grad_BTO: Tensor
@@ -119,16 +119,16 @@ class EmbeddingGradient:
         return table.scatter_add_(1, ids_BT1.expand_as(self.grad_BTO), self._unpadded())
 
     def squared_norms(self) -> Tensor:
-        # the examples' tables one below the other, without the rows that nobody looked up
+        # Accumulate only the (example, row) pairs that occur.
         batch, grad_BTO = len(self.ids_BT), self._unpadded()
-        places = torch.arange(batch, device=self.ids_BT.device)[:, None] * self.num_rows + self.ids_BT.clamp_min(0)
-        present, where = torch.unique(places.flatten(), return_inverse=True)
+        keys = torch.arange(batch, device=self.ids_BT.device)[:, None] * self.num_rows + self.ids_BT.clamp_min(0)
+        present, where = torch.unique(keys.flatten(), return_inverse=True)
         rows = grad_BTO.new_zeros(len(present), grad_BTO.shape[2]).index_add_(0, where, grad_BTO.flatten(0, 1))
         squared_B = rows.new_zeros(batch).index_add_(0, present // self.num_rows, rows.square().sum(1))
         return squared_B.maximum(NORM_FLOOR**2 * self.squared_norm_bound())
 
     def squared_norm_bound(self) -> Tensor:
-        """As of ``Outer``."""
+        """Return an upper bound on each squared norm that ignores cancellation, [B]."""
         norms_BT: Tensor = torch.linalg.vector_norm(self._unpadded(), dim=2)
         return norms_BT.sum(1).square()
 
@@ -141,7 +141,7 @@ class EmbeddingGradient:
         return EmbeddingGradient(self.ids_BT[kept_B], self.grad_BTO[kept_B], self.num_rows)
 
     def slice_rows(self, rows: range) -> EmbeddingGradient:
-        """That of a table which has these rows alone."""
+        """Return the gradients of the embedding shard that holds ``rows``."""
         elsewhere_BT = (self.ids_BT < rows.start) | (self.ids_BT >= rows.stop)
         return EmbeddingGradient((self.ids_BT - rows.start).masked_fill(elsewhere_BT, -1), self.grad_BTO, len(rows))
 
@@ -151,7 +151,7 @@ class EmbeddingGradient:
 
 @dataclass(frozen=True, slots=True)
 class TiedGradient:
-    """A table that is a layer's matrix too, [rows, O]."""
+    """Per-sample gradients of a weight that is tied between an embedding and a linear layer."""
 
     rows: EmbeddingGradient
     outer: LinearGradient
@@ -176,7 +176,7 @@ class TiedGradient:
 
 
 def sum_gradients(uses: Sequence[PerSampleGradient]) -> PerSampleGradient:
-    """The gradient of a parameter that is used more than once: the sum of its uses' gradients."""
+    """Sum the per-sample gradients from all uses of one parameter."""
     if len(uses) == 1:
         return uses[0]
     outers, rows = (
@@ -185,27 +185,26 @@ def sum_gradients(uses: Sequence[PerSampleGradient]) -> PerSampleGradient:
     )
     if len(outers) + len(rows) < len(uses):
         return DenseGradient(sum((use.materialise() for use in uses[1:]), uses[0].materialise()))
-    # the positions of all uses side by side
+    # Concatenating along the position dimension sums factored gradients.
     if not rows:
-        return _outer(outers)
+        return _concatenate(outers)
     table = EmbeddingGradient(
         torch.cat([u.ids_BT for u in rows], 1), torch.cat([u.grad_BTO for u in rows], 1), rows[0].num_rows
     )
-    return TiedGradient(table, _outer(outers)) if outers else table
+    return TiedGradient(table, _concatenate(outers)) if outers else table
 
 
-def _outer(uses: Sequence[LinearGradient]) -> LinearGradient:
+def _concatenate(uses: Sequence[LinearGradient]) -> LinearGradient:
     return LinearGradient(torch.cat([use.input_BTI for use in uses], 1), torch.cat([use.grad_BTO for use in uses], 1))
 
 
 def squared_norm_bound(grads: Tensor, inputs: Tensor) -> Tensor:
-    """Σ |g|² Σ |x|² over positions, [...], of output gradients [..., T, O] and inputs [..., T, I]: no sum has a
-    larger squared norm."""
+    """Return the Cauchy-Schwarz bound Σ|g|² Σ|x|² for backprops [..., T, O] and activations [..., T, I]."""
     norms: Tensor = torch.linalg.vector_norm(grads, dim=(-2, -1)) * torch.linalg.vector_norm(inputs, dim=(-2, -1))
     return norms.square()
 
 
 def inner(left_BXY: Tensor, right_BXY: Tensor) -> Tensor:
-    """Each example's inner product of two matrices, [B]."""
+    """Return the Frobenius inner product for each example, [B]."""
     products_B: Tensor = torch.linalg.vecdot(left_BXY.flatten(1), right_BXY.flatten(1))
     return products_B

@@ -1,6 +1,4 @@
-"""Which examples take part in a step of DP-SGD: a true Poisson draw from a secret stream of the system's.
-
-Build micro-batches in which no example's input or random numbers depend on another example.
+"""Poisson sampling, and micro-batches in which no example's input or random numbers depend on another example.
 
 Every example is collated alone, so padding and mixup in a collate function see no other example.
 
@@ -34,14 +32,11 @@ from ..training.trainer import Batches
 
 @dataclass(frozen=True, slots=True)
 class PoissonSampler:
-    """Takes each of ``num_examples`` into a step with ``probability``, independent of all else.
+    """A sampler that includes each example in a batch independently with ``probability``.
 
-    The secret is the operating system's and new in each sampler: no seed of a run gives the draws, and
-    no checkpoint holds them, so a run that resumes never repeats them. Processes that share it draw the
-    same, step by step. A draw may be empty; the step is taken all the same, noise and charge included.
-
-    Raises:
-        ConfigError: a probability outside (0, 1], or no examples.
+    The secret comes from the operating system and is never checkpointed, so batches cannot be derived from the run's
+    seed and do not repeat after a resume. Ranks that share the secret draw the same batches. An empty batch still
+    counts as a step, with its noise and privacy loss.
     """
 
     num_examples: int
@@ -51,33 +46,32 @@ class PoissonSampler:
 
     def __post_init__(self) -> None:
         if not 0 < self.probability <= 1:
-            raise ConfigError(f"a sampling probability of {self.probability} is not above 0 and at most 1")
+            raise ConfigError(f"the sampling probability must be in (0, 1], got {self.probability}")
         if self.num_examples < 1:
-            raise ConfigError(f"{self.num_examples} examples cannot be sampled from: give at least one")
+            raise ConfigError(f"Poisson sampling needs at least one example, got {self.num_examples}")
         stream = Cipher(algorithms.AES256(self.secret), modes.CTR(bytes(16))).encryptor()
         object.__setattr__(self, "_stream", stream)
 
     @property
     def expected(self) -> float:
-        """What a step's sum is divided by: public, unlike the number of examples drawn."""
+        """Expected batch size. Unlike the actual batch size, it is public."""
         return self.num_examples * self.probability
 
     def draw(self) -> NDArray[np.int64]:
-        """The indices of one step's examples, ascending.
+        """Sample one batch and return its indices in ascending order.
 
-        An example is in where 64 uniform bits, as a number, lie below probability * 2^64 rounded
-        down: the probability taken is never above the one accounted for, and at most 2^-64 below it.
+        The threshold is rounded down, so the true rate never exceeds the accounted one and is within 2^-64 of it.
         """
         if self.probability == 1:
             return np.arange(self.num_examples, dtype=np.int64)
-        words = np.frombuffer(self._stream.update(bytes(8 * self.num_examples)), dtype="<u8")
-        return np.flatnonzero(words < np.uint64(math.floor(self.probability * 2**64))).astype(np.int64)
+        uniform = np.frombuffer(self._stream.update(bytes(8 * self.num_examples)), dtype="<u8")
+        return np.flatnonzero(uniform < np.uint64(math.floor(self.probability * 2**64))).astype(np.int64)
 
 
 def split_batch(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]]:
-    """One step's examples in parts of at most ``most``: parts of one step, not steps of their own."""
+    """Split the logical batch of one step into physical batches of at most ``most`` examples."""
     if most < 1:
-        raise ConfigError(f"a physical batch of {most} examples holds none: give at least one")
+        raise ConfigError(f"a physical batch needs at least one example, got {most}")
     return [indices[start : start + most] for start in range(0, len(indices), most)]
 
 

@@ -1,4 +1,4 @@
-"""The steps of DP-SGD (Abadi et al. 2016, algorithm 1)."""
+"""DP-SGD gradient computation for the local training loop (Abadi et al. 2016, algorithm 1)."""
 
 from __future__ import annotations
 
@@ -24,22 +24,21 @@ from .sampling import MicroBatch, PoissonSampler, micro_batches
 
 @dataclass(slots=True)
 class DpSgd:
-    """One round's steps: a Poisson sample, clipped gradients in parts, noise, and the public batch size below.
+    """A GradientMethod that samples a Poisson batch, clips per-sample gradients, adds noise and averages.
 
-    Samples and noise come from the operating system, anew for each round and wherever training goes on from a
-    checkpoint; ``batching`` seeds dropout and data augmentation. Whatever follows, the optimizer and the
-    proximal term, knows of the examples by the noised gradient alone.
+    Sampling and noise use fresh secrets in every round and after every resume; ``micro_batches`` seeds dropout and data
+    augmentation. The optimizer and the proximal term only post-process the noisy gradient.
 
     Attributes:
-        module: in which all but its gradients is as the server knows it.
-        data: the examples.
-        loss: the scalar loss of a batch.
-        losses: one loss per example, [B], used instead. Without it, examples are processed one at a time.
-        terms: what the site agreed to.
-        clipper: computes sums of clipped gradients.
-        at_once: how many examples go through the module together; None: all that were drawn.
-        noise: the secret noise source.
-        seed: the job's public seed.
+        module: The model. Its initial state must be known to the server, hence free of private data.
+        data: The training set.
+        loss: Scalar loss of a batch.
+        losses: One loss per example, [B], used instead. Without it, examples are processed one at a time.
+        terms: The DP-SGD parameters that were charged to the ledger.
+        clipper: Computes sums of clipped gradients.
+        at_once: Largest physical batch, or None for no limit.
+        noise: Secret noise source.
+        seed: The job's public seed.
     """
 
     module: nn.Module
@@ -57,14 +56,13 @@ class DpSgd:
         self._mechanism = DpSgdMechanism(self.terms, self.noise)
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
-        """The steps that were charged for, each with a sample."""
         if progress.clip_norm is not None:
             self._mechanism.clip_norm = progress.clip_norm
         sampler = PoissonSampler(self.terms.num_examples, self.terms.sampling_probability)
         return self.terms.steps, ((step, sampler.draw()) for step in range(progress.num_steps, self.terms.steps))
 
     def differentiate(self, step: int, indices: Indices) -> float:
-        """The noised gradient; always 0 for the loss, which nothing noises.
+        """Store the noisy gradient in ``grad``. Return 0 instead of the loss, which is not private.
 
         Raises:
             ConfigError: the model writes state that cannot be restored, or the loss has a wrong shape.
@@ -79,7 +77,6 @@ class DpSgd:
         return 0.0
 
     def clip_norm(self) -> float:
-        """The bound of the next step."""
         return self._mechanism.clip_norm
 
     def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:

@@ -1,11 +1,7 @@
-"""Training-mode probes that catch mistakes in a task before DP-SGD starts.
+"""Task validation before DP-SGD, and the choice between batched and single-example clipping.
 
-A probe sees a few examples, so it can disprove independence but never establish it.
-
-Choose between clipping one example at a time and clipping batches.
-
-Only the site's task can permit batches. The plan selects among the batched clippers, and a probe can only withdraw
-the permission.
+Only the site's task can permit batched clipping; the plan merely selects among the batched clippers. A probe on a few
+examples can disprove their independence but never establish it, so it can only withdraw that permission.
 """
 
 from __future__ import annotations
@@ -232,7 +228,11 @@ def choose_path(
     Raises:
         ConfigError: the task keeps state outside the model, or a sharded model has a trainable layer without a rule.
     """
-    if losses.example_losses is None and isinstance(losses.loss, PerExampleLoss) and _is_known(fresh, losses.loss):
+    if (
+        losses.example_losses is None
+        and isinstance(losses.loss, PerExampleLoss)
+        and _is_independent(fresh, losses.loss)
+    ):
         losses = Losses(losses.loss, losses.loss.per_example)
     build: Callable[[nn.Module], Clipper] = GhostClipper if sharded else partial(build_clipper, privacy=privacy)
     with isolated_randomness(0, data.device), module_mode(fresh, training=True), frozen_statistics(fresh):
@@ -274,19 +274,19 @@ def build_clipper(model: nn.Module, privacy: ExamplePrivacy) -> Clipper:
     Raises:
         ConfigError: Opacus does not support the model.
     """
-    own = all(
+    supported = all(
         has_rule(module)
         for module in model.modules()
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False))
     )
-    if privacy.clipper in ("foedus", "ghost") or (privacy.clipper == "auto" and own):
+    if privacy.clipper in ("foedus", "ghost") or (privacy.clipper == "auto" and supported):
         return GhostClipper(model)
     from .opacus_clippers import OpacusClipper  # importing Opacus takes a second
 
     return OpacusClipper(model, "hooks" if privacy.clipper == "hooks" else "functorch")
 
 
-def _is_known(model: nn.Module, loss: PerExampleLoss) -> bool:
+def _is_independent(model: nn.Module, loss: PerExampleLoss) -> bool:
     """Return whether model and loss consist only of code that is known to keep examples separate."""
     return type(loss).__module__ == PerExampleLoss.__module__ and all(
         type(module) in _INDEPENDENT_LAYERS

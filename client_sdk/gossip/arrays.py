@@ -1,4 +1,4 @@
-"""Named arrays in a safetensors file."""
+"""Reading and writing named arrays as safetensors files."""
 
 from __future__ import annotations
 
@@ -17,26 +17,17 @@ Arrays: TypeAlias = dict[str, npt.NDArray[Any]]
 
 
 def write_arrays(path: Path, arrays: Arrays, metadata: Mapping[str, str] | None = None) -> None:
-    """Write a safetensors file that appears only when it is whole, and on the disk.
-
-    Raises:
-        StoreError: it cannot be written.
-    """
+    """Write a safetensors file atomically and durably; raise StoreError on failure."""
     with atomic_write(path, mode=0o600) as file:
         file.write(save(arrays, dict(metadata or {})))
 
 
 def read_arrays(path: Path) -> tuple[Arrays, dict[str, str]]:
-    """The arrays and the metadata of a safetensors file.
-
-    Raises:
-        Corrupt: it is none.
-        StoreError: it cannot be read.
-    """
+    """Read the arrays and metadata of a safetensors file; raise Corrupt if invalid or StoreError if unreadable."""
     with storage_errors(f"reading {path}"):
         try:
             with safetensors.safe_open(path, "numpy") as file:
                 return {name: file.get_tensor(name) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
         except (safetensors.SafetensorError, AttributeError, TypeError, ValueError) as error:
-            # The last three are of what others may send: types that numpy has not, and shapes of no size.
-            raise Corrupt(f"{path} is no safetensors file for numpy: {error}") from None
+            # A peer can trigger the last three with dtypes that numpy lacks or with degenerate shapes.
+            raise Corrupt(f"{path} is not a safetensors file that numpy can read: {error}") from None

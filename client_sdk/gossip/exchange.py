@@ -1,4 +1,4 @@
-"""Models on their way to and from other sites, as files; the server is told of each that has arrived, or never will."""
+"""Model exchange with the neighbours in a gossip round. Each delivery or failure is reported to the server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ReceivedModel:
-    """A parcel of another site, the digest of its file, and the seal with which its sender's ledger ended."""
+    """A neighbour's payload, the digest of its file, and the signed head of the neighbour's merge ledger."""
 
     parcel: GossipMessage
     sha256: str
@@ -34,16 +34,12 @@ class ReceivedModel:
 
 @dataclass(frozen=True, slots=True)
 class ModelExchange:
-    """One site's part in the exchange of a round.
+    """One site's side of the model exchange in one round.
 
-    Args:
-        site: its name.
-        meeting: which.
-        post: what carries the files.
-        folder: where they lie until the round is over; what was sent is sent again as it was.
-        num_values: how many values a whole model has.
-        say: tells the server.
-        ledger: where it is written down what is handed over.
+    Attributes:
+        folder: Keeps outgoing files until the round ends, so that a resend has identical bytes.
+        num_values: Number of values in a full model.
+        report: Sends a delivery report to the server.
     """
 
     site: str
@@ -55,47 +51,53 @@ class ModelExchange:
     ledger: MergeLedger
 
     async def run(self, state: GossipState) -> None:
-        """Send what ``state`` has for each neighbour, and take what comes, until cancelled or the round is over."""
+        """Send ``state`` to the neighbours and receive their models, until cancelled or the round ends."""
         async with asyncio.TaskGroup() as group:
             try:
                 await asyncio.to_thread(self._write, state)
             except FoedusError as error:
                 for receiver in self.neighbourhood.receivers:
-                    self._not_sent(receiver, error)
+                    self._report_failure(receiver, error)
             else:
                 for receiver in self.neighbourhood.receivers:
                     group.create_task(self._send(receiver))
             async for arrival in self.transport.arrivals(self.neighbourhood.exchange):
-                self._tell(arrival.sender, self.site, arrival.sha256 if await self._readable(arrival) else "")
+                self._report_delivery(
+                    arrival.sender, self.site, arrival.sha256 if await self._is_readable(arrival) else ""
+                )
 
     def load_received(self) -> dict[str, ReceivedModel]:
-        """The parcel of each sender of whom everybody knows that this site has it.
+        """Load the models whose delivery to this site the server has confirmed to all members.
 
         Raises:
-            Corrupt, InvalidUpdate: a file is gone, or not what it was.
+            Corrupt, InvalidUpdate: a file is missing or damaged.
         """
-        agreed = senders(self.neighbourhood.delivered, self.site)
-        found = {one.sender: one for one in self.transport.arrived(self.neighbourhood.exchange) if one.sender in agreed}
-        if missing := sorted(agreed - found.keys()):
-            raise Corrupt(f"what {', '.join(missing)} had sent is not on this site's disk any more")
+        confirmed = senders(self.neighbourhood.delivered, self.site)
+        found = {
+            item.sender: item
+            for item in self.transport.arrived(self.neighbourhood.exchange)
+            if item.sender in confirmed
+        }
+        if missing := sorted(confirmed - found.keys()):
+            raise Corrupt(f"the models received from {', '.join(missing)} are missing from this site's disk")
         return {sender: self._read(arrival) for sender, arrival in found.items()}
 
     def record_merge(self, received: Mapping[str, ReceivedModel], sha256: str) -> None:
-        """Write down of whose models the one with this SHA-256 is made."""
+        """Record in the merge ledger which inputs produced the model ``sha256``."""
         inputs = [
-            MergeInput(site=sender, sha256=one.sha256, weight=float(one.parcel.weight))
-            for sender, one in received.items()
-            if one.parcel.ready
+            MergeInput(site=sender, sha256=item.sha256, weight=float(item.parcel.weight))
+            for sender, item in received.items()
+            if item.parcel.ready
         ]
         if not inputs:
             return
         exchange, settings = self.neighbourhood.exchange, self.neighbourhood.settings
         kind: Kind = "cyclic" if settings.topology == "cyclic" else "gossip"
-        heads = {sender: one.head for sender, one in received.items()}
+        heads = {sender: item.head for sender, item in received.items()}
         self.ledger.record_merge(exchange.round, kind, settings.mixing, inputs, sha256, heads, exchange.attempt)
 
     def _write(self, state: GossipState) -> None:
-        """All parcels, and what they are into the ledger, before the first leaves."""
+        """Write all outgoing files and record their digests in the ledger before any is sent."""
         private_folder(self.folder)
         head = {"head": self.ledger.head().decode()}
         for receiver in self.neighbourhood.receivers:
@@ -109,13 +111,13 @@ class ModelExchange:
         try:
             await self.transport.send(self.neighbourhood.exchange, receiver, self._path(receiver))
         except FoedusError as error:
-            self._not_sent(receiver, error)
+            self._report_failure(receiver, error)
 
-    def _not_sent(self, receiver: str, error: FoedusError) -> None:
+    def _report_failure(self, receiver: str, error: FoedusError) -> None:
         log_event(log, "parcel_not_sent", logging.WARNING, error, work=str(self.neighbourhood.work), receiver=receiver)
-        self._tell(self.site, receiver, "")
+        self._report_delivery(self.site, receiver, "")
 
-    async def _readable(self, arrival: Arrival) -> bool:
+    async def _is_readable(self, arrival: Arrival) -> bool:
         try:
             await asyncio.to_thread(self._read, arrival)
         except FoedusError as error:
@@ -134,5 +136,5 @@ class ModelExchange:
     def _path(self, receiver: str) -> Path:
         return sent_file(self.folder, self.neighbourhood.exchange, receiver)
 
-    def _tell(self, sender: str, receiver: str, sha256: str) -> None:
+    def _report_delivery(self, sender: str, receiver: str, sha256: str) -> None:
         self.report(Delivery(self.neighbourhood.work, self.neighbourhood.exchange.attempt, sender, receiver, sha256))

@@ -1,10 +1,7 @@
-"""A merge for all through one of them, in swarm learning every round's: whose turn it is to lead follows from a hash.
+"""Global merge: a leader, chosen by hash, combines all sites' models. Swarm learning does this in every round.
 
-Each member sends the leader its model, takes over what comes back if its own is in it, and countersigns that. Who calls
-the members settles which attempt counts: whatever a leader of an earlier one still says is not listened to, and the
-site's ledger refuses it too.
-
-A site's models, as it gives them into a merge of all: what it has trained or mixed, and from where it had come.
+Each member sends its model to the leader, and adopts and countersigns the result if that model is included. The server
+decides which attempt is current. Results of earlier attempts are ignored, and the merge ledger rejects them too.
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
 
 import numpy as np
 
@@ -35,30 +31,21 @@ from .arrays import read_arrays, write_arrays
 from .merge_ledger import MergeLedger
 from .merge_rules import AggregatorMerge, ExactMean, FullModel, MergeRule
 from .model_store import GossipStore, LocalModel, flatten_model, unflatten_model
-from .neighbourhood import Neighbourhood
+from .neighbourhood import SLACK_BYTES, Neighbourhood
 
 log = logging.getLogger(__name__)
 
 
-SLACK_BYTES: Final = 1 << 16  # what a file has beside its values
-
-
 @dataclass(frozen=True, slots=True)
 class GlobalMerge:
-    """One site's part in one attempt at a merge. Whoever leads has the models of all in memory.
+    """One site's side of one attempt at a global merge. The leader holds all models in memory.
 
-    Args:
-        site: its name.
-        leader: whose turn it is.
-        exchange: the attempt.
-        members: the card of each, this site's too.
-        layout: of the model.
-        combining: what the leader makes of the models.
-        named: the SHA-256 under which a model is known.
-        post: what carries the files.
-        ledger: where it is written down and countersigned.
-        folder: where files lie until the round is over; what was sent is sent again as it was.
-        came: is told whose model the leader has, and its SHA-256: these members may leave now.
+    Attributes:
+        members: Peer records by site name, including this site's.
+        rule: Combines the models at the leader.
+        hash_model: Returns the SHA-256 that identifies a model.
+        folder: Keeps outgoing files until the round ends, so that a resend has identical bytes.
+        on_arrival: Called at the leader with the sender and SHA-256 of each model. That sender may then disconnect.
     """
 
     site: str
@@ -73,13 +60,13 @@ class GlobalMerge:
     folder: Path
     on_arrival: Callable[[str, str], None]
 
-    async def run(self, own: FullModel) -> FullModel:
-        """Give the site's model, and return what all go on with. Begin again after a restart, with the same model.
+    async def run(self, local: FullModel) -> FullModel:
+        """Contribute the local model and return the merged one. After a restart, call it again with the same model.
 
-        It waits for every member: cancel it when there is another attempt, without those who are gone.
+        This waits for every member, so cancel it when a new attempt starts.
 
         Raises:
-            ProtocolError: what came is not what the leader has signed, or this site's model is not in it.
+            ProtocolError: the result does not match the leader's signature, or omits this site's model.
             StaleRound: the round is over.
             FoedusError: the models cannot be merged, or a file cannot be written.
         """
@@ -87,9 +74,9 @@ class GlobalMerge:
             self.exchange, self.members, 4 * self._num_values + 8 * self.layout.num_counters + SLACK_BYTES
         )
         path = self._path(self.leader)
-        digest = await asyncio.to_thread(self._write_own, path, own)
+        digest = await asyncio.to_thread(self._write_local, path, local)
         if self.leader == self.site:
-            return await self._lead(own, digest)
+            return await self._lead(local, digest)
         await asyncio.to_thread(
             self.ledger.record_sent, self.exchange.round, {self.leader: digest}, self.exchange.attempt
         )
@@ -99,52 +86,54 @@ class GlobalMerge:
                 return await asyncio.to_thread(self._adopt, arrival)
         raise StaleRound(f"{self.exchange} is over")
 
-    async def _lead(self, own: FullModel, digest: str) -> FullModel:
-        came, heads, digests = {self.site: own}, dict[str, bytes](), {self.site: digest}
-        if len(came) < len(self.members):
+    async def _lead(self, local: FullModel, digest: str) -> FullModel:
+        models, heads, digests = {self.site: local}, dict[str, bytes](), {self.site: digest}
+        if len(models) < len(self.members):
             async for arrival in self.transport.arrivals(self.exchange):
-                came[arrival.sender], heads[arrival.sender] = await asyncio.to_thread(self._read_other, arrival)
+                models[arrival.sender], heads[arrival.sender] = await asyncio.to_thread(self._read_member, arrival)
                 digests[arrival.sender] = arrival.sha256
                 self.on_arrival(arrival.sender, arrival.sha256)
-                if len(came) == len(self.members):
+                if len(models) == len(self.members):
                     break
             else:
                 raise StaleRound(f"{self.exchange} is over")
         seed = int.from_bytes(hashlib.sha256("/".join(digests[site] for site in sorted(digests)).encode()).digest()[:8])
-        combined = await asyncio.to_thread(self.rule, came, seed)
-        inputs = [MergeInput(site=site, sha256=digests[site], weight=combined.weights[site]) for site in came]
+        result = await asyncio.to_thread(self.rule, models, seed)
+        inputs = [MergeInput(site=site, sha256=digests[site], weight=result.weights[site]) for site in models]
         entry = await asyncio.to_thread(
             self.ledger.record_merge,
             self.exchange.round,
             "leader",
             self.rule.name,
             inputs,
-            self.hash_model(combined.model),
+            self.hash_model(result.model),
             heads,
             self.exchange.attempt,
         )
         async with asyncio.TaskGroup() as group:
             for site in sorted(self.members.keys() - {self.site}):
-                group.create_task(self._give(site, combined.model, to_canonical_json(entry.receipt(site)).decode()))
-        return combined.model
+                group.create_task(
+                    self._send_result(site, result.model, to_canonical_json(entry.receipt(site)).decode())
+                )
+        return result.model
 
-    async def _give(self, site: str, whole: FullModel, receipt: str) -> None:
+    async def _send_result(self, site: str, model: FullModel, receipt: str) -> None:
         path = self._path(site)
         try:
-            await asyncio.to_thread(write_arrays, path, whole.to_arrays(), {"receipt": receipt})
+            await asyncio.to_thread(write_arrays, path, model.to_arrays(), {"receipt": receipt})
             await self.transport.send(self.exchange, site, path)
         except FoedusError as error:
             log_event(log, "merge_not_sent", logging.WARNING, error, exchange=str(self.exchange), receiver=site)
 
     def _adopt(self, arrival: Arrival) -> FullModel:
         arrays, metadata = read_arrays(arrival.path)
-        whole = FullModel.from_arrays(arrays, self._num_values, self.layout.num_counters)
+        model = FullModel.from_arrays(arrays, self._num_values, self.layout.num_counters)
         receipt = read_receipt(metadata.get("receipt", "").encode())
-        self.ledger.adopt(receipt, self.leader, self.members[self.leader].signing_key, self.hash_model(whole))
-        return whole
+        self.ledger.adopt(receipt, self.leader, self.members[self.leader].signing_key, self.hash_model(model))
+        return model
 
-    def _read_other(self, arrival: Arrival) -> tuple[FullModel, bytes]:
-        """Another site's model, or none where something else came: no site can keep the others from merging."""
+    def _read_member(self, arrival: Arrival) -> tuple[FullModel, bytes]:
+        """Read a member's model and ledger head. An invalid model gets weight 0, so that it cannot block the merge."""
         try:
             arrays, metadata = read_arrays(arrival.path)
             return FullModel.from_arrays(arrays, self._num_values, self.layout.num_counters), metadata.get(
@@ -154,10 +143,10 @@ class GlobalMerge:
             log_event(log, "model_refused", logging.WARNING, error, exchange=str(self.exchange), sender=arrival.sender)
             return FullModel(JOINING.whole, np.zeros(self.layout.num_counters, np.int64)), b""
 
-    def _write_own(self, path: Path, own: FullModel) -> str:
+    def _write_local(self, path: Path, local: FullModel) -> str:
         if not path.exists():
             private_folder(self.folder)
-            write_arrays(path, own.to_arrays(), {"head": self.ledger.head().decode()})
+            write_arrays(path, local.to_arrays(), {"head": self.ledger.head().decode()})
         return sha256_file(path)
 
     def _path(self, receiver: str) -> Path:
@@ -170,7 +159,7 @@ class GlobalMerge:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MergedModel:
-    """The model that all sites have now, the one with which the run began, and what this site had given."""
+    """Result of a global merge, with the run's initial model and this site's contribution."""
 
     model: Model
     initial: Model
@@ -178,67 +167,68 @@ class MergedModel:
 
 
 async def merge_all(
-    now: Neighbourhood,
+    neighbourhood: Neighbourhood,
     site: str,
-    states: GossipStore,
-    post: PeerTransport,
+    store: GossipStore,
+    transport: PeerTransport,
     ledger: MergeLedger,
-    say: Callable[[Delivery], None],
+    report: Callable[[Delivery], None],
 ) -> MergedModel:
-    """Take part in one attempt at making the models of all members one.
+    """Run one attempt at a global merge with this site's stored model. A leader reports arrivals through ``report``."""
+    initial, contribution, rule = await asyncio.to_thread(_load_inputs, neighbourhood, site, store)
 
-    Args:
-        now: which.
-        site: this one.
-        states: its models; each attempt at a round is given the same.
-        post, ledger: as of ``Merging``.
-        say: tells the server whose models a leader has.
+    def to_model(full: FullModel) -> Model:
+        return unflatten_model(initial, GossipState(full.payload.values_K), full.counters_C)
 
-    Raises:
-        FoedusError: as ``Merging.run``.
-    """
-    initial, given, combining = await asyncio.to_thread(_read, now, site, states)
-
-    def model(whole: FullModel) -> Model:
-        return unflatten_model(initial, GossipState(whole.payload.values_K), whole.counters_C)
-
-    merging = GlobalMerge(
+    merge = GlobalMerge(
         site=site,
-        leader=now.leader,
-        exchange=now.exchange,
-        members=now.members,
+        leader=neighbourhood.leader,
+        exchange=neighbourhood.exchange,
+        members=neighbourhood.members,
         layout=initial.layout,
-        rule=combining,
-        hash_model=lambda whole: model_sha256(model(whole)),
-        transport=post,
+        rule=rule,
+        hash_model=lambda full: model_sha256(to_model(full)),
+        transport=transport,
         ledger=ledger,
-        folder=states.round_folder(now.work.run),
-        on_arrival=lambda sender, sha256: say(Delivery(now.work, now.exchange.attempt, sender, site, sha256)),
+        folder=store.round_folder(neighbourhood.work.run),
+        on_arrival=lambda sender, sha256: report(
+            Delivery(neighbourhood.work, neighbourhood.exchange.attempt, sender, site, sha256)
+        ),
     )
-    whole = await merging.run(FullModel(given.state.whole, given.counters_C, given.report.num_examples))
-    return MergedModel(model(whole), initial, given)
+    full = await merge.run(
+        FullModel(contribution.state.whole, contribution.counters_C, contribution.report.num_examples)
+    )
+    return MergedModel(to_model(full), initial, contribution)
 
 
-def _read(now: Neighbourhood, site: str, states: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
-    run, initial, given = now.work.run, states.load_initial(now.work.run), _given(now, states)
-    if initial is None or given is None:
+def _load_inputs(neighbourhood: Neighbourhood, site: str, store: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
+    run, initial, contribution = (
+        neighbourhood.work.run,
+        store.load_initial(neighbourhood.work.run),
+        _load_contribution(neighbourhood, store),
+    )
+    if initial is None or contribution is None:
         raise NotFound(f"this site has lost its model of run {run}")
-    if now.aggregator is None or now.leader != site:
-        return initial, given, ExactMean()
-    begun = states.load(run, "begun", now.work.round)
+    if neighbourhood.aggregator is None or neighbourhood.leader != site:
+        return initial, contribution, ExactMean()
+    start = store.load(run, "begun", neighbourhood.work.round)
     values_V, counters_C = flatten_model(initial), initial.counters_C
-    if begun is not None:
-        values_V, counters_C = begun.state.values_D, begun.counters_C
+    if start is not None:
+        values_V, counters_C = start.state.values_D, start.counters_C
     base = FullModel(GossipState(values_V).whole, counters_C)
-    return initial, given, AggregatorMerge(aggregator_for(now.aggregator), base, initial.layout.num_trainable)
+    return (
+        initial,
+        contribution,
+        AggregatorMerge(aggregator_for(neighbourhood.aggregator), base, initial.layout.num_trainable),
+    )
 
 
-def _given(now: Neighbourhood, states: GossipStore) -> LocalModel | None:
-    """The site's model as it was before the first attempt; where sites hide theirs, the last mean of several."""
-    run, own = now.work.run, states.load(now.work.run)
-    if own is not None and now.settings.mixing == "masked":
-        return states.load(run, "shared") or replace(own, state=JOINING)
-    given = states.load(run, "given", now.work.round)
-    if own is not None and given is None:
-        states.snapshot(run, "given", now.work.round)
-    return given or own
+def _load_contribution(neighbourhood: Neighbourhood, store: GossipStore) -> LocalModel | None:
+    """Return the model as of the first attempt. With masked mixing, return the last group mean, which is not secret."""
+    run, local = neighbourhood.work.run, store.load(neighbourhood.work.run)
+    if local is not None and neighbourhood.settings.mixing == "masked":
+        return store.load(run, "shared") or replace(local, state=JOINING)
+    contribution = store.load(run, "given", neighbourhood.work.round)
+    if local is not None and contribution is None:
+        store.snapshot(run, "given", neighbourhood.work.round)
+    return contribution or local

@@ -1,7 +1,4 @@
-"""A site's merge ledger: what it has handed to other sites, merged and adopted, each line signed and on the disk.
-
-Merge ledgers in anybody's hands: read as they are, and left so.
-"""
+"""A site's merge ledger: a signed, hash-chained file of the models that it has sent, merged and adopted."""
 
 from __future__ import annotations
 
@@ -40,23 +37,18 @@ from ..storage.hash_chain import ChainedFile, read_valid_prefix
 log = logging.getLogger(__name__)
 
 
-HINT: Final = "other sites may hold what it said before: keep the file for them, and submit the run again"
+HINT: Final = "other sites may hold its earlier signed entries: keep the file for auditing, and submit the run again"
 
 
 @dataclass(frozen=True, slots=True)
 class MergeLedger:
-    """One site's ledger of one run.
+    """One site's merge ledger for one run, signed with ``key``.
 
-    Its methods may run in any thread, and are durable when they return. Each may be repeated after a restart: what is
-    in the ledger is not entered again. All but ``head`` raise
+    Methods are thread-safe, durable on return and idempotent, so they can be repeated after a restart.
 
-    - ``StaleRound``: the ledger knows of a later round, or of a later attempt at this one, or of other models that were
-      handed over in it;
-    - ``Corrupt`` and ``StoreError``: it was changed, or cannot be written.
-
-    Args:
-        file: of one run.
-        key: with which the site signs.
+    Raises:
+        StaleRound: a write is older than the last entry, or different models were already sent in its attempt.
+        Corrupt, StoreError: the file was modified or cannot be written.
     """
 
     file: ChainedFile[Entry]
@@ -66,15 +58,15 @@ class MergeLedger:
     key: Ed25519PrivateKey = field(repr=False)
     clock: Clock
 
-    def record_sent(self, round: int, parcels: Mapping[str, str], attempt: int = 1) -> None:
-        """Enter what is about to leave: the SHA-256 of each receiver's parcel."""
-        self._enter(SendAction(round=round, attempt=attempt, parcels=tuple(sorted(parcels.items()))))
+    def record_sent(self, round: int, digests: Mapping[str, str], attempt: int = 1) -> None:
+        """Record the SHA-256 of the payload for each receiver. Call this before sending."""
+        self._append(SendAction(round=round, attempt=attempt, parcels=tuple(sorted(digests.items()))))
 
     def attempts(self, round: int) -> frozenset[int]:
-        """The attempts at a round in which the site has handed anything over."""
+        """Return the attempts of a round in which this site has sent a model."""
         with self.file.lock():
-            given = [entry.deed for entry in self.file.entries if isinstance(entry.deed, SendAction)]
-        return frozenset(one.attempt for one in given if one.round == round and one.parcels)
+            sent = [entry.deed for entry in self.file.entries if isinstance(entry.deed, SendAction)]
+        return frozenset(item.attempt for item in sent if item.round == round and item.parcels)
 
     def record_merge(
         self,
@@ -86,14 +78,12 @@ class MergeLedger:
         heads: Mapping[str, bytes],
         attempt: int = 1,
     ) -> Entry:
-        """Enter a model made of others'.
+        """Record that ``inputs`` were merged into the model with the SHA-256 ``output``.
 
-        Args:
-            output: the SHA-256 under which it is known.
-            heads: with which the inputs' sites' ledgers ended, as these said; what is no seal of theirs is left out.
+        ``heads`` holds the ledger head that each sender reported. Invalid heads are omitted.
         """
-        ordered = tuple(sorted(inputs, key=lambda one: one.site))
-        deed = MergeAction(
+        ordered = tuple(sorted(inputs, key=lambda item: item.site))
+        action = MergeAction(
             round=round,
             attempt=attempt,
             kind=kind,
@@ -102,103 +92,98 @@ class MergeLedger:
             num_inputs=len(ordered),
             inputs_root=inputs_root(ordered),
         )
-        return self._enter(deed, ordered, tuple(self._heads(heads)))
+        return self._append(action, ordered, tuple(self._verify_heads(heads)))
 
     def adopt(self, receipt: Receipt, leader: str, leader_key: bytes, output: str) -> None:
-        """Countersign what a leader has made of this site's model and others', before it takes the place of its own.
-
-        Args:
-            output: the SHA-256 of what came from the leader.
+        """Verify and countersign a leader's merge before adopting the model with the SHA-256 ``output``.
 
         Raises:
-            ProtocolError: that is not what the leader has signed, or this site's model is not in it.
+            ProtocolError: the leader did not sign this model, or the merge omits this site's model.
         """
-        seal, merged, mine = receipt.seal, receipt.merged, receipt.input
-        of_leader = (self.federation, self.run, leader, leader_key.hex())
-        if not receipt.genuine or (seal.federation, seal.run, seal.site, seal.key) != of_leader:
-            raise ProtocolError(f"what came as the merge of round {merged.round} is not signed by its leader {leader}")
+        head, merged, own_input = receipt.seal, receipt.merged, receipt.input
+        expected = (self.federation, self.run, leader, leader_key.hex())
+        if not receipt.genuine or (head.federation, head.run, head.site, head.key) != expected:
+            raise ProtocolError(f"the merge of round {merged.round} is not signed by its leader {leader}")
         if merged.output != output:
-            raise ProtocolError(f"{leader} has signed model {merged.output[:12]}…, and sent {output[:12]}…")
+            raise ProtocolError(f"{leader} signed model {merged.output[:12]}… but sent {output[:12]}…")
         with self.file.lock():
-            given = [entry.deed for entry in self.file.entries if isinstance(entry.deed, SendAction)]
-        parcels = [one.parcels for one in given if (one.round, one.attempt) == (merged.round, merged.attempt)]
-        if mine.site != self.site or not any((leader, mine.sha256) in some for some in parcels):
-            raise ProtocolError(f"the merge that {leader} made in round {merged.round} does not hold this site's model")
-        self._enter(AdoptAction(receipt=receipt))
+            sent = [entry.deed for entry in self.file.entries if isinstance(entry.deed, SendAction)]
+        digests = [item.parcels for item in sent if (item.round, item.attempt) == (merged.round, merged.attempt)]
+        if own_input.site != self.site or not any((leader, own_input.sha256) in pairs for pairs in digests):
+            raise ProtocolError(f"the merge by {leader} in round {merged.round} does not include this site's model")
+        self._append(AdoptAction(receipt=receipt))
 
     def head(self) -> bytes:
-        """The seal of the last entry, for those to whom a model goes: they are witnesses of all that is before it."""
+        """Return the signed ledger head. Peers that receive it become witnesses of all entries so far."""
         with self.file.lock():
             return to_canonical_json(self.file.entries[-1].seal) if self.file.entries else b""
 
-    def _enter(
+    def _append(
         self,
-        deed: SendAction | MergeAction | AdoptAction,
+        action: SendAction | MergeAction | AdoptAction,
         inputs: tuple[MergeInput, ...] = (),
         heads: tuple[Seal, ...] = (),
     ) -> Entry:
         with self.file.lock():
-            asked, deeds = (deed.round, deed.attempt), [entry.deed for entry in self.file.entries]
-            last = (deeds[-1].round, deeds[-1].attempt) if deeds else asked
-            if last > asked:
-                seen, now = (f"attempt {attempt} at round {round}" for round, attempt in (asked, last))
-                raise StaleRound(f"{seen} of run {self.run} is over: this site has gone on to {now}")
-            if deed in deeds:
-                return self.file.entries[deeds.index(deed)]
-            if isinstance(deed, SendAction) and any(
-                isinstance(one, SendAction) and (one.round, one.attempt) == asked for one in deeds
+            position, actions = (action.round, action.attempt), [entry.deed for entry in self.file.entries]
+            last = (actions[-1].round, actions[-1].attempt) if actions else position
+            if last > position:
+                stale, current = (f"attempt {attempt} at round {round}" for round, attempt in (position, last))
+                raise StaleRound(f"{stale} of run {self.run} is over: this site is already at {current}")
+            if action in actions:
+                return self.file.entries[actions.index(action)]
+            if isinstance(action, SendAction) and any(
+                isinstance(item, SendAction) and (item.round, item.attempt) == position for item in actions
             ):
-                # Of two models under the same masks whoever has both knows the difference.
-                raise StaleRound(f"in round {deed.round} of run {self.run} this site has handed over something else")
-            seal = Seal(
+                # Two models sent under the same masks would reveal their difference.
+                raise StaleRound(f"this site already sent a different model in round {action.round} of run {self.run}")
+            head = Seal(
                 federation=self.federation,
                 run=self.run,
                 site=self.site,
                 key=self.key.public_key().public_bytes_raw().hex(),
                 number=len(self.file.entries) + 1,
                 previous=self.file.last.hex(),
-                deed_sha256=hash_action(deed),
+                deed_sha256=hash_action(action),
                 unix_seconds=self.clock.now(),
             )
-            entry = Entry(seal=sign_seal(self.key, seal), deed=deed, inputs=inputs, heads=heads)
+            entry = Entry(seal=sign_seal(self.key, head), deed=action, inputs=inputs, heads=heads)
             self.file.append(to_canonical_json(entry))
             return entry
 
-    def _heads(self, heads: Mapping[str, bytes]) -> Iterator[Seal]:
+    def _verify_heads(self, heads: Mapping[str, bytes]) -> Iterator[Seal]:
         for site, text in sorted(heads.items()):
             with suppress(Corrupt):
-                seal = read_seal(text)
-                if seal.genuine and (seal.federation, seal.run, seal.site) == (self.federation, self.run, site):
-                    yield seal
+                head = read_seal(text)
+                if head.genuine and (head.federation, head.run, head.site) == (self.federation, self.run, site):
+                    yield head
                     continue
-            if text:  # before its first entry a ledger has no head
+            if text:  # an empty ledger has no head
                 log_event(log, "seal_refused", logging.WARNING, run=self.run, site=site)
 
 
 def open_merge_ledger(
     folder: Path, federation: str, run: str, site: str, key: Ed25519PrivateKey, clock: Clock
 ) -> MergeLedger:
-    """The ledger of a run, in the folder of all; it is made with its first entry."""
+    """Open the ledger of ``run`` in ``folder``. The file is created with its first entry."""
     return MergeLedger(ChainedFile(folder / run, read_entry, HINT), federation, run, site, key, clock)
 
 
 def read_ledger(path: Path) -> Ledger:
-    """A ledger up to the first line that does not follow from those before; whose it is, and whether true, is not said.
+    """Read a ledger up to the first break in its hash chain, without modifying it or verifying signatures.
 
-    What follows the last whole line was cut off in writing, and is no part of it.
+    An incomplete last line is an interrupted write and is ignored.
 
     Raises:
-        ConfigError: the file cannot be read, is too large, or has no first entry.
-        Corrupt: a line that does follow is no entry.
+        ConfigError: the file is unreadable or too large, or has no valid first line.
+        Corrupt: a correctly chained line is not a ledger entry.
     """
     *lines, _cut_off = read_bytes(path, MAX_EXPORT_BYTES).split(b"\n")
-    followed = read_valid_prefix(lines)
-    if not followed:
-        raise ConfigError(
-            f"{path} does not begin as a merge ledger does", hint="a site keeps one of each gossip run: HOME/merges/RUN"
-        )
+    chained = read_valid_prefix(lines)
+    if not chained:
+        raise ConfigError(f"{path} is not a merge ledger", hint="a site stores its merge ledgers in HOME/merges/RUN")
     try:
-        entries = tuple(read_entry(text) for text, _ in followed)
+        entries = tuple(read_entry(text) for text, _ in chained)
     except Corrupt as error:
         raise Corrupt(f"{path}: {error}", hint=error.hint) from None
-    return Ledger(entries, tuple(digest.hex() for _, digest in followed), whole=len(followed) == len(lines))
+    return Ledger(entries, tuple(digest.hex() for _, digest in chained), whole=len(chained) == len(lines))

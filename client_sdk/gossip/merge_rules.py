@@ -1,6 +1,6 @@
-"""What a leader makes of the models of all: their exact mean, or what a rule makes of how far they have come.
+"""Merge rules for the leader of a global merge: the exact mean, or an aggregation rule applied to the updates.
 
-Shape suffixes: N sites, V trainable values and then floating buffers, D the trainable ones, B the buffers, C counters.
+Shape suffixes: N sites, D trainable values, B floating-point buffer values, V = D + B, C counters.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from .arrays import Arrays
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FullModel:
-    """All of a model that sites change, on its way to a leader or back.
+    """A model's non-frozen state, as sent to or from the leader.
 
     Attributes:
-        parcel: its values as they travel in gossip (``State.whole``); weight 0 of a site that has no model yet.
-        counters_C: int64.
-        num_examples: what the site has trained it on last.
+        payload: Trainable values and buffers. Its weight is 0 if the site has no model yet.
+        counters_C: Integer counters.
+        num_examples: Example count that the site last reported.
     """
 
     payload: GossipMessage
@@ -38,82 +38,67 @@ class FullModel:
     num_examples: int = 0
 
     def to_arrays(self) -> Arrays:
-        """For a safetensors file."""
+        """Return the arrays to store in a safetensors file."""
         return {**self.payload.arrays(), "counters": self.counters_C, "examples": np.array([self.num_examples])}
 
     @staticmethod
     def from_arrays(arrays: Arrays, num_values: int, num_counters: int) -> FullModel:
-        """Read what ``arrays`` gave, from a site that may send anything.
-
-        Raises:
-            InvalidUpdate: a part is missing or of another form, or a value cannot be used.
-        """
-        parcel = GossipMessage.from_arrays(arrays, num_values)
+        """Parse the output of ``to_arrays`` from an untrusted peer; raise InvalidUpdate if it is invalid."""
+        payload = GossipMessage.from_arrays(arrays, num_values)
         for name, length in {"counters": num_counters, "examples": 1}.items():
             part = arrays.get(name)
             if part is None or part.dtype != np.int64 or part.shape != (length,):
-                raise InvalidUpdate(f"the model came without {length} whole numbers as {name}")
+                raise InvalidUpdate(f"the received model needs {length} int64 values as {name}")
         num_examples = int(arrays["examples"][0])
-        if (parcel.ready and not parcel.whole) or num_examples < 0:
-            raise InvalidUpdate("a part of a model came, or a number of examples below 0")
-        return FullModel(parcel, arrays["counters"], num_examples)
+        if (payload.ready and not payload.whole) or num_examples < 0:
+            raise InvalidUpdate("the received model is incomplete or has a negative number of examples")
+        return FullModel(payload, arrays["counters"], num_examples)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MergeResult:
-    """What came of all models, and what each site's weighed in it.
-
-    A rule that goes by the coordinate gives no weights: then those it has looked at have equal parts.
-    """
+    """A merged model and each site's weight in it. Coordinate-wise rules report equal weights for their inputs."""
 
     model: FullModel
     weights: Mapping[str, float]
 
 
 class MergeRule(Protocol):
-    """What a leader does with the models of all members."""
+    """A method by which the leader combines the members' models."""
 
     @property
     def name(self) -> str:
-        """As it is written down in the ledger."""
+        """Name recorded in the merge ledger."""
         ...
 
-    def __call__(self, wholes: Mapping[str, FullModel], seed: int) -> MergeResult:
-        """The model that all go on with; the same bytes of the same models.
-
-        Args:
-            wholes: by site; at least one has a model.
-            seed: for what is drawn; no site can foresee it.
-        """
+    def __call__(self, models: Mapping[str, FullModel], seed: int) -> MergeResult:
+        """Merge the models, keyed by site, deterministically. No site can predict ``seed``."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ExactMean:
-    """Σ w_i x_i / Σ w_i over all sites, with which a gossip run ends; of each counter the largest."""
+    """Weighted mean Σ w_i x_i / Σ w_i over all sites, which ends a gossip run. Counters take the maximum."""
 
     name: ClassVar[str] = "mean"
 
-    def __call__(self, wholes: Mapping[str, FullModel], seed: int) -> MergeResult:  # noqa: ARG002 (nothing is drawn)
-        """As ``Combining``."""
-        having = _having(wholes)
-        counters_NC = np.stack([whole.counters_C for whole in having.values()])
-        mean_V = merge_models({site: whole.payload for site, whole in having.items()})
-        total = math.fsum(whole.payload.weight for whole in having.values())
-        weights = {site: whole.payload.weight / total for site, whole in wholes.items()}
+    def __call__(self, models: Mapping[str, FullModel], seed: int) -> MergeResult:  # noqa: ARG002
+        ready = _ready_models(models)
+        counters_NC = np.stack([model.counters_C for model in ready.values()])
+        mean_V = merge_models({site: model.payload for site, model in ready.items()})
+        total = math.fsum(model.payload.weight for model in ready.values())
+        weights = {site: model.payload.weight / total for site, model in models.items()}
         return MergeResult(FullModel(GossipMessage(mean_V), counters_NC.max(axis=0)), weights)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class AggregatorMerge:
-    """The model that all have begun the round with, moved by what a rule makes of their updates.
+    """A merge that aggregates the sites' updates to ``base``, the model at the start of the round.
 
-    Buffers and counters, at which no rule looks, become what a server makes of them.
+    Buffers and counters are aggregated as at the server. The aggregator must not need a reference update.
 
-    Attributes:
-        aggregator: one that needs no reference beside the updates.
-        base: the model before the round.
-        num_trainable: D.
+    Raises:
+        TooFewUpdates, TooFewExamples, InvalidUpdate: the rule cannot aggregate these updates.
     """
 
     aggregator: Aggregator
@@ -122,36 +107,32 @@ class AggregatorMerge:
 
     @property
     def name(self) -> str:
-        """The rule's."""
         return self.aggregator.name
 
-    def __call__(self, wholes: Mapping[str, FullModel], seed: int) -> MergeResult:
-        """As ``Combining``.
-
-        Raises:
-            TooFewUpdates, TooFewExamples, InvalidUpdate: nothing can be made of them by this rule.
-        """
-        having, base_V = _having(wholes), self.base.payload.values_K
-        sites = sorted(having)
-        moved_NV = np.stack([having[site].payload.values_K - base_V for site in sites])
-        moved_ND, moved_NB = np.split(moved_NV, [self.num_trainable], axis=1)
-        num_examples_N = [having[site].num_examples for site in sites]
-        decision = self.aggregator.decide(ArrayRows(moved_ND), num_examples_N, seed=seed)
-        others = choose_buffer_combination(self.aggregator, decision, len(sites))
-        moved_V = np.zeros_like(base_V)
-        combine_into(moved_V[: self.num_trainable], ArrayRows(moved_ND), decision.combination)
-        if mean := normalise_combination(others, len(sites)):
-            combine_into(moved_V[self.num_trainable :], ArrayRows(moved_NB), mean)
-        counters_UC = np.array([having[sites[place]].counters_C for place in others.used])
-        whole = FullModel(GossipMessage(base_V + moved_V), merge_counters(self.base.counters_C, counters_UC, others))
+    def __call__(self, models: Mapping[str, FullModel], seed: int) -> MergeResult:
+        ready, base_V = _ready_models(models), self.base.payload.values_K
+        sites = sorted(ready)
+        updates_NV = np.stack([ready[site].payload.values_K - base_V for site in sites])
+        updates_ND, updates_NB = np.split(updates_NV, [self.num_trainable], axis=1)
+        num_examples_N = [ready[site].num_examples for site in sites]
+        decision = self.aggregator.decide(ArrayRows(updates_ND), num_examples_N, seed=seed)
+        buffer_decision = choose_buffer_combination(self.aggregator, decision, len(sites))
+        update_V = np.zeros_like(base_V)
+        combine_into(update_V[: self.num_trainable], ArrayRows(updates_ND), decision.combination)
+        if mean := normalise_combination(buffer_decision, len(sites)):
+            combine_into(update_V[self.num_trainable :], ArrayRows(updates_NB), mean)
+        counters_UC = np.array([ready[sites[index]].counters_C for index in buffer_decision.used])
+        model = FullModel(
+            GossipMessage(base_V + update_V), merge_counters(self.base.counters_C, counters_UC, buffer_decision)
+        )
         weights_N = decision.weights_N
         if weights_N is None:
             weights_N = np.isin(np.arange(len(sites)), decision.selected) / len(decision.selected)
-        return MergeResult(whole, dict.fromkeys(wholes, 0.0) | dict(zip(sites, weights_N.tolist(), strict=True)))
+        return MergeResult(model, dict.fromkeys(models, 0.0) | dict(zip(sites, weights_N.tolist(), strict=True)))
 
 
-def _having(wholes: Mapping[str, FullModel]) -> dict[str, FullModel]:
-    having = {site: whole for site, whole in wholes.items() if whole.payload.ready}
-    if not having:
+def _ready_models(models: Mapping[str, FullModel]) -> dict[str, FullModel]:
+    ready = {site: model for site, model in models.items() if model.payload.ready}
+    if not ready:
         raise TooFewUpdates("no site has a model")
-    return having
+    return ready

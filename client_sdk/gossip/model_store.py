@@ -1,4 +1,4 @@
-"""What a site has of its gossip runs, on its disk: its own model, as it stands between two rounds."""
+"""On-disk store of a site's local models in gossip runs."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from ...protos.messages import Evaluation, Phase, Work
 from ..task import Measurement
 from .arrays import read_arrays, write_arrays
 
-# What a site keeps of its own models: the newest, and the last that is a mean of several sites'; for as long as a round
-# is not over also that with which it began, and that which is given into a merge.
+# These are file names. "own" is the latest model and "shared" the latest group mean. "begun" (the model at the start of
+# a round) and "given" (the contribution to a global merge) are deleted when their round ends.
 SnapshotName: TypeAlias = Literal["own", "shared", "begun", "given"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LocalModel:
-    """A site's own model after a piece of work.
+    """A site's local model after a phase of a round.
 
     Attributes:
-        state: its trainable values and buffers, with what the way of mixing keeps.
-        counters_C: its counters; those of other sites never come.
-        said: what the server is told of it, and after which work.
-        rounds_done: in how many rounds it was trained here.
+        state: Trainable values, buffers and the state of the mixing method.
+        counters_C: Integer counters, which neighbours do not exchange.
+        report: The report to the server, which names the phase. Stored under the key "said".
+        rounds_done: Number of rounds in which this site has trained.
     """
 
     state: GossipState
@@ -44,51 +44,47 @@ class LocalModel:
 
 @dataclass(frozen=True, slots=True)
 class GossipStore:
-    """A folder with one folder for each run. Its methods read and write whole models: call them in a thread.
+    """A model store with one folder per run. Methods read and write whole models, so call them in a thread.
 
-    Each raises ``Corrupt`` or ``StoreError`` where a file is damaged, or cannot be read or written.
+    They raise ``Corrupt`` for a damaged file and ``StoreError`` if I/O fails.
     """
 
     folder: Path
 
-    def find(self, beginning: str) -> str:
-        """The run whose id begins so.
-
-        Raises:
-            NotFound: there is none here, or more than one.
-        """
-        runs = [path.name for path in self.folder.glob("*") if path.name.startswith(beginning)]
+    def find(self, prefix: str) -> str:
+        """Return the run id that starts with ``prefix``; raise NotFound unless exactly one does."""
+        runs = [path.name for path in self.folder.glob("*") if path.name.startswith(prefix)]
         if len(runs) != 1:
             raise NotFound(
-                f"{len(runs)} gossip runs of this site have an id beginning with {beginning!r:.80}, expected one"
+                f"{len(runs)} gossip runs of this site have an id beginning with {prefix!r:.80}, expected one"
             )
         return runs[0]
 
     def save_initial(self, run: str, initial: Model) -> None:
-        """Keep the model that a run begins with: its layout and frozen tensors are those of every site's."""
+        """Save the run's initial model, which supplies the layout and frozen tensors of all later ones."""
         private_folder(self.folder)
         private_folder(self.folder / run)
         write_model(self._path(run, "initial"), initial)
 
     def load_initial(self, run: str) -> Model | None:
-        """The model that a run began with, if the site has it."""
+        """Load the run's initial model, or return None if it is not stored."""
         return ModelFile.open(self._path(run, "initial")).read() if self._path(run, "initial").exists() else None
 
     def num_values(self, run: str) -> int:
-        """How many values sites mix."""
+        """Return the number of values that are mixed."""
         layout = ModelFile.open(self._path(run, "initial")).layout
         return layout.num_trainable + layout.num_buffers
 
-    def load(self, run: str, kept: SnapshotName = "own", round: int | None = None) -> LocalModel | None:
-        """The site's own model, as it was last kept, or set aside in a round."""
-        path = self._path(run, kept, round)
+    def load(self, run: str, name: SnapshotName = "own", round: int | None = None) -> LocalModel | None:
+        """Load the latest local model or a snapshot, or return None if it is not stored."""
+        path = self._path(run, name, round)
         if not path.exists():
             return None
         arrays, metadata = read_arrays(path)
-        said = json.loads(metadata["said"])
-        work = Work(said["work"]["run"], said["work"]["round"], Phase(said["work"]["phase"]))
-        said = Evaluation(**{**said, "work": work})
-        return LocalModel(GossipState.from_arrays(arrays), arrays["counters"], said, int(metadata["rounds_done"]))
+        report = json.loads(metadata["said"])
+        work = Work(report["work"]["run"], report["work"]["round"], Phase(report["work"]["phase"]))
+        report = Evaluation(**{**report, "work": work})
+        return LocalModel(GossipState.from_arrays(arrays), arrays["counters"], report, int(metadata["rounds_done"]))
 
     def save(
         self,
@@ -96,51 +92,43 @@ class GossipStore:
         initial: Model,
         state: GossipState,
         counters_C: npt.NDArray[np.int64],
-        measured: Measurement,
+        evaluation: Measurement,
         rounds_done: int,
         attempt: int = 0,
-        enter: Callable[[str], object] = str,
+        before_save: Callable[[str], object] = str,
     ) -> LocalModel:
-        """Put what came of a piece of work in the place of the site's own model, with what is said of it.
+        """Replace the local model and its report with the result of ``work``.
 
-        Before that ``enter`` is given the model's SHA-256, to write down of what it is made. ``initial`` is the model
-        that the run began with.
+        ``before_save`` is called with the model's SHA-256, so that the merge ledger can be written first.
         """
         sha256 = model_sha256(unflatten_model(initial, state, counters_C) if state.ready else initial)
-        enter(sha256)
-        said = Evaluation(work, sha256, measured.num_examples, dict(measured.metrics), attempt)
-        metadata = {"said": json.dumps(asdict(said)), "rounds_done": str(rounds_done)}
+        before_save(sha256)
+        report = Evaluation(work, sha256, evaluation.num_examples, dict(evaluation.metrics), attempt)
+        metadata = {"said": json.dumps(asdict(report)), "rounds_done": str(rounds_done)}
         write_arrays(self._path(work.run, "own"), state.arrays() | {"counters": counters_C}, metadata)
-        return LocalModel(state, counters_C, said, rounds_done)
+        return LocalModel(state, counters_C, report, rounds_done)
 
-    def snapshot(self, run: str, kept: SnapshotName, round: int | None = None) -> None:
-        """Keep the site's own model, as it is now, under another name too, perhaps until a round is over.
-
-        It takes no time, and room once there is a newer one.
-        """
-        path = self._path(run, kept, round)
+    def snapshot(self, run: str, name: SnapshotName, round: int | None = None) -> None:
+        """Hard-link the current model under another name. With ``round``, the link is deleted when that round ends."""
+        path = self._path(run, name, round)
         private_folder(path.parent)
-        with storage_errors(f"setting {path} aside"):
+        with storage_errors(f"creating the snapshot {path}"):
             path.unlink(missing_ok=True)
             os.link(self._path(run, "own"), path)
 
     def load_model(self, run: str) -> Model:
-        """The site's own model, as any other.
-
-        Raises:
-            NotFound: it has none of this run.
-        """
-        initial, own = self.load_initial(run), self.load(run)
-        if initial is None or own is None or not own.state.ready:
+        """Load the latest local model as a ``Model``; raise NotFound if there is none."""
+        initial, local = self.load_initial(run), self.load(run)
+        if initial is None or local is None or not local.state.ready:
             raise NotFound(f"this site has no model of run {run!r:.80}")
-        return unflatten_model(initial, own.state, own.counters_C)
+        return unflatten_model(initial, local.state, local.counters_C)
 
     def round_folder(self, run: str) -> Path:
-        """Where what is sent lies until its round is over, in files whose names begin with its number."""
+        """Return the folder of outgoing files and snapshots. Each file name starts with its round number."""
         return self.folder / run / "parcels"
 
     def delete_round_files(self, run: str, through: int) -> None:
-        """Remove what was sent, and set aside, in rounds up to one."""
+        """Delete the outgoing files and snapshots of all rounds up to and including ``through``."""
         for path in self.round_folder(run).glob("[0-9]*"):
             if int(path.name.split(".")[0]) <= through:
                 path.unlink(missing_ok=True)
@@ -152,11 +140,11 @@ class GossipStore:
 
 
 def flatten_model(model: Model) -> npt.NDArray[np.float32]:
-    """What sites mix: the trainable values, then the buffers."""
+    """Concatenate the values that are mixed: trainable values, then buffers."""
     return np.concatenate([model.trainable_D, model.buffers_B])
 
 
 def unflatten_model(initial: Model, state: GossipState, counters_C: npt.NDArray[np.int64]) -> Model:
-    """A site's own model; its frozen tensors are those that the run began with."""
+    """Build a ``Model`` from gossip state, with the layout and frozen tensors of ``initial``."""
     trainable_D, buffers_B = np.split(state.values_D, [initial.layout.num_trainable])
     return replace(initial, trainable_D=trainable_D, buffers_B=buffers_B, counters_C=counters_C)

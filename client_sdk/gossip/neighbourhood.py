@@ -1,7 +1,4 @@
-"""One attempt at a gossip round as a site sees it: whom it meets, to whom it sends, and how it mixes.
-
-Masks for a site's model in an exchange, where neighbours are to learn the mean of all and no model.
-"""
+"""A site's neighbourhood in one attempt at a gossip round: members, receivers, mixing method and masks."""
 
 from __future__ import annotations
 
@@ -21,27 +18,23 @@ from ...privacy.peers.records import PeerRecord
 from ...protos.messages import Assignment, Work
 from ..peers.transport import PeerTransport
 
-SLACK_BYTES: Final = 1 << 16  # what a parcel has beside its values: more than a tiny model
+SLACK_BYTES: Final = 1 << 16  # allowance for file headers, which can be larger than a tiny model
 
 
 @dataclass(frozen=True, slots=True)
 class Neighbourhood:
-    """What follows from an assignment alone, so that every member finds the same.
+    """A site's view of a gossip round. It derives from the assignment alone, so all members agree on it.
 
     Attributes:
-        work: which.
-        settings: the plan's table gossip.
-        exchange: the same for other sites, with the attempt.
-        members: the card of each.
-        receivers: to whom this site sends.
-        method: how it mixes.
-        ready: who has a model, which at the beginning is everybody.
-        joins: this site has none: it begins with the mean of its neighbours'.
-        evaluates: its model is measured once it is mixed.
-        delivered: what has arrived, of all members; empty before that is known.
-        parcel_bytes: how long a parcel may be.
-        leader: whose turn it is, if all models are made one.
-        aggregator: by which rule; None for their mean.
+        exchange: Run, round and attempt, which identify the messages between sites.
+        members: Peer records by site name.
+        receivers: Sites to which this site sends.
+        ready: Sites that have a model; initially all.
+        joins: True if this site has no model yet, and will start from the mean of its neighbours.
+        evaluates: True if the model is evaluated after mixing.
+        delivered: Confirmed deliveries between all members; empty until the exchange ends.
+        leader: Site that leads a global merge.
+        aggregator: Rule of a global merge, or None for the mean.
     """
 
     work: Work
@@ -59,17 +52,13 @@ class Neighbourhood:
     aggregator: AggregatorPlan | None
 
 
-def build_neighbourhood(order: Assignment, site: str) -> Neighbourhood:
-    """What ``site`` is asked to take part in.
-
-    Raises:
-        ProtocolError: the assignment is of no gossip run, or holds what is no card.
-    """
-    work, peers = order.work, order.peers
+def build_neighbourhood(assignment: Assignment, site: str) -> Neighbourhood:
+    """Build the neighbourhood of ``site``; raise ProtocolError if the peer list is missing or malformed."""
+    work, peers = assignment.work, assignment.peers
     if peers is None:
-        raise ProtocolError(f"the assignment for {work} does not say with whom")
+        raise ProtocolError(f"the assignment for {work} has no peer list")
     members = _members(peers.cards)
-    graph = _graph(peers.settings, frozenset(members), order.seed, work.round)
+    graph = _graph(peers.settings, frozenset(members), assignment.seed, work.round)
     ready = peers.ready or frozenset(members)
     return Neighbourhood(
         work=work,
@@ -82,16 +71,16 @@ def build_neighbourhood(order: Assignment, site: str) -> Neighbourhood:
         joins=site not in ready,
         evaluates=peers.evaluates,
         delivered=peers.delivered,
-        max_message_bytes=2 * order.model_bytes + SLACK_BYTES,
-        leader=_leader(ready, order.seed, work.round, peers.attempt),
+        max_message_bytes=2 * assignment.model_bytes + SLACK_BYTES,
+        leader=_leader(ready, assignment.seed, work.round, peers.attempt),
         aggregator=peers.aggregator,
     )
 
 
-# A site is told the same in each phase of a round, and in a simulation all sites are.
+# Cached because the inputs repeat in every phase of a round, and for every site of a simulation.
 @lru_cache(maxsize=8)
-def _members(cards: tuple[bytes, ...]) -> Mapping[str, PeerRecord]:
-    return MappingProxyType({card.site: card for card in map(PeerRecord.from_bytes, cards)})
+def _members(records: tuple[bytes, ...]) -> Mapping[str, PeerRecord]:
+    return MappingProxyType({record.site: record for record in map(PeerRecord.from_bytes, records)})
 
 
 @lru_cache(maxsize=8)
@@ -105,27 +94,23 @@ def _leader(ready: frozenset[str], seed: int, round: int, attempt: int) -> str:
 
 
 def derive_masks(
-    now: Neighbourhood, site: str, clique: Collection[str], believed: Collection[str], post: PeerTransport
+    neighbourhood: Neighbourhood, site: str, clique: Collection[str], trusted: Collection[str], transport: PeerTransport
 ) -> CliqueMasks | None:
-    """What hides a site's model among those of others, or opens their sum to a site that joins.
+    """Derive the pairwise masks that hide this site's model in a group sum, or reveal the sum to a joining site.
 
-    Args:
-        now: in which exchange.
-        site: this one.
-        clique: who sends to all of the others; whoever has a model is in the sum.
-        believed: with whom this site may exchange models (``Post.expect``).
-        post: has the private half of the site's card.
-
-    Returns:
-        None where nothing would hide them: they are fewer than three, or one is not believed and might be anybody.
+    The sum covers the members of ``clique`` that have a model. Return None if masks would not protect them: they are
+    fewer than three, or one is not in ``trusted``.
 
     Raises:
-        NotFound: what is shown as this site's own card is none of its.
+        NotFound: this site has no private key for the peer record listed under its name.
     """
-    summed = now.ready.intersection(clique)
-    if not summed <= {site, *believed}:
+    summed = neighbourhood.ready.intersection(clique)
+    if not summed <= {site, *trusted}:
         return None
-    me = now.members[site]
+    own = neighbourhood.members[site]
     return derive_clique_masks(
-        now.exchange, me, post.private_key(me.exchange_key), [now.members[name] for name in summed]
+        neighbourhood.exchange,
+        own,
+        transport.private_key(own.exchange_key),
+        [neighbourhood.members[name] for name in summed],
     )

@@ -1,11 +1,7 @@
-"""A site's part in gossip runs: it trains its own model, sends it to other sites, and mixes it with theirs.
+"""Gossip protocol at a site: train the local model, exchange it with neighbours, and mix.
 
-Whatever leaves is on the disk before, so that a site that was killed says and sends the same again. Neither network nor
-clock is in here: under virtual time the same code runs.
-
-What a gossip run needs of a site's task and data.
-
-Which gossip runs would miss what a site has of them, if it left.
+Everything is saved before it is sent, so a restarted site sends the same data again. This module does not access the
+network or a clock directly, so it also runs under virtual time.
 """
 
 from __future__ import annotations
@@ -39,65 +35,62 @@ log = logging.getLogger(__name__)
 
 
 class LocalTrainer(Protocol):
-    """What is done with the site's task and data for one assignment, if the site allows it."""
+    """Access to the site's task and data for one assignment, subject to its policy."""
 
     async def initial(self) -> Model:
-        """Fetch the model that the run began with."""
+        """Download the run's initial model."""
         ...
 
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
-        """Train from the site's own model, after so many rounds of its run."""
+        """Train ``model``. ``rounds_done`` counts this site's earlier rounds in the run."""
         ...
 
     async def release(self, sha256: str) -> None:
-        """Let the trained model of this name leave."""
+        """Authorise and record the release of the trained model ``sha256``."""
         ...
 
     async def permit(self) -> None:
-        """Let a model leave that was not trained in this round."""
+        """Check that the policy allows sending a model that was not trained in this round."""
         ...
 
     async def evaluate(self, model: Model) -> Measurement:
-        """Measure the site's own model on held-out data."""
+        """Evaluate ``model`` on held-out data."""
         ...
 
 
 @dataclass(slots=True)
 class PendingHandovers:
-    """The runs of which a site has a part that others have not."""
+    """Set of runs in which this site must hand over its model before it leaves."""
 
     _runs: set[str] = field(default_factory=set)
-    _fewer: asyncio.Event = field(default_factory=asyncio.Event)
+    _removed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def mark(self, run: str, *, needed: bool) -> None:
-        """Whether a run would miss the site."""
+        """Add or remove a run."""
         if needed:
             self._runs.add(run)
         else:
             self._runs.discard(run)
-            self._fewer.set()
+            self._removed.set()
 
     def __contains__(self, run: str) -> bool:
         return run in self._runs
 
     async def wait_until_empty(self) -> None:
-        """Wait until no run would miss the site."""
+        """Wait until no handover is pending."""
         while self._runs:
-            log_event(log, "handing_on", runs=sorted(self._runs))  # for whoever waits for the end
-            self._fewer.clear()
-            await self._fewer.wait()
+            log_event(log, "handing_on", runs=sorted(self._runs))  # explains the delay in shutting down
+            self._removed.clear()
+            await self._removed.wait()
 
 
-DISTANCE: Final = "consensus_distance"  # the metric that says by how much mixing has moved a site's model (L2 norm)
+DISTANCE: Final = "consensus_distance"  # metric: L2 distance between the local model before and after mixing
 NOT_EVALUATED: Final = Measurement(num_examples=0, metrics={})
 
 
 @dataclass(frozen=True, slots=True)
 class ActiveExchange:
-    """What goes on with other sites beside whatever this one does: the exchange of a round, or a merge of all models.
-
-    ``said`` is what the server was told of the model that is exchanged; ``again`` brings what was lost on the way.
-    """
+    """A model exchange or global merge running in the background, with its report to the server and any resends."""
 
     round: int
     task: asyncio.Task[None]
@@ -107,14 +100,11 @@ class ActiveExchange:
 
 @dataclass(slots=True)
 class Peer:
-    """One site in all its gossip runs.
+    """One site's participant in all of its gossip runs.
 
-    Args:
-        site: its name.
-        post: what carries models to and from other sites.
-        states: its own models.
-        say: sends on the session, or drops the message while there is none; the server asks again.
-        ledger: where it is written down who merged what in a run.
+    Attributes:
+        send: Sends a message to the server, or drops it while disconnected; the server then asks again.
+        ledger: Returns the merge ledger of a run.
     """
 
     site: str
@@ -123,222 +113,228 @@ class Peer:
     send: Callable[[SiteMessage], None]
     ledger: Callable[[str], MergeLedger]
     _exchanges: dict[str, ActiveExchange] = field(default_factory=dict)
-    _needed: PendingHandovers = field(default_factory=PendingHandovers)
+    _handovers: PendingHandovers = field(default_factory=PendingHandovers)
     _leaving: bool = False
 
-    async def train(self, order: Assignment, hands: LocalTrainer) -> None:
-        """Train for a round, unless that was done. Models are then exchanged beside whatever the site does next.
+    async def train(self, assignment: Assignment, trainer: LocalTrainer) -> None:
+        """Train unless this round is already trained, then start the exchange in the background.
 
-        A site that leaves gives its model away as it is.
+        A site that is leaving hands over its model without training.
 
         Raises:
-            FoedusError: the model could not be trained or kept, or must not leave.
+            FoedusError: training or saving failed, or the policy forbids sending the model.
         """
-        now = await self._meet(order)
-        own = await asyncio.to_thread(self.store.load, now.work.run)
-        trained = own is not None and own.report.work.round == now.work.round
-        held = own if trained or not now.joins else None  # what it has handed on once is its own no more
-        self._note(now, held)
+        view = await self._prepare(assignment)
+        local = await asyncio.to_thread(self.store.load, view.work.run)
+        trained = local is not None and local.report.work.round == view.work.round
+        current = local if trained or not view.joins else None  # a rejoining site has already handed over its old model
+        self._track_handover(view, current)
         if self._leaving and not trained:
-            if held is not None:
-                await self._give_away(now, held, hands)
+            if current is not None:
+                await self._hand_over(view, current, trainer)
             return
-        if own is None or not trained:
-            own = await self._trained(now, own, hands)
-        if own.state.ready:
-            await hands.release(own.report.model_sha256)
-        await self._exchange(now, own, own.report)
+        if local is None or not trained:
+            local = await self._train(view, local, trainer)
+        if local.state.ready:
+            await trainer.release(local.report.model_sha256)
+        await self._start_exchange(view, local, local.report)
 
-    async def mix(self, order: Assignment, hands: LocalTrainer) -> None:
-        """Mix the site's model with those that have come, unless that was done, and tell the server what came of it.
+    async def mix(self, assignment: Assignment, trainer: LocalTrainer) -> None:
+        """Mix the local model with the received ones, unless already done, and report the result.
 
         Raises:
-            FoedusError: a model that had come cannot be read any more, or the new one cannot be kept.
+            FoedusError: a received model is unreadable, or the result cannot be saved.
         """
-        own = await asyncio.to_thread(self.store.load, order.work.run)
-        if own is not None and own.report.work.round > order.work.round:
-            self.send(Refusal(order.work, StaleRound.__name__, f"this site has gone on to {own.report.work}"))
+        local = await asyncio.to_thread(self.store.load, assignment.work.run)
+        if local is not None and local.report.work.round > assignment.work.round:
+            self.send(Refusal(assignment.work, StaleRound.__name__, f"this site is already at {local.report.work}"))
             return
-        now = await self._meet(order)
-        self._stop(now.work.run)
-        if own is not None and own.report.work != now.work:
-            own = await self._mixed(now, own, hands)
-        self._note(now, own)
-        await self._tell(now, own)
+        view = await self._prepare(assignment)
+        self._stop(view.work.run)
+        if local is not None and local.report.work != view.work:
+            local = await self._mix(view, local, trainer)
+        self._track_handover(view, local)
+        await self._report(view, local)
 
-    async def merge(self, order: Assignment, hands: LocalTrainer) -> None:
-        """Give the site's model into a merge of all, take over what comes of it, and tell the server.
+    async def merge(self, assignment: Assignment, trainer: LocalTrainer) -> None:
+        """Take part in a global merge, adopt its result and report it.
 
-        This waits for other sites, so it is done beside other work. A newer attempt ends it, and so does ``release``.
+        This waits for other sites, so run it as a separate task. A newer attempt or ``release`` cancels it.
 
         Raises:
-            FoedusError: the leader cannot be believed, or a model cannot be read, merged or kept.
+            FoedusError: the leader's result is invalid, or a model cannot be read, merged or saved.
         """
-        now, run = build_neighbourhood(order, self.site), order.work.run
+        view, run = build_neighbourhood(assignment, self.site), assignment.work.run
         self._stop(run)
         if task := asyncio.current_task():
-            self._exchanges[run] = ActiveExchange(now.work.round, task)
-        own = await asyncio.to_thread(self.store.load, run)
-        if own is not None and (own.report.work, own.report.attempt) != (now.work, now.exchange.attempt):
-            own = await self._united(now, hands)
-        await self._tell(now, own)
+            self._exchanges[run] = ActiveExchange(view.work.round, task)
+        local = await asyncio.to_thread(self.store.load, run)
+        if local is not None and (local.report.work, local.report.attempt) != (view.work, view.exchange.attempt):
+            local = await self._merge(view, trainer)
+        await self._report(view, local)
 
-    def report_arrivals(self, order: Assignment) -> None:
-        """A merge that is under way was asked for once more: tell the server again whose models are here."""
-        now = build_neighbourhood(order, self.site)
-        for arrival in self.transport.arrived(now.exchange):
-            self.send(Delivery(now.work, now.exchange.attempt, arrival.sender, self.site, arrival.sha256))
+    def report_arrivals(self, assignment: Assignment) -> None:
+        """Report the received models again when the server repeats the assignment of a running merge."""
+        view = build_neighbourhood(assignment, self.site)
+        for arrival in self.transport.arrived(view.exchange):
+            self.send(Delivery(view.work, view.exchange.attempt, arrival.sender, self.site, arrival.sha256))
 
     def send_again(self, lost: Delivery) -> None:
-        """Something that this site has sent did not arrive, as the server says: it leaves once more."""
+        """Resend a message that the server reports as lost."""
         exchange = ExchangeId(lost.work.run, lost.work.round, lost.attempt)
-        underway = self._exchanges.get(exchange.run)
-        if underway is not None and underway.round == exchange.round:
-            underway.resends.add(asyncio.create_task(self._sent_again(exchange, lost.receiver)))
+        active = self._exchanges.get(exchange.run)
+        if active is not None and active.round == exchange.round:
+            active.resends.add(asyncio.create_task(self._resend(exchange, lost.receiver)))
 
     def release(self, release: Release) -> None:
-        """A round is over, and its run if it was cancelled: what was sent in it is needed no more. It is said again
-        while later ones go on."""
+        """Clean up after a finished round or cancelled run. The server may repeat a release during later rounds."""
         run, round = release.work.run, release.work.round
         unmixed = run in self._exchanges and self._exchanges[run].round <= round
         if unmixed or release.outcome is Outcome.CANCELLED:
             self._stop(run)
-            self._needed.mark(run, needed=False)
+            self._handovers.mark(run, needed=False)
         self.transport.forget(run, round)
         self.store.delete_round_files(run, round)
 
     async def leave(self) -> None:
-        """Hand on what runs would miss, in the exchange of this round or the next; this returns when others have it."""
+        """Hand over this site's models where required, in this round or the next, and wait until peers have them."""
         self._leaving = True
-        for run, underway in self._exchanges.items():
-            if run in self._needed and underway.report is not None:
-                self.send(replace(underway.report, leaves=True))
-        await self._needed.wait_until_empty()
+        for run, active in self._exchanges.items():
+            if run in self._handovers and active.report is not None:
+                self.send(replace(active.report, leaves=True))
+        await self._handovers.wait_until_empty()
 
     def interrupt(self) -> None:
-        """Stop sending, for shutting down."""
+        """Cancel all exchanges at shutdown."""
         for run in list(self._exchanges):
             self._stop(run)
 
-    async def _give_away(self, now: Neighbourhood, own: LocalModel, hands: LocalTrainer) -> None:
-        """Send the site's model as it is, if the policy still allows its run; the site takes it along if not."""
+    async def _hand_over(self, view: Neighbourhood, local: LocalModel, trainer: LocalTrainer) -> None:
+        """Send the model without training. If the policy now forbids the run, abandon the handover."""
         try:
-            await hands.permit()
+            await trainer.permit()
         except FoedusError:
-            self._needed.mark(now.work.run, needed=False)
+            self._handovers.mark(view.work.run, needed=False)
             raise
-        await self._exchange(now, own, Evaluation(now.work, own.report.model_sha256, 0, {}))
+        await self._start_exchange(view, local, Evaluation(view.work, local.report.model_sha256, 0, {}))
 
-    async def _exchange(self, now: Neighbourhood, own: LocalModel, said: Evaluation) -> None:
-        """Tell the server of the site's model, and send it to the neighbours."""
-        self._note(now, own)
-        run, said = now.work.run, replace(said, attempt=now.exchange.attempt, leaves=self._leaving)
-        self.send(said)
+    async def _start_exchange(self, view: Neighbourhood, local: LocalModel, report: Evaluation) -> None:
+        """Report the local model to the server and start sending it to the neighbours."""
+        self._track_handover(view, local)
+        run, report = view.work.run, replace(report, attempt=view.exchange.attempt, leaves=self._leaving)
+        self.send(report)
         self._stop(run)
-        exchanging = await asyncio.to_thread(self._exchanging, now)
-        self._exchanges[run] = ActiveExchange(now.work.round, asyncio.create_task(exchanging.run(own.state)), said)
+        exchange = await asyncio.to_thread(self._build_exchange, view)
+        self._exchanges[run] = ActiveExchange(view.work.round, asyncio.create_task(exchange.run(local.state)), report)
 
-    async def _meet(self, order: Assignment) -> Neighbourhood:
-        now = await asyncio.to_thread(build_neighbourhood, order, self.site)
-        believed = self.transport.expect(now.exchange, now.members, now.max_message_bytes)
-        return await asyncio.to_thread(self._masked, now, believed) if now.settings.mixing == "masked" else now
+    async def _prepare(self, assignment: Assignment) -> Neighbourhood:
+        view = await asyncio.to_thread(build_neighbourhood, assignment, self.site)
+        trusted = self.transport.expect(view.exchange, view.members, view.max_message_bytes)
+        return await asyncio.to_thread(self._add_masks, view, trusted) if view.settings.mixing == "masked" else view
 
-    def _masked(self, now: Neighbourhood, believed: frozenset[str]) -> Neighbourhood:
+    def _add_masks(self, view: Neighbourhood, trusted: frozenset[str]) -> Neighbourhood:
         masks = None
-        # A model that is in one sum already is in no other: of two sums a neighbour in both would know the difference.
-        if self.ledger(now.work.run).attempts(now.work.round) <= {now.exchange.attempt}:
-            masks = derive_masks(now, self.site, {self.site, *now.receivers}, believed, self.transport)
-        return replace(now, method=create_gossip_method(now.settings, masks))
+        # Contribute to only one sum per round: a neighbour that saw two sums could subtract them.
+        if self.ledger(view.work.run).attempts(view.work.round) <= {view.exchange.attempt}:
+            masks = derive_masks(view, self.site, {self.site, *view.receivers}, trusted, self.transport)
+        return replace(view, method=create_gossip_method(view.settings, masks))
 
-    async def _sent_again(self, exchange: ExchangeId, receiver: str) -> None:
+    async def _resend(self, exchange: ExchangeId, receiver: str) -> None:
         try:
             path = sent_file(self.store.round_folder(exchange.run), exchange, receiver)
             await self.transport.send_again(exchange, receiver, path)
         except FoedusError as error:
             log_event(log, "parcel_not_sent", logging.WARNING, error, exchange=str(exchange), receiver=receiver)
 
-    async def _tell(self, now: Neighbourhood, own: LocalModel | None) -> None:
-        if own is None:
-            self.send(Refusal(now.work, NotFound.__name__, "this site has lost its part in the run"))
+    async def _report(self, view: Neighbourhood, local: LocalModel | None) -> None:
+        if local is None:
+            self.send(Refusal(view.work, NotFound.__name__, "this site has lost its model of the run"))
             return
-        head = await asyncio.to_thread(self.ledger(now.work.run).head)
-        self.send(replace(own.report, attempt=now.exchange.attempt, seal=head.decode()))
+        head = await asyncio.to_thread(self.ledger(view.work.run).head)
+        self.send(replace(local.report, attempt=view.exchange.attempt, seal=head.decode()))
 
-    async def _trained(self, now: Neighbourhood, before: LocalModel | None, hands: LocalTrainer) -> LocalModel:
-        initial = await asyncio.to_thread(self.store.load_initial, now.work.run)
+    async def _train(self, view: Neighbourhood, before: LocalModel | None, trainer: LocalTrainer) -> LocalModel:
+        initial = await asyncio.to_thread(self.store.load_initial, view.work.run)
         if initial is None:
-            initial = await hands.initial()
-            await asyncio.to_thread(self.store.save_initial, now.work.run, initial)
+            initial = await trainer.initial()
+            await asyncio.to_thread(self.store.save_initial, view.work.run, initial)
         rounds_done = before.rounds_done if before else 0
-        if now.joins:
+        if view.joins:
             return await asyncio.to_thread(
-                self.store.save, now.work, initial, JOINING, initial.counters_C, NOT_EVALUATED, rounds_done
+                self.store.save, view.work, initial, JOINING, initial.counters_C, NOT_EVALUATED, rounds_done
             )
         if before is not None and before.state.ready:
             state, counters_C = before.state, before.counters_C
-            if now.settings.topology == "leader":  # who merges must know from where all have come
-                await asyncio.to_thread(self.store.snapshot, now.work.run, "begun", now.work.round)
+            if view.settings.topology == "leader":  # the leader needs the base model to compute updates
+                await asyncio.to_thread(self.store.snapshot, view.work.run, "begun", view.work.round)
         else:
             state, counters_C = GossipState(flatten_model(initial)), initial.counters_C
-        result = await hands.train(unflatten_model(initial, state, counters_C), rounds_done)
+        result = await trainer.train(unflatten_model(initial, state, counters_C), rounds_done)
         initial.layout.require(result.model.layout, "the trained model")
         require_finite(result.model)
         state = state.apply_training(flatten_model(result.model))
-        measured = Measurement(num_examples=result.num_examples, metrics=result.metrics)
+        evaluation = Measurement(num_examples=result.num_examples, metrics=result.metrics)
         return await asyncio.to_thread(
-            self.store.save, now.work, initial, state, result.model.counters_C, measured, rounds_done + 1
+            self.store.save, view.work, initial, state, result.model.counters_C, evaluation, rounds_done + 1
         )
 
-    async def _mixed(self, now: Neighbourhood, own: LocalModel, hands: LocalTrainer) -> LocalModel:
-        exchanging = await asyncio.to_thread(self._exchanging, now)
-        received = await asyncio.to_thread(exchanging.load_received)
-        parcels = {sender: one.parcel for sender, one in received.items()}
-        state = await asyncio.to_thread(mix_if_finite, now.method, own.state, parcels, now.delivered, self.site)
-        initial = await asyncio.to_thread(self.store.load_initial, now.work.run)
-        assert initial is not None  # noqa: S101  (it has been trained from)
-        measured = NOT_EVALUATED
-        if state.ready and now.evaluates:
-            measured = await hands.evaluate(unflatten_model(initial, state, own.counters_C))
-        measured = _with_distance(measured, own.state, state)
-        changed = state is not own.state
-        enter = partial(exchanging.record_merge, received) if changed else str
-        own = await asyncio.to_thread(
-            self.store.save, now.work, initial, state, own.counters_C, measured, own.rounds_done, enter=enter
+    async def _mix(self, view: Neighbourhood, local: LocalModel, trainer: LocalTrainer) -> LocalModel:
+        exchange = await asyncio.to_thread(self._build_exchange, view)
+        received = await asyncio.to_thread(exchange.load_received)
+        payloads = {sender: item.parcel for sender, item in received.items()}
+        state = await asyncio.to_thread(mix_if_finite, view.method, local.state, payloads, view.delivered, self.site)
+        initial = await asyncio.to_thread(self.store.load_initial, view.work.run)
+        assert initial is not None  # noqa: S101  (saved in the training phase)
+        evaluation = NOT_EVALUATED
+        if state.ready and view.evaluates:
+            evaluation = await trainer.evaluate(unflatten_model(initial, state, local.counters_C))
+        evaluation = _with_distance(evaluation, local.state, state)
+        changed = state is not local.state
+        record = partial(exchange.record_merge, received) if changed else str
+        local = await asyncio.to_thread(
+            self.store.save,
+            view.work,
+            initial,
+            state,
+            local.counters_C,
+            evaluation,
+            local.rounds_done,
+            before_save=record,
         )
-        if changed and now.settings.mixing == "masked":  # nothing else may be shown to a leader
-            await asyncio.to_thread(self.store.snapshot, now.work.run, "shared")
-        return own
+        if changed and view.settings.mixing == "masked":  # only group means may be sent to a leader
+            await asyncio.to_thread(self.store.snapshot, view.work.run, "shared")
+        return local
 
-    async def _united(self, now: Neighbourhood, hands: LocalTrainer) -> LocalModel:
-        merged = await merge_all(now, self.site, self.store, self.transport, self.ledger(now.work.run), self.send)
-        state, given = GossipState(flatten_model(merged.model)), merged.contribution
-        measured = await hands.evaluate(merged.model) if now.evaluates else NOT_EVALUATED
-        measured = _with_distance(measured, given.state, state)
-        counters_C, attempt = merged.model.counters_C, now.exchange.attempt
+    async def _merge(self, view: Neighbourhood, trainer: LocalTrainer) -> LocalModel:
+        merged = await merge_all(view, self.site, self.store, self.transport, self.ledger(view.work.run), self.send)
+        state, contribution = GossipState(flatten_model(merged.model)), merged.contribution
+        evaluation = await trainer.evaluate(merged.model) if view.evaluates else NOT_EVALUATED
+        evaluation = _with_distance(evaluation, contribution.state, state)
+        counters_C, attempt = merged.model.counters_C, view.exchange.attempt
         return await asyncio.to_thread(
-            self.store.save, now.work, merged.initial, state, counters_C, measured, given.rounds_done, attempt
+            self.store.save, view.work, merged.initial, state, counters_C, evaluation, contribution.rounds_done, attempt
         )
 
-    def _exchanging(self, now: Neighbourhood) -> ModelExchange:
-        run = now.work.run
+    def _build_exchange(self, view: Neighbourhood) -> ModelExchange:
+        run = view.work.run
         num_values, ledger = self.store.num_values(run), self.ledger(run)
         return ModelExchange(
-            self.site, now, self.transport, self.store.round_folder(run), num_values, self.send, ledger
+            self.site, view, self.transport, self.store.round_folder(run), num_values, self.send, ledger
         )
 
-    def _note(self, now: Neighbourhood, own: LocalModel | None) -> None:
-        needed = own is not None and own.state.ready and now.settings.hands_on
-        self._needed.mark(now.work.run, needed=needed)
+    def _track_handover(self, view: Neighbourhood, local: LocalModel | None) -> None:
+        needed = local is not None and local.state.ready and view.settings.hands_on
+        self._handovers.mark(view.work.run, needed=needed)
 
     def _stop(self, run: str) -> None:
         if run in self._exchanges:
-            underway = self._exchanges.pop(run)
-            for task in (underway.task, *underway.resends):
+            active = self._exchanges.pop(run)
+            for task in (active.task, *active.resends):
                 task.cancel()
 
 
-def _with_distance(measured: Measurement, before: GossipState, after: GossipState) -> Measurement:
+def _with_distance(evaluation: Measurement, before: GossipState, after: GossipState) -> Measurement:
     if not (before.ready and after.ready):
-        return measured
-    moved = float(np.linalg.norm(np.subtract(after.values_D, before.values_D, dtype=np.float64)))
-    return replace(measured, metrics={**measured.metrics, DISTANCE: moved})
+        return evaluation
+    distance = float(np.linalg.norm(np.subtract(after.values_D, before.values_D, dtype=np.float64)))
+    return replace(evaluation, metrics={**evaluation.metrics, DISTANCE: distance})

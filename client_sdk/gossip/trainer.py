@@ -1,4 +1,4 @@
-"""What a site does with its task and data in a gossip run: as for any other work, its policy and ledger come first."""
+"""Local training and evaluation in a gossip run, subject to the site's policy and privacy ledger."""
 
 from __future__ import annotations
 
@@ -23,14 +23,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class SiteTrainer:
-    """The ``Hands`` of a site that has joined a federation.
+    """LocalTrainer of an enrolled site.
 
-    Args:
-        doing: the job and its task.
-        home: where models are kept.
-        connect: the channel of the moment.
-        moved: told of each number of bytes that arrived.
-        turn: waits until the site has time for its data, for what is done beside other work.
+    Attributes:
+        connect: Returns the current channel to the server.
+        on_bytes: Called with the size of each downloaded chunk.
+        turn: Serialises evaluation in a background merge with the site's other jobs.
     """
 
     executor: JobExecutor
@@ -40,24 +38,22 @@ class SiteTrainer:
     turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
 
     async def initial(self) -> Model:
-        """As ``Hands``."""
         return await fetch_model(self.executor.job, self.executor.task, self.home, self.connect, self.on_bytes)
 
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
-        """As ``Hands``; the training is charged to the site's data first."""
+        """Check the policy, charge the privacy ledger and train."""
         self._require_permitted(rounds_done, trains=True)
         return await self.executor.train(await self.executor.plan_use(), model)
 
     async def release(self, sha256: str) -> None:
-        """As ``Hands``; what was not charged does not leave."""
+        """Record the release in the privacy ledger, which rejects work that was not charged."""
         await asyncio.to_thread(self.executor.accounts.release, self.executor.job.work, sha256)
 
     async def permit(self) -> None:
-        """As ``Hands``."""
         self._require_permitted(0, trains=True)
 
     async def evaluate(self, model: Model) -> Measurement:
-        """As ``Hands``. A model that may not or cannot be measured is mixed all the same, and the log says why."""
+        """Evaluate the model. On a refusal or error, log it and return no metrics, so that mixing continues."""
         try:
             async with self.turn():
                 self._require_permitted(0, trains=False)

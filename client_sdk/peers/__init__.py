@@ -1,1 +1,1 @@
-"""Sites among themselves: how they find, trust and send each other what they have learnt."""
+"""Authenticated, end-to-end encrypted file transfer between sites."""

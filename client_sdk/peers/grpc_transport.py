@@ -1,4 +1,4 @@
-"""A site's post over the network: parcels go straight to sites that listen, and otherwise through the relay."""
+"""Peer transport over gRPC: directly to sites that listen, otherwise through the server's relay."""
 
 from __future__ import annotations
 
@@ -36,19 +36,15 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class GrpcPeerTransport:
-    """One site's ``Post``.
-
-    Args:
-        home: where keys, policy and parcels are.
-        place: where this site listens; None if it only dials out.
-        store: which rosters it has seen.
-        clock: for the incarnation.
-        connect: the channel to the server, of the moment.
-        say: sends on the session.
-        moved: told of each number of bytes that left.
+    """PeerTransport of an enrolled site.
 
     Attributes:
-        port: the one that was bound; 0 where it does not listen.
+        settings: Listener settings, or None if this site only makes outbound connections.
+        store: Holds the latest roster version seen.
+        connect: Returns the current channel to the server.
+        report: Sends a message to the server.
+        on_bytes: Called with the size of each chunk sent.
+        port: The bound port, or 0 without a listener.
     """
 
     home: SiteHome
@@ -60,114 +56,95 @@ class GrpcPeerTransport:
     on_bytes: ProgressCallback
     port: int = field(default=0, init=False)
     _neighbours: dict[str, str] | None = field(default=None, init=False)
-    _own: PeerIdentity = field(init=False)
-    _trust: PeerVerifier = field(init=False)
-    _letterbox: PeerInbox = field(init=False)
-    _reception: PeerReceiver = field(init=False)
-    _outgoing: PeerSender = field(init=False)
+    _identity: PeerIdentity = field(init=False)
+    _verifier: PeerVerifier = field(init=False)
+    _inbox: PeerInbox = field(init=False)
+    _receiver: PeerReceiver = field(init=False)
+    _sender: PeerSender = field(init=False)
 
     def __post_init__(self) -> None:
-        self._own = PeerIdentity(self.home, self.clock)
-        self._trust = PeerVerifier(self.home, self.store)
-        self._letterbox = PeerInbox(self.home.peers / "in", self._own, self._trust)
-        self._reception = PeerReceiver(self._letterbox, self.connect, self.report)
-        self._outgoing = PeerSender(self.home.peers / "out", self._own, self.connect, self.on_bytes)
+        self._identity = PeerIdentity(self.home, self.clock)
+        self._verifier = PeerVerifier(self.home, self.store)
+        self._inbox = PeerInbox(self.home.peers / "in", self._identity, self._verifier)
+        self._receiver = PeerReceiver(self._inbox, self.connect, self.report)
+        self._sender = PeerSender(self.home.peers / "out", self._identity, self.connect, self.on_bytes)
 
     @property
     def record(self) -> PeerRecord:
-        """What other sites must know of this one."""
-        return self._own.current()
+        return self._identity.current()
 
     def private_key(self, exchange_key: bytes) -> Secret:
-        """The half that no other site knows of a key on this site's card, or on one of its last."""
-        return self._own.private_key(exchange_key)
+        return self._identity.private_key(exchange_key)
 
     def begin_session(self) -> bytes:
-        """The card for the server to pass on; none where the policy lets this site exchange models with nobody.
-
-        What lies at the relay is told anew.
-        """
-        self._reception.begin_session()
+        """Reset the relay queue and return the peer record to publish, or b"" if this site cannot have peers."""
+        self._receiver.begin_session()
         try:
             if not load(Policy, self.home.policy).peers:
                 return b""
-            self._trust.pinned_key()
+            self._verifier.pinned_key()
             return self.record.to_bytes()
         except FoedusError as error:
             log_event(log, "no_peer_card", logging.WARNING, error)
             return b""
 
     def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
-        """As ``Post``."""
-        others = {site: card for site, card in members.items() if card.signing_key != self.record.signing_key}
-        trusted = self._trust.filter_trusted(others) | (members.keys() - others.keys())
-        self._note({site: others[site].address for site in others.keys() & trusted if others[site].address})
-        self._letterbox.expect(exchange, ExpectedSenders({site: members[site] for site in trusted}, max_bytes))
-        self._reception.wake()
+        others = {site: record for site, record in members.items() if record.signing_key != self.record.signing_key}
+        trusted = self._verifier.filter_trusted(others) | (members.keys() - others.keys())
+        self._save_addresses({site: others[site].address for site in others.keys() & trusted if others[site].address})
+        self._inbox.expect(exchange, ExpectedSenders({site: members[site] for site in trusted}, max_bytes))
+        self._receiver.wake()
         return trusted
 
-    def _note(self, addresses: dict[str, str]) -> None:
-        """Keep for the doctor where others can be dialled."""
+    def _save_addresses(self, addresses: dict[str, str]) -> None:
+        """Save the peers' addresses for ``foedus site doctor``."""
         if addresses != self._neighbours:
             write(self.home.neighbours, json.dumps(addresses), durable=False)
             self._neighbours = addresses
 
     async def send(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
-        """As ``Post``."""
-        await self._outgoing.send(exchange, self._receiver(exchange, receiver), path)
+        await self._sender.send(exchange, self._verify_receiver(exchange, receiver), path)
 
     async def send_again(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
-        """As ``Post``."""
-        await self._outgoing.send_again(exchange, self._receiver(exchange, receiver), path)
+        await self._sender.send_again(exchange, self._verify_receiver(exchange, receiver), path)
 
     def arrived(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
-        """As ``Post``."""
-        return self._letterbox.arrivals.get(exchange)
+        return self._inbox.arrivals.get(exchange)
 
     def arrivals(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
-        """As ``Post``."""
-        return self._letterbox.arrivals.follow(exchange)
+        return self._inbox.arrivals.follow(exchange)
 
     def forget(self, run: str, through: int) -> None:
-        """As ``Post``."""
-        self._letterbox.forget(run, through)
-        self._outgoing.forget(run, through)
-        self._reception.wake()
+        self._inbox.forget(run, through)
+        self._sender.forget(run, through)
+        self._receiver.wake()
 
     def handle(self, message: ParcelWaits | PublishedRoster) -> None:
-        """Take what the server says of other sites.
-
-        Raises:
-            ProtocolError: it cannot be read.
-        """
+        """Handle a relay notification or a roster from the server; raise ProtocolError if it is malformed."""
         if isinstance(message, ParcelWaits):
-            self._reception.enqueue(message.label)
+            self._receiver.enqueue(message.label)
             return
         try:
-            self._trust.update_roster(message.signed)
+            self._verifier.update_roster(message.signed)
         except FoedusError as error:
             log_event(log, "roster_refused", logging.WARNING, error)
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
-        """Listen, if this site does, until the block ends.
-
-        Raises:
-            ConfigError: the address cannot be listened on.
-        """
+        """Listen for peers during the block, if configured; raise ConfigError if the address cannot be bound."""
         if self.settings is None:
             yield
             return
-        async with serve_peers(self.home, self.settings.listen, self._reception) as self.port:
+        async with serve_peers(self.home, self.settings.listen, self._receiver) as self.port:
             host = self.settings.listen.rpartition(":")[0]
-            self._own.address = self.settings.address or f"{host}:{self.port}"
+            self._identity.address = self.settings.address or f"{host}:{self.port}"
             yield
 
     async def run(self) -> None:
-        """Fetch what lies at the relay for this site, until cancelled."""
-        await self._reception.run()
+        """Fetch this site's messages from the relay until cancelled."""
+        await self._receiver.run()
 
-    def _receiver(self, exchange: ExchangeId, site: str) -> PeerRecord:
-        card = self._letterbox.member(exchange, site)
-        self._trust.verify(card)  # the policy may have changed
-        return card
+    def _verify_receiver(self, exchange: ExchangeId, site: str) -> PeerRecord:
+        record = self._inbox.member(exchange, site)
+        self._verifier.verify(record)  # the policy may have changed
+        return record

@@ -1,4 +1,4 @@
-"""This site's own card for others: a new one at every start, and a new key on it every week."""
+"""This site's signed peer record, reissued at every start, and its encryption key, rotated weekly."""
 
 from __future__ import annotations
 
@@ -18,61 +18,49 @@ from ...privacy.secrets import Secret
 from ..home import SiteHome
 
 KEY_SECONDS: Final = 7 * 86_400
-KEY_RETENTION_SECONDS: Final = 2 * KEY_SECONDS  # longer than any round, for whoever still has the card before
+KEY_RETENTION_SECONDS: Final = 2 * KEY_SECONDS  # outlasts any round in which a peer still uses the previous record
 
 
 @dataclass(slots=True)
 class PeerIdentity:
-    """The card, and the private halves of the keys that were on it lately.
+    """This site's current peer record and recent private keys.
 
-    A key lies in a file named by the incarnation in which it was made, and is gone after two weeks: whoever steals the
-    site's keys then cannot open what was sent before.
-
-    Attributes:
-        home: where they lie, and the key that signs.
-        clock: an incarnation is the time of its start, unless the one before was later.
-        address: where this site takes parcels; "" where it does not listen.
+    A record's version, its incarnation, is its Unix time of issue, raised if necessary to exceed the previous one. Key
+    files are named after the incarnation that created them, and deleted after two weeks for forward secrecy.
+    ``address`` is "" if the site does not listen.
     """
 
     home: SiteHome
     clock: Clock
     address: str = ""
-    _card: PeerRecord | None = field(default=None)
-    _key_made: int = field(default=0)
+    _record: PeerRecord | None = field(default=None)
+    _key_created: int = field(default=0)
 
     def current(self) -> PeerRecord:
-        """The card of the present incarnation.
+        """Return the current peer record, issuing a new one when due.
 
         Raises:
             ConfigError: this site has no signing key.
-            StoreError: its incarnation or its key cannot be kept.
+            StoreError: the incarnation or key cannot be saved.
         """
-        if self._card is None or self.clock.now() >= self._key_made + KEY_SECONDS:
-            self._card = self._issue()
-        return self._card
+        if self._record is None or self.clock.now() >= self._key_created + KEY_SECONDS:
+            self._record = self._issue()
+        return self._record
 
     def private_key(self, exchange_key: bytes) -> Secret:
-        """The private half of a key that is, or lately was, on this site's card.
-
-        Raises:
-            NotFound: there is none any more.
-        """
-        for made in self._keys():
-            private = self._read(made)
+        """Return the private key for a current or recent public key; raise NotFound if it has been deleted."""
+        for created in self._keys():
+            private = self._read(created)
             if public_key(private) == exchange_key:
                 return private
-        raise NotFound("a parcel is sealed to a key that this site does not have any more")
+        raise NotFound("the peer message is encrypted with a key that this site no longer has")
 
     def signer(self) -> Ed25519PrivateKey:
-        """The key with which this site signs.
-
-        Raises:
-            ConfigError: it has none.
-        """
+        """Return this site's signing key; raise ConfigError if it has none."""
         signer = self.home.signer()
         if signer is None:
             raise ConfigError(
-                f"{self.home.path} has no signing key, so no other site can know this one",
+                f"{self.home.path} has no signing key, so other sites cannot authenticate this site",
                 hint="join again with a new invitation",
             )
         return signer
@@ -80,18 +68,18 @@ class PeerIdentity:
     def _issue(self) -> PeerRecord:
         signer = self.signer()
         incarnation = self._next_incarnation()
-        made = max(self._keys(), default=0)
-        if incarnation >= made + KEY_SECONDS:
-            made = incarnation
-            write_private(self._folder / str(made), generate_secret().reveal_bytes())
-        self._key_made = made
+        created = max(self._keys(), default=0)
+        if incarnation >= created + KEY_SECONDS:
+            created = incarnation
+            write_private(self._folder / str(created), generate_secret().reveal_bytes())
+        self._key_created = created
         for old in self._keys():
             if old + KEY_RETENTION_SECONDS <= incarnation:
                 (self._folder / str(old)).unlink()
         identity = read_identity(self.home.certificate.read_bytes())
-        signing, exchange = signer.public_key().public_bytes_raw(), public_key(self._read(made))
-        card = PeerRecord(identity.name, incarnation, self.address, signing, exchange)
-        return sign_peer_record(signer, identity.federation, card)
+        signing, exchange = signer.public_key().public_bytes_raw(), public_key(self._read(created))
+        record = PeerRecord(identity.name, incarnation, self.address, signing, exchange)
+        return sign_peer_record(signer, identity.federation, record)
 
     def _next_incarnation(self) -> int:
         private_folder(self._folder)
@@ -109,7 +97,7 @@ class PeerIdentity:
     def _keys(self) -> list[int]:
         return sorted(int(path.name) for path in self._folder.iterdir() if path.name.isdigit())
 
-    def _read(self, made: int) -> Secret:
-        path = self._folder / str(made)
+    def _read(self, created: int) -> Secret:
+        path = self._folder / str(created)
         with storage_errors(f"reading {path}"):
             return Secret(path.read_bytes())

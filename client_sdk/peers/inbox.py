@@ -1,4 +1,4 @@
-"""What comes from other sites: checked by its label before it is taken, opened, and kept until its round is over."""
+"""Inbox for peer messages: validates their headers, decrypts them and stores them until the round ends."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .trust import PeerVerifier
 
 @dataclass(frozen=True, slots=True)
 class ExpectedSenders:
-    """Whose parcels may come in an exchange, and how long one may be."""
+    """Allowed senders and the message size limit of an exchange."""
 
     members: Mapping[str, PeerRecord]
     max_bytes: int
@@ -27,8 +27,10 @@ class ExpectedSenders:
 
 @dataclass(slots=True)
 class PeerInbox:
-    """Parcels lie in a folder for each exchange: ``SENDER`` is the file as it was sent, ``SENDER~label`` what was
-    written on it, and what is still sealed is named by its digest."""
+    """Received messages, in one folder per exchange.
+
+    ``SENDER`` is the plaintext and ``SENDER~label`` its signed header. A ciphertext is named after its digest.
+    """
 
     folder: Path
     identity: PeerIdentity
@@ -37,96 +39,98 @@ class PeerInbox:
     _expected: dict[ExchangeId, ExpectedSenders] = field(default_factory=dict)
 
     def expect(self, exchange: ExchangeId, expected: ExpectedSenders) -> None:
-        """Take parcels of an exchange from now on; those that came before a restart are there at once."""
+        """Start accepting messages of an exchange, and recover those received before a restart."""
         self._expected[exchange] = expected
         folder = private_folder(self.exchange_folder(exchange))
-        for label in sorted(folder.glob("*~label")):
-            path = folder / label.name.removesuffix("~label")
+        for header in sorted(folder.glob("*~label")):
+            path = folder / header.name.removesuffix("~label")
             if path.exists():
-                self.arrivals.add(_arrival(MessageHeader.from_bytes(label.read_bytes()), path))
+                self.arrivals.add(_arrival(MessageHeader.from_bytes(header.read_bytes()), path))
 
     def knows(self, exchange: ExchangeId) -> bool:
-        """Whether an exchange is under way here, or was."""
+        """Return whether the exchange is in progress or over at this site."""
         return exchange in self._expected or self.arrivals.is_over(exchange)
 
     def member(self, exchange: ExchangeId, site: str) -> PeerRecord:
-        """The card of a site that takes part in an exchange.
+        """Return the peer record of a member of the exchange.
 
         Raises:
             StaleRound: the exchange is over.
-            NotFound: this site has not heard of it yet.
-            AccessDenied: that site is not in it, or is not to be dealt with.
+            NotFound: it has not started at this site.
+            AccessDenied: ``site`` is not a trusted member.
         """
         if self.arrivals.is_over(exchange):
             raise StaleRound(f"{exchange} is over")
         expected = self._expected.get(exchange)
         if expected is None:
-            raise NotFound(f"this site has not heard of {exchange} yet", hint="try again")
-        card = expected.members.get(site)
-        if card is None:
+            raise NotFound(f"{exchange} has not started at this site yet", hint="try again")
+        record = expected.members.get(site)
+        if record is None:
             raise AccessDenied(
-                f"{site!r:.80} does not exchange models with this site in {exchange}",
+                f"{site!r:.80} is not an allowed peer of this site in {exchange}",
                 hint="it must be in the round, on the roster, and named under [peers] in the policy.toml of both",
             )
-        return card
+        return record
 
-    def validate(self, label: MessageHeader) -> None:
-        """Let a parcel come in.
+    def validate(self, header: MessageHeader) -> None:
+        """Validate a message's header before its body is read.
 
         Raises:
-            StaleRound: its exchange is over, or its sender has started again since: then it sends once more.
-            AccessDenied: its sender is not who it says, or it is for somebody else.
-            SiteVeto: the policy does not allow its sender.
-            MessageTooLarge: it is longer than the exchange allows.
-            NotFound: as ``member``, and where this site has lost the key to which it is sealed.
+            StaleRound: the exchange is over, or the sender has restarted since and will resend.
+            AccessDenied: the sender is not authentic, or the message is for another site.
+            SiteVeto: the policy does not allow the sender.
+            MessageTooLarge: the message exceeds the size limit.
+            NotFound: the exchange has not started here, or the decryption key is gone.
         """
-        sender, card = label.sender, self.member(label.exchange, label.sender.site)
+        sender, record = header.sender, self.member(header.exchange, header.sender.site)
         self.trust.verify(sender)
-        label.require_signed()
-        if sender.signing_key != card.signing_key:
-            raise AccessDenied(f"{sender.site!r} signs with another key than the one on its card for {label.exchange}")
-        mine = self.identity.current()
-        if (label.receiver.site, label.receiver.signing_key) != (mine.site, mine.signing_key):
-            raise AccessDenied(f"a parcel for {label.receiver.site!r:.80} was brought to {mine.site!r}")
-        if sender.incarnation < card.incarnation:
+        header.require_signed()
+        if sender.signing_key != record.signing_key:
+            raise AccessDenied(f"the signing key of {sender.site!r} differs from its peer record for {header.exchange}")
+        own = self.identity.current()
+        if (header.receiver.site, header.receiver.signing_key) != (own.site, own.signing_key):
+            raise AccessDenied(f"a message for {header.receiver.site!r:.80} was delivered to {own.site!r}")
+        if sender.incarnation < record.incarnation:
             raise StaleRound(
-                f"{sender.site!r} has started again since it signed this: incarnation {sender.incarnation}, "
-                f"now {card.incarnation}"
+                f"{sender.site!r} has restarted since it signed this message: its peer record had version "
+                f"{sender.incarnation}, now {record.incarnation}"
             )
-        largest = self._expected[label.exchange].max_bytes
-        if label.num_bytes > largest:
-            raise MessageTooLarge(
-                f"a parcel of {sender.site!r} has {label.num_bytes} bytes, at most {largest} are taken"
-            )
-        self.identity.private_key(label.receiver.exchange_key)
+        limit = self._expected[header.exchange].max_bytes
+        if header.num_bytes > limit:
+            raise MessageTooLarge(f"a message from {sender.site!r} has {header.num_bytes} bytes; the limit is {limit}")
+        self.identity.private_key(header.receiver.exchange_key)
 
-    def has(self, label: MessageHeader) -> bool:
-        """Whether something of that sender has come in that exchange; what comes later changes nothing."""
-        return any(arrival.sender == label.sender.site for arrival in self.arrivals.get(label.exchange))
+    def has(self, header: MessageHeader) -> bool:
+        """Return whether this sender has already delivered in this exchange. Only its first message counts."""
+        return any(arrival.sender == header.sender.site for arrival in self.arrivals.get(header.exchange))
 
     def exchange_folder(self, exchange: ExchangeId) -> Path:
-        """Where parcels of an exchange are gathered, each in a file named by the digest of what is sealed."""
+        """Return the folder for the messages of an exchange."""
         return self.folder / exchange.run / f"{exchange.round}.{exchange.attempt}"
 
-    def decrypt(self, label: MessageHeader) -> Arrival:
-        """Open a parcel that is here whole; it is on the disk when this returns.
+    def decrypt(self, header: MessageHeader) -> Arrival:
+        """Decrypt a fully received message and store it durably.
 
         Raises:
-            CorruptTransfer: it is not what its label says.
-            StoreError: it cannot be kept.
+            CorruptTransfer: it does not match its header.
+            StoreError: it cannot be saved.
         """
-        folder = self.exchange_folder(label.exchange)
-        path, sealed = folder / label.sender.site, folder / label.sealed_sha256.hex()
-        write(folder / f"{label.sender.site}~label", label.to_bytes())
+        folder = self.exchange_folder(header.exchange)
+        path, ciphertext = folder / header.sender.site, folder / header.sealed_sha256.hex()
+        write(folder / f"{header.sender.site}~label", header.to_bytes())
         try:
-            with storage_errors(f"opening {sealed}"), sealed.open("rb") as file, atomic_write(path, mode=0o600) as out:
-                decrypt_file(label, file, self.identity.private_key(label.receiver.exchange_key), out.write)
+            with (
+                storage_errors(f"decrypting {ciphertext}"),
+                ciphertext.open("rb") as file,
+                atomic_write(path, mode=0o600) as out,
+            ):
+                decrypt_file(header, file, self.identity.private_key(header.receiver.exchange_key), out.write)
         finally:
-            sealed.unlink(missing_ok=True)
-        return _arrival(label, path)
+            ciphertext.unlink(missing_ok=True)
+        return _arrival(header, path)
 
     def forget(self, run: str, through: int) -> None:
-        """The rounds of a run up to one are over."""
+        """Delete the messages of all rounds up to and including ``through``."""
         self.arrivals.forget(run, through)
         for exchange in [exchange for exchange in self._expected if self.arrivals.is_over(exchange)]:
             del self._expected[exchange]
@@ -134,14 +138,14 @@ class PeerInbox:
 
 
 def forget_rounds(folder: Path, through: int) -> None:
-    """Remove what lies in a run's folder for its rounds up to one."""
+    """Delete the subfolders of all rounds up to and including ``through`` from a run's folder."""
     if folder.exists():
         for path in folder.iterdir():
             if int(path.name.partition(".")[0]) <= through:
                 shutil.rmtree(path, ignore_errors=True)
-        with suppress(OSError):  # others are left
+        with suppress(OSError):  # later rounds remain
             folder.rmdir()
 
 
-def _arrival(label: MessageHeader, path: Path) -> Arrival:
-    return Arrival(label.exchange, label.sender.site, label.sha256.hex(), path)
+def _arrival(header: MessageHeader, path: Path) -> Arrival:
+    return Arrival(header.exchange, header.sender.site, header.sha256.hex(), path)

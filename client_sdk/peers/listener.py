@@ -1,4 +1,4 @@
-"""Where other sites dial this one: mutual TLS with certificates of the federation, one method, and the policy first."""
+"""gRPC listener for direct connections from other sites, authenticated by mutual TLS."""
 
 from __future__ import annotations
 
@@ -30,27 +30,25 @@ log = logging.getLogger(__name__)
 
 SERVICE: Final = peers_pb2.DESCRIPTOR.services_by_name["PeerExchange"].full_name
 MAX_CALLS: Final = 64
-MAX_CALLS_PER_SITE: Final = 4  # more come through the relay, or later; so none keeps the others out
+MAX_CALLS_PER_SITE: Final = 4  # so that no site starves the others; excess calls use the relay or retry
 
 
 @asynccontextmanager
-async def serve_peers(home: SiteHome, listen: str, reception: PeerReceiver) -> AsyncIterator[int]:
-    """Take parcels until the block ends; the port that was bound.
-
-    Raises:
-        ConfigError: the address cannot be listened on.
-    """
+async def serve_peers(home: SiteHome, listen: str, receiver: PeerReceiver) -> AsyncIterator[int]:
+    """Serve peers during the block and yield the bound port; raise ConfigError if the address cannot be bound."""
     server = grpc.aio.server(options=list(SERVER_OPTIONS), maximum_concurrent_rpcs=MAX_CALLS)
-    door = PeerService(reception, reception.inbox.trust.federation)
-    # The bytes are parsed behind the door, and not by the library before it.
-    deliver = grpc.stream_stream_rpc_method_handler(door.deliver, None, transfer_pb2.UploadReply.SerializeToString)
+    service = PeerService(receiver, receiver.inbox.trust.federation)
+    # No request deserialiser: bytes are parsed only after the caller is authorised.
+    deliver = grpc.stream_stream_rpc_method_handler(service.deliver, None, transfer_pb2.UploadReply.SerializeToString)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Deliver": deliver}),))
     try:
         port = server.add_secure_port(listen, _credentials(home))
     except RuntimeError:
         port = 0
     if not port:
-        raise ConfigError(f"the address {listen} cannot be listened on", hint="is it free? See [peers] in site.toml")
+        raise ConfigError(
+            f"cannot listen for peers on {listen}", hint="free the port, or change peers.listen in site.toml"
+        )
     await server.start()
     log_event(log, "peers_welcome", port=port)
     try:
@@ -61,7 +59,7 @@ async def serve_peers(home: SiteHome, listen: str, reception: PeerReceiver) -> A
 
 @dataclass(frozen=True, slots=True)
 class PeerService:
-    """Lets in sites of the federation; the reception decides about the rest."""
+    """gRPC service that authenticates and rate-limits callers, then passes their messages to the receiver."""
 
     receiver: PeerReceiver
     federation: str
@@ -70,21 +68,21 @@ class PeerService:
     async def deliver(
         self, requests: AsyncIterator[bytes], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """A parcel, as ``PeerExchange.Deliver`` says."""
+        """Handle ``PeerExchange.Deliver``."""
         try:
-            with self._counted(self._caller(context)) as site:
-                async for reply in self.receiver.receive(site, _parsed(requests)):
+            with self._limit_calls(self._authenticate(context)) as site:
+                async for reply in self.receiver.receive(site, _parse_chunks(requests)):
                     yield reply
         except FoedusError as error:
             log_event(log, "parcel_refused", logging.WARNING, error, origin=context.peer())
             await context.abort(*to_status(error))
 
     @contextmanager
-    def _counted(self, site: str) -> Iterator[str]:
-        """Let a site bring one more parcel, unless it does so many already."""
+    def _limit_calls(self, site: str) -> Iterator[str]:
+        """Count an open call from ``site``, or raise RateLimited if it has too many."""
         if self._open[site] >= MAX_CALLS_PER_SITE:
             raise RateLimited(
-                f"{site!r} brings {MAX_CALLS_PER_SITE} parcels already", hint="wait until one has arrived"
+                f"{site!r} already has {MAX_CALLS_PER_SITE} open transfers", hint="wait for one to finish"
             )
         self._open[site] += 1
         try:
@@ -92,42 +90,42 @@ class PeerService:
         finally:
             self._open[site] -= 1
 
-    def _caller(self, context: Context) -> str:
-        """The name of the site that calls, as proven by the certificate of the connection."""
+    def _authenticate(self, context: Context) -> str:
+        """Return the calling site's name from its TLS certificate."""
         (pem,) = context.auth_context()["x509_pem_cert"]
         identity = read_identity(pem)
         if (identity.federation, identity.role) != (self.federation, "site"):
-            raise AccessDenied(f"{identity.uri} is no site of {self.federation}, and only those bring parcels")
+            raise AccessDenied(f"{identity.uri} is not a site of {self.federation}; only sites may send peer messages")
         if expires(pem) <= time.time():
             raise CertificateExpired(f"the certificate of {identity.name!r} has expired", hint="check the clock")
         return identity.name
 
 
-async def _parsed(requests: AsyncIterator[bytes]) -> AsyncIterator[ChunkView | peers_pb2.ParcelMessage]:
+async def _parse_chunks(requests: AsyncIterator[bytes]) -> AsyncIterator[ChunkView | peers_pb2.ParcelMessage]:
     async for data in requests:
         try:
             yield decode_parcel(data)
         except DecodeError:
-            raise ProtocolError(f"{len(data)} bytes are no part of a parcel") from None
+            raise ProtocolError(f"a peer message has a malformed chunk of {len(data)} bytes") from None
 
 
 def _credentials(home: SiteHome) -> grpc.ServerCredentials:
-    """Mutual TLS with the certificate of the moment: it is renewed in place while this site listens."""
-    shown = home.credentials()
+    """Build mutual TLS credentials that pick up a renewed certificate without a restart."""
+    current = home.credentials()
 
-    def renewed() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal shown
-        present = home.credentials()
-        if present == shown:
+    def reload() -> grpc.ServerCertificateConfiguration | None:
+        nonlocal current
+        latest = home.credentials()
+        if latest == current:
             return None
-        shown = present
-        return _configuration(present)
+        current = latest
+        return _configuration(latest)
 
-    # The stubs do not know that None means "no change".
-    fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", renewed)
-    return grpc.dynamic_ssl_server_credentials(_configuration(shown), fetcher, require_client_authentication=True)
+    # The type stubs omit None, which means "no change".
+    fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", reload)
+    return grpc.dynamic_ssl_server_credentials(_configuration(current), fetcher, require_client_authentication=True)
 
 
-def _configuration(shown: Credentials) -> grpc.ServerCertificateConfiguration:
-    pair = (shown.key_pem, shown.certificate_pem)
-    return grpc.ssl_server_certificate_configuration([pair], root_certificates=shown.authority_pem)
+def _configuration(current: Credentials) -> grpc.ServerCertificateConfiguration:
+    pair = (current.key_pem, current.certificate_pem)
+    return grpc.ssl_server_certificate_configuration([pair], root_certificates=current.authority_pem)

@@ -1,4 +1,4 @@
-"""The two ways in for parcels: another site brings one, or it is fetched from the relay at the server."""
+"""Receiving peer messages, directly from the sender or from the server's relay."""
 
 from __future__ import annotations
 
@@ -29,12 +29,11 @@ MAX_WAITING: Final = 256
 
 @dataclass(slots=True)
 class PeerReceiver:
-    """A parcel that broke off on one way goes on at the same byte on the other.
+    """Receiver for direct and relayed messages. A transfer interrupted on one route resumes on the other.
 
     Attributes:
-        letterbox: where parcels go.
-        relay: the channel to the server, of the moment.
-        say: sends on the session, or drops the message while there is none; the server asks again.
+        relay: Returns the current channel to the server.
+        report: Sends a message to the server, or drops it while disconnected; the server then asks again.
     """
 
     inbox: PeerInbox
@@ -43,86 +42,86 @@ class PeerReceiver:
     _incoming: IncomingFiles = field(default_factory=IncomingFiles)
     _unfinished: PartialFiles = field(default_factory=PartialFiles)
     _waiting: dict[bytes, MessageHeader] = field(default_factory=dict)
-    _news: asyncio.Event = field(default_factory=asyncio.Event)
-    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _wakeup: asyncio.Event = field(default_factory=asyncio.Event)
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def receive(
         self, site: str, messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage]
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """A site brings a parcel; the replies to it.
+        """Receive a message directly from ``site`` and yield the replies.
 
         Raises:
-            FoedusError: it is refused, before any of it is read where that can be known.
+            FoedusError: the message is rejected, if possible before its body is read.
         """
         self.inbox.trust.require_permitted(site)
-        label = MessageHeader.from_bytes(await read_label(messages))
-        if label.sender.site != site:
-            raise AccessDenied(f"{site!r} brings a parcel of {label.sender.site!r}, expected its own")
-        self.inbox.validate(label)
-        if not self.inbox.has(label):
-            partial = self._begin(label)
-            async for reply in self._incoming.receive(messages, partial, label.num_sealed_bytes, partial.stem):
+        header = MessageHeader.from_bytes(await read_label(messages))
+        if header.sender.site != site:
+            raise AccessDenied(f"{site!r} sent a message that names {header.sender.site!r} as its sender")
+        self.inbox.validate(header)
+        if not self.inbox.has(header):
+            partial = self._begin(header)
+            async for reply in self._incoming.receive(messages, partial, header.num_sealed_bytes, partial.stem):
                 yield reply
-            with storage_errors(f"keeping {partial}"):
+            with storage_errors(f"saving {partial}"):
                 partial.replace(partial.with_suffix(""))
-            await self._keep(label)
+            await self._store(header)
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
 
-    def enqueue(self, label: bytes) -> None:
-        """A parcel lies at the relay; it is fetched when its turn comes."""
-        waits = MessageHeader.from_bytes(label)
-        while len(self._waiting) >= MAX_WAITING:  # of more an honest server does not tell before some are fetched
+    def enqueue(self, encoded: bytes) -> None:
+        """Queue a message that is waiting at the relay."""
+        header = MessageHeader.from_bytes(encoded)
+        while len(self._waiting) >= MAX_WAITING:  # an honest server never announces more at once
             del self._waiting[next(iter(self._waiting))]
-        self._waiting[waits.sealed_sha256] = waits
+        self._waiting[header.sealed_sha256] = header
         self.wake()
 
     def begin_session(self) -> None:
-        """The server will say anew what lies at the relay."""
+        """Clear the queue, since the server announces waiting messages again in each session."""
         self._waiting.clear()
 
     def wake(self) -> None:
-        """Whether something that waits can be fetched may have changed."""
-        self._news.set()
+        """Make the fetch loop retry the queued messages."""
+        self._wakeup.set()
 
     async def run(self) -> None:
-        """Fetch one parcel after the other from the relay, until cancelled."""
+        """Fetch queued messages from the relay one at a time, until cancelled."""
         while True:
-            self._news.clear()
-            for digest, label in list(self._waiting.items()):
-                if await self._fetched(label):
+            self._wakeup.clear()
+            for digest, header in list(self._waiting.items()):
+                if await self._try_fetch(header):
                     self._waiting.pop(digest, None)
-            await self._news.wait()
+            await self._wakeup.wait()
 
-    async def _fetched(self, label: MessageHeader) -> bool:
-        """Whether a parcel need not wait any longer: it is here, or refused."""
-        digest, box = label.sealed_sha256.hex(), self.inbox
+    async def _try_fetch(self, header: MessageHeader) -> bool:
+        """Fetch or reject a message. Return False to keep it queued until its exchange starts."""
+        digest, inbox = header.sealed_sha256.hex(), self.inbox
         try:
-            box.validate(label)
-            if not box.has(label):
-                await fetch_share(self._begin(label).parent, self.relay, digest, label.num_sealed_bytes)
-                await self._keep(label)
+            inbox.validate(header)
+            if not inbox.has(header):
+                await fetch_share(self._begin(header).parent, self.relay, digest, header.num_sealed_bytes)
+                await self._store(header)
             self.report(ParcelTaken(digest))
         except NotFound as error:
-            if not self.inbox.knows(label.exchange):
+            if not self.inbox.knows(header.exchange):
                 return False
-            self._refuse(label, error)
+            self._reject(header, error)
         except FoedusError as error:
-            self._refuse(label, error)
-        except Exception as error:  # noqa: BLE001  (nothing that others send may end this site)
-            log_event(log, "parcel_failed", logging.ERROR, error, exchange=str(label.exchange))
-            self._refuse(label, FoedusError(f"{type(error).__name__}; this site's log says why"))
+            self._reject(header, error)
+        except Exception as error:  # noqa: BLE001  (a peer's message must never crash this site)
+            log_event(log, "parcel_failed", logging.ERROR, error, exchange=str(header.exchange))
+            self._reject(header, FoedusError(f"{type(error).__name__}; see the receiving site's log"))
         return True
 
-    def _begin(self, label: MessageHeader) -> Path:
-        partial = self.inbox.exchange_folder(label.exchange) / f"{label.sealed_sha256.hex()}.part"
-        return self._unfinished.begin((label.exchange, label.sender.site), partial)
+    def _begin(self, header: MessageHeader) -> Path:
+        partial = self.inbox.exchange_folder(header.exchange) / f"{header.sealed_sha256.hex()}.part"
+        return self._unfinished.begin((header.exchange, header.sender.site), partial)
 
-    def _refuse(self, label: MessageHeader, error: FoedusError) -> None:
-        log_event(log, "parcel_refused", logging.WARNING, error, peer=label.sender.site, exchange=str(label.exchange))
-        self.report(ParcelTaken(label.sealed_sha256.hex(), error.code, str(error)))
+    def _reject(self, header: MessageHeader, error: FoedusError) -> None:
+        log_event(log, "parcel_refused", logging.WARNING, error, peer=header.sender.site, exchange=str(header.exchange))
+        self.report(ParcelTaken(header.sealed_sha256.hex(), error.code, str(error)))
 
-    async def _keep(self, label: MessageHeader) -> None:
-        """Open what is here whole, and tell who waits for it; it may have come on the other way meanwhile."""
-        async with self._turn:
-            if not self.inbox.has(label):
-                self.inbox.arrivals.add(await asyncio.to_thread(self.inbox.decrypt, label))
+    async def _store(self, header: MessageHeader) -> None:
+        """Decrypt a complete message and notify waiters, unless it has already arrived by the other route."""
+        async with self._lock:
+            if not self.inbox.has(header):
+                self.inbox.arrivals.add(await asyncio.to_thread(self.inbox.decrypt, header))

@@ -1,4 +1,4 @@
-"""Files on their way to other sites: sealed once, then sent for as long as it takes, straight or through the relay."""
+"""Sending files to peers: encrypt once, then retry directly or through the relay until delivered."""
 
 from __future__ import annotations
 
@@ -29,14 +29,13 @@ DELIVER: Final = "/foedus.v1.PeerExchange/Deliver"
 
 @dataclass(slots=True)
 class PeerSender:
-    """Sealed files lie in a folder for each exchange until they are delivered, so that a restart goes on with the same.
-    Their labels stay until the round is over: what is to be sent once more after a reconnection need not leave again.
+    """Sender of peer messages.
 
     Attributes:
-        folder: where.
-        own: this site's card.
-        relay: the channel to the server, of the moment.
-        moved: told of each number of bytes that left.
+        folder: Keeps each ciphertext until it is delivered, so that a transfer can resume after a restart. Headers stay
+            until the round ends, so that a reconnection does not resend delivered messages.
+        relay: Returns the current channel to the server.
+        on_bytes: Called with the size of each chunk sent.
     """
 
     folder: Path
@@ -45,55 +44,47 @@ class PeerSender:
     on_bytes: ProgressCallback
 
     async def send(self, exchange: ExchangeId, receiver: PeerRecord, path: Path) -> None:
-        """Bring a file to another site, or to the relay.
-
-        Raises:
-            FoedusError: trying again would not help.
-        """
-        label = await asyncio.to_thread(self._labelled, exchange, receiver, path)
-        if label is None:
+        """Deliver a file to the receiver or the relay; raise FoedusError on a permanent failure."""
+        header = await asyncio.to_thread(self._prepare, exchange, receiver, path)
+        if header is None:
             return
-        body = self._body(exchange, receiver.site)
+        body = self._body_path(exchange, receiver.site)
         backoff = Backoff()
         while True:
-            if await self._delivered(label, body):
+            if await self._try_deliver(header, body):
                 break
             await asyncio.sleep(backoff.next_seconds())
         body.unlink(missing_ok=True)
 
     async def send_again(self, exchange: ExchangeId, receiver: PeerRecord, path: Path) -> None:
-        """Seal and send anew what was delivered; what is still on its way goes on.
-
-        Raises:
-            FoedusError: as ``send``.
-        """
-        body = self._body(exchange, receiver.site)
-        if _label_of(body).exists() and not body.exists():
-            _label_of(body).unlink()
+        """Encrypt and send a delivered file again. Do nothing if it is still in transit."""
+        body = self._body_path(exchange, receiver.site)
+        if _header_path(body).exists() and not body.exists():
+            _header_path(body).unlink()
             await self.send(exchange, receiver, path)
 
     def forget(self, run: str, through: int) -> None:
-        """The rounds of a run up to one are over."""
+        """Delete the files of all rounds up to and including ``through``."""
         forget_rounds(self.folder / run, through)
 
-    async def _delivered(self, label: MessageHeader, body: Path) -> bool:
-        """Try once: straight if the receiver can be dialled, through the relay if not, or if that fails."""
-        receiver = label.receiver
+    async def _try_deliver(self, header: MessageHeader, body: Path) -> bool:
+        """Try a direct connection if the receiver listens, then the relay. Return whether either succeeded."""
+        receiver = header.receiver
         if receiver.address:
             try:
                 async with self.identity.home.credentials().channel(
                     receiver.address, peer_name(receiver.site)
                 ) as channel:
-                    await self._send(lambda: channel, label, body)
+                    await self._send(lambda: channel, header, body)
                 return True
             except NotFound:
-                return False  # it has yet to hear of the exchange
+                return False  # the exchange has not started at the receiver yet
             except FoedusError as error:
                 if not (is_retryable(error) or isinstance(error, ConfigError)):
                     raise
                 log_event(log, "peer_not_reached", peer=receiver.site, address=receiver.address, reason=str(error))
         try:
-            await self._send(self.relay, label, body)
+            await self._send(self.relay, header, body)
         except FoedusError as error:
             if not is_retryable(error):
                 raise
@@ -101,42 +92,41 @@ class PeerSender:
             return False
         return True
 
-    async def _send(self, connect: Connect, label: MessageHeader, body: Path) -> None:
-        message = peers_pb2.ParcelMessage(label=label.to_bytes())
-        await send(connect, DELIVER, message, label.num_sealed_bytes, partial(read_file_chunks, body), self.on_bytes)
+    async def _send(self, connect: Connect, header: MessageHeader, body: Path) -> None:
+        message = peers_pb2.ParcelMessage(label=header.to_bytes())
+        await send(connect, DELIVER, message, header.num_sealed_bytes, partial(read_file_chunks, body), self.on_bytes)
 
-    def _labelled(self, exchange: ExchangeId, receiver: PeerRecord, path: Path) -> MessageHeader | None:
-        """Seal a file, unless that was done before a restart, and write on it who sends it to whom now; None if it was
-        delivered since this site has started."""
-        body, me = self._body(exchange, receiver.site), self.identity.current()
-        label = _label_before(body, receiver, path)
-        if label is not None and not body.exists() and label.sender == me:
+    def _prepare(self, exchange: ExchangeId, receiver: PeerRecord, path: Path) -> MessageHeader | None:
+        """Encrypt a file unless cached, and sign its header. Return None if this process already delivered it."""
+        body, own = self._body_path(exchange, receiver.site), self.identity.current()
+        header = _load_header(body, receiver, path)
+        if header is not None and not body.exists() and header.sender == own:
             return None
-        if label is None or not body.exists() or label.sealed_sha256.hex() != sha256_file(body):
+        if header is None or not body.exists() or header.sealed_sha256.hex() != sha256_file(body):
             private_folder(body.parent)
             with (
-                storage_errors(f"sealing {path}"),
+                storage_errors(f"encrypting {path}"),
                 path.open("rb") as file,
                 atomic_write(body, mode=0o600, durable=False) as out,
             ):
                 size = path.stat().st_size
-                label = encrypt_file(file, size, out.write, exchange=exchange, sender=me, receiver=receiver)
-        label = sign_header(self.identity.signer(), replace(label, sender=me, receiver=receiver))
-        write(_label_of(body), label.to_bytes(), durable=False)
-        return label
+                header = encrypt_file(file, size, out.write, exchange=exchange, sender=own, receiver=receiver)
+        header = sign_header(self.identity.signer(), replace(header, sender=own, receiver=receiver))
+        write(_header_path(body), header.to_bytes(), durable=False)
+        return header
 
-    def _body(self, exchange: ExchangeId, receiver: str) -> Path:
+    def _body_path(self, exchange: ExchangeId, receiver: str) -> Path:
         return self.folder / exchange.run / f"{exchange.round}.{exchange.attempt}" / receiver
 
 
-def _label_before(body: Path, receiver: PeerRecord, path: Path) -> MessageHeader | None:
-    """The label of the same file, if it was sealed to the receiver's key before."""
-    if not _label_of(body).exists():
+def _load_header(body: Path, receiver: PeerRecord, path: Path) -> MessageHeader | None:
+    """Return the stored header if the same file was already encrypted with the receiver's key."""
+    if not _header_path(body).exists():
         return None
-    label = MessageHeader.from_bytes(_label_of(body).read_bytes())
-    same = label.receiver.exchange_key == receiver.exchange_key and label.sha256.hex() == sha256_file(path)
-    return label if same else None
+    header = MessageHeader.from_bytes(_header_path(body).read_bytes())
+    same = header.receiver.exchange_key == receiver.exchange_key and header.sha256.hex() == sha256_file(path)
+    return header if same else None
 
 
-def _label_of(body: Path) -> Path:
+def _header_path(body: Path) -> Path:
     return body.with_name(f"{body.name}~label")

@@ -1,7 +1,4 @@
-"""What a site can do with files for other sites: send them, and take what comes.
-
-What other sites have sent, by exchange; whoever waits for it is told.
-"""
+"""Peer transport interface, and the index of received files that its implementations share."""
 
 from __future__ import annotations
 
@@ -18,14 +15,7 @@ from ...privacy.secrets import Secret
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """A file that another site has sent, on this site's disk.
-
-    Attributes:
-        exchange: what it belongs to.
-        sender: the other site's name.
-        sha256: hex digest of the file.
-        path: where it lies until its round is forgotten.
-    """
+    """A file received from the site ``sender``. It stays at ``path`` until its round ends."""
 
     exchange: ExchangeId
     sender: str
@@ -34,101 +24,93 @@ class Arrival:
 
 
 def sent_file(folder: Path, exchange: ExchangeId, receiver: str) -> Path:
-    """Where a file for another site lies until its round is over: what is sent again is sent as it was."""
+    """Return the path at which an outgoing file is kept for resending until its round ends."""
     return folder / f"{exchange.round}.{exchange.attempt}.{receiver}"
 
 
 class PeerTransport(Protocol):
-    """The post of one site. Over the network it is ``site_post``; ``simulations.post`` has one without."""
+    """File transfer between sites, implemented by ``GrpcPeerTransport`` and ``SimulatedPeerTransport``."""
 
     @property
     def record(self) -> PeerRecord:
-        """What other sites must know of this one."""
+        """This site's signed peer record: its address and public keys."""
         ...
 
     def private_key(self, exchange_key: bytes) -> Secret:
-        """The half that no other site knows of a key on this site's card, or on one of its last.
-
-        Raises:
-            NotFound: there is none any more.
-        """
+        """Return the private key for a current or recent public key; raise NotFound if it has been deleted."""
         ...
 
     def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
-        """Take parcels of these sites from now on, each of so many bytes at most; to be said again after a restart.
+        """Start accepting messages of up to ``max_bytes`` from ``members``. Call it again after a restart.
 
-        Returns:
-            Whose cards are believed, and whom the policy allows. Of the others nothing comes in, and nothing is sent to
-            them.
+        Return the members that are authentic and allowed by the policy. Nothing is exchanged with the others.
         """
         ...
 
     async def send(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
-        """Bring a file to a site of an exchange, or to the relay, where it lies durably when this returns.
-
-        It is tried for as long as it takes; after a restart the same file goes on where it was.
+        """Send a file, retrying until the receiver or the relay has stored it durably. Resumes after a restart.
 
         Raises:
-            FoedusError: trying again would not help: a policy forbids it, or the exchange is over.
+            FoedusError: the failure is permanent, such as a policy refusal or a finished exchange.
         """
         ...
 
     async def send_again(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
-        """As ``send``, of a file that was delivered, and which the receiver does not have all the same."""
+        """Resend a file that counted as delivered but did not reach the receiver."""
         ...
 
     def arrived(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
-        """What has come so far, before a restart too."""
+        """Return the files received so far, including those from before a restart."""
         ...
 
     def arrivals(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
-        """What has come, and then what comes; ends when the round is forgotten."""
+        """Yield past and future arrivals until ``forget`` ends the round."""
         ...
 
     def forget(self, run: str, through: int) -> None:
-        """The rounds of a run up to one are over: their files go, and what comes late is refused."""
+        """End all rounds up to and including ``through``: delete their files and reject late messages."""
         ...
 
 
 @dataclass(slots=True)
 class Arrivals:
-    """In the order in which they came, one for each sender of an exchange."""
+    """Index of received files in order of arrival, with at most one per sender and exchange."""
 
-    _known: dict[ExchangeId, dict[str, Arrival]] = field(default_factory=dict)
-    _over: dict[str, int] = field(default_factory=dict)
-    _news: asyncio.Event = field(default_factory=asyncio.Event)
+    _by_exchange: dict[ExchangeId, dict[str, Arrival]] = field(default_factory=dict)
+    _ended_through: dict[str, int] = field(default_factory=dict)
+    _changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def add(self, arrival: Arrival) -> None:
-        """Something has come; what came before of its sender stands."""
-        self._known.setdefault(arrival.exchange, {}).setdefault(arrival.sender, arrival)
-        self._tell()
+        """Record an arrival unless its sender already has one, and notify waiters."""
+        self._by_exchange.setdefault(arrival.exchange, {}).setdefault(arrival.sender, arrival)
+        self._notify()
 
     def get(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
-        """What has come so far."""
-        return tuple(self._known.get(exchange, {}).values())
+        """Return the arrivals so far."""
+        return tuple(self._by_exchange.get(exchange, {}).values())
 
     def is_over(self, exchange: ExchangeId) -> bool:
-        """Whether its round has been forgotten."""
-        return exchange.round <= self._over.get(exchange.run, 0)
+        """Return whether ``forget`` has ended the exchange's round."""
+        return exchange.round <= self._ended_through.get(exchange.run, 0)
 
     async def follow(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
-        """What has come, then what comes, until the round is forgotten."""
-        told = 0
+        """Yield past and future arrivals until ``forget`` ends the round."""
+        yielded = 0
         while not self.is_over(exchange):
-            for arrival in self.get(exchange)[told:]:
-                told += 1
+            for arrival in self.get(exchange)[yielded:]:
+                yielded += 1
                 yield arrival
-            if told == len(self.get(exchange)) and not self.is_over(exchange):
-                await self._news.wait()
+            if yielded == len(self.get(exchange)) and not self.is_over(exchange):
+                await self._changed.wait()
 
     def forget(self, run: str, through: int) -> tuple[Arrival, ...]:
-        """The rounds of a run up to one are over; what is forgotten with them."""
-        self._over[run] = max(through, self._over.get(run, 0))
-        gone = [exchange for exchange in self._known if self.is_over(exchange)]
-        forgotten = tuple(arrival for exchange in gone for arrival in self._known.pop(exchange).values())
-        self._tell()
-        return forgotten
+        """End all rounds up to and including ``through``, and return the removed arrivals."""
+        self._ended_through[run] = max(through, self._ended_through.get(run, 0))
+        ended = [exchange for exchange in self._by_exchange if self.is_over(exchange)]
+        removed = tuple(arrival for exchange in ended for arrival in self._by_exchange.pop(exchange).values())
+        self._notify()
+        return removed
 
-    def _tell(self) -> None:
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+    def _notify(self) -> None:
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()

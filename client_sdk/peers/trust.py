@@ -1,4 +1,4 @@
-"""Whom this site exchanges models with: who is on the operator's roster, and allowed by the site's policy."""
+"""Peer verification: a peer must be on the operator's roster and allowed by the site's policy."""
 
 from __future__ import annotations
 
@@ -21,117 +21,103 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class PeerVerifier:
-    """Rests on what the server cannot change: the roster key that was pinned when joining, and ``policy.toml``.
+    """Verifier of peer records, based on the pinned roster key and ``policy.toml``, which the server cannot change.
 
-    Attributes:
-        home: where both are. The policy is read anew each time, so that a change counts at once.
-        store: which roster was the newest so far.
+    The policy is reloaded for every check, so edits apply at once; an unreadable policy raises ConfigError. ``store``
+    holds the latest roster version, to prevent rollback.
     """
 
     home: SiteHome
     store: SecAggStore
     _keys: frozenset[bytes] = field(default=frozenset())
     _signed: set[PeerRecord] = field(default_factory=set)
-    _newest: dict[bytes, PeerRecord] = field(default_factory=dict)  # by signing key, since this site has started
+    _newest: dict[bytes, PeerRecord] = field(default_factory=dict)  # by signing key; reset at restart
 
     @property
     def federation(self) -> str:
-        """The federation's name, as in this site's certificate."""
+        """Federation name from this site's certificate."""
         return read_identity(self.home.certificate.read_bytes()).federation
 
     def pinned_key(self) -> bytes:
-        """The key that signs rosters.
-
-        Raises:
-            ConfigError: this site has pinned none.
-        """
+        """Return the public key that verifies rosters; raise ConfigError if none is pinned."""
         pinned = self.home.pinned_roster_key()
         if pinned is None:
             raise ConfigError(
-                f"{self.home.path} has pinned no roster key, so this site cannot tell who other sites are",
+                f"{self.home.path} has pinned no roster key, so this site cannot authenticate its peers",
                 hint=PIN_ROSTER_KEY,
             )
         return pinned
 
     def update_roster(self, signed: bytes) -> None:
-        """Take a roster that the server has passed on.
+        """Verify and adopt a roster forwarded by the server.
 
         Raises:
-            ConfigError: as ``pinned_key``.
-            AccessDenied: the operator has not signed it, or a newer one was seen.
+            ConfigError: no roster key is pinned.
+            AccessDenied: the signature is invalid, or this site has seen a newer roster.
         """
         pinned = self.pinned_key()
         try:
             roster = Roster.from_bytes(signed)
             roster.verify(pinned, federation=self.federation, at_least=self.store.roster_version())
         except SecureSumFailed as error:
-            raise AccessDenied(f"the server's roster is refused: {error}") from None
+            raise AccessDenied(f"rejected the server's roster: {error}") from None
         self.store.record_roster(roster.version)
         self._keys = frozenset(roster.public_keys)
-        self._signed.clear()  # so that cards of former incarnations do not pile up
+        self._signed.clear()  # keeps outdated records from accumulating
 
     def require_permitted(self, site: str, id: bytes | None = None) -> None:
-        """Let a site be dealt with, if the policy does.
-
-        Raises:
-            SiteVeto: it does not; how to change that is said.
-            ConfigError: the policy cannot be read.
-        """
+        """Raise SiteVeto unless the policy allows this peer."""
         refusal = check_peer(load(Policy, self.home.policy), site, id)
         if refusal is not None:
             raise SiteVeto(refusal.reason)
 
-    def verify(self, card: PeerRecord) -> None:
-        """Believe a card.
+    def verify(self, record: PeerRecord) -> None:
+        """Verify a peer record.
 
         Raises:
-            AccessDenied: it is signed by nobody, or by a key that the operator has not put on the roster.
-            SiteVeto, ConfigError: as ``require_permitted``.
+            AccessDenied: its signature is invalid, or its key is not on the roster.
+            SiteVeto: the policy does not allow this peer.
         """
-        self._require_known(card)
-        self.require_permitted(card.site, card.id)
+        self._require_on_roster(record)
+        self.require_permitted(record.site, record.id)
 
     def filter_trusted(self, members: Mapping[str, PeerRecord]) -> frozenset[str]:
-        """Those whose cards are believed, and whom the policy allows.
-
-        Raises:
-            ConfigError: the policy cannot be read.
-        """
+        """Return the members whose records are valid and whom the policy allows."""
         policy = load(Policy, self.home.policy)
         return frozenset(
             site
-            for site, card in members.items()
-            if check_peer(policy, site, card.id) is None and self._believes(site, card)
+            for site, record in members.items()
+            if check_peer(policy, site, record.id) is None and self._is_valid(site, record)
         )
 
-    def _believes(self, site: str, card: PeerRecord) -> bool:
+    def _is_valid(self, site: str, record: PeerRecord) -> bool:
         try:
-            self._require_known(card)
-            if card.site != site:
-                raise AccessDenied(f"the server shows the card of {card.site!r} as that of {site!r:.80}")
-            self._require_in_use(card)
+            self._require_on_roster(record)
+            if record.site != site:
+                raise AccessDenied(f"the server sent the peer record of {record.site!r} under the name {site!r:.80}")
+            self._require_current_key(record)
         except AccessDenied as error:
             log_event(log, "peer_card_refused", logging.WARNING, error)
             return False
         return True
 
-    def _require_in_use(self, card: PeerRecord) -> None:
-        """Refuse to seal anything to a key that its site has replaced: somebody may have stolen it since."""
-        newest = self._newest.setdefault(card.signing_key, card)
-        if card.incarnation > newest.incarnation:
-            self._newest[card.signing_key] = card
-        elif card.exchange_key != newest.exchange_key:
+    def _require_current_key(self, record: PeerRecord) -> None:
+        """Reject an encryption key that its owner has rotated, since it may be compromised."""
+        newest = self._newest.setdefault(record.signing_key, record)
+        if record.incarnation > newest.incarnation:
+            self._newest[record.signing_key] = record
+        elif record.exchange_key != newest.exchange_key:
             raise AccessDenied(
-                f"the server shows a card of {card.site!r} with a key that it has replaced: incarnation "
-                f"{card.incarnation}, newest {newest.incarnation}"
+                f"the server sent a peer record of {record.site!r} with an outdated key: version "
+                f"{record.incarnation}, latest {newest.incarnation}"
             )
 
-    def _require_known(self, card: PeerRecord) -> None:
-        if card not in self._signed:  # in large federations there are many, and the same in every round
-            card.require_signed(self.federation)
-            self._signed.add(card)
-        if card.signing_key not in self._keys:
+    def _require_on_roster(self, record: PeerRecord) -> None:
+        if record not in self._signed:  # cached: the same records recur in every round
+            record.require_signed(self.federation)
+            self._signed.add(record)
+        if record.signing_key not in self._keys:
             raise AccessDenied(
-                f"{card.site!r:.80} signs with the key {card.id.hex()}, which is not on the operator's roster",
+                f"{record.site!r:.80} signs with the key {record.id.hex()}, which is not on the operator's roster",
                 hint="an operator lists and signs the sites' keys with 'foedus roster sign'",
             )

@@ -1,4 +1,4 @@
-"""A task whose model is a set of named numpy arrays: no torch needed."""
+"""Task adapter for models given as named NumPy arrays. It does not require PyTorch."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Trained = tuple[Arrays, int] | tuple[Arrays, int, Mapping[str, float]]
 
 
 class ArrayTask:
-    """Wraps any training code that reads and returns arrays by name.
+    """A task that wraps any training code which takes and returns named arrays.
 
     ::
 
@@ -34,19 +34,18 @@ class ArrayTask:
         task = ArrayTask(name="mine", initial=lambda seed: {"w": np.zeros(13)}, train=train)
 
     Args:
-        name: the name under which plans ask for the task.
-        initial: the arrays of a fresh model by name; the same seed gives the same arrays.
-        train: ``train(arrays, job)`` gets copies it may change, in the dtypes of ``initial``, and
-            returns the trained arrays, the number of examples and, if it likes, their metrics. It
-            calls ``job.report(steps)`` as it goes (the last value is the number of steps; 1 if it
-            never does) and honours ``job.training``, ``job.seed`` and ``job.should_stop`` itself.
-            Frozen arrays may be left out of what it returns.
-        evaluate: ``evaluate(arrays)`` returns the number of held-out examples and their mean
-            metrics; or None.
-        evaluate_examples: for private evaluation, ``evaluate_examples(arrays)`` returns the metrics of each held-out
-            example, which must not depend on any other example; or None.
-        fingerprint_split: as ``SplitTask.fingerprint_split``; or None.
-        roles: where an array is not what its dtype says (floats trainable, integers counters).
+        name: Name by which plans refer to the task.
+        initial: ``initial(seed)`` returns the initial arrays by name. It must be deterministic.
+        train: ``train(arrays, job)`` receives writable copies in the dtypes of ``initial``. It returns the trained
+            arrays (frozen ones may be omitted), the number of examples and optionally metrics. It must follow
+            ``job.training``, ``job.seed`` and ``job.should_stop`` itself, and should call ``job.report(steps)``. The
+            last reported value is taken as the step count, or 1 if there is none.
+        evaluate: ``evaluate(arrays)`` returns the number of held-out examples and their mean metrics.
+        roles: Roles by array name. By default, float arrays are trainable and integer arrays are counters.
+        evaluate_examples: For private evaluation, ``evaluate_examples(arrays)`` returns the metrics of each held-out
+            example, which must not depend on any other example.
+        fingerprint_split: ``fingerprint_split(check)`` returns a digest of the held-out set, or "" if it overlaps the
+            training set. It should regularly call ``check``, which raises to cancel.
     """
 
     def __init__(
@@ -72,30 +71,26 @@ class ArrayTask:
 
     @property
     def name(self) -> str:
-        """The name under which plans ask for it."""
+        """Name by which plans refer to the task."""
         return self._name
 
     def layout(self) -> Layout:
-        """The arrays of ``initial``.
-
-        Raises:
-            ConfigError: nothing is trainable, or a dtype cannot travel.
-        """
+        """Return the layout of the initial arrays; raise ConfigError if none is trainable or a dtype is unsupported."""
         return self._layout
 
     def initial(self, seed: int) -> Model:
-        """A fresh model; the same seed gives the same model."""
+        """Create an initial model, deterministically from ``seed``."""
         return Model.of(self.layout(), {name: np.asarray(array) for name, array in self._initial(seed).items()})
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
-        """Hand copies of the arrays to the site's own code and check what it returns.
+        """Call the training function on copies of the arrays and validate its result.
 
         Raises:
-            LayoutMismatch: ``received`` or the trained arrays are not of this task's layout.
+            LayoutMismatch: ``received`` or the trained arrays do not match the task's layout.
             InvalidUpdate: a trained value is not finite, or the number of examples is negative.
         """
-        counted, num_steps = track_steps(job)
-        arrays, num_examples, *rest = self._train(self._arrays(received), counted)
+        tracked_job, num_steps = track_steps(job)
+        arrays, num_examples, *rest = self._train(self._arrays(received), tracked_job)
         unknown = sorted(arrays.keys() - {tensor.name for tensor in self.layout().tensors})
         if unknown:
             raise LayoutMismatch(f"task {self.name!r} returned an array {unknown[0]!r} that its initial model lacks")
@@ -111,21 +106,21 @@ class ArrayTask:
             model=Model.of(self.layout(), arrays, received.frozen),
             num_examples=int(num_examples),
             num_steps=num_steps(),
-            metrics=_numbers(rest[0] if rest else {}),
+            metrics=_to_floats(rest[0] if rest else {}),
         )
 
     def evaluate(self, model: Model) -> Measurement:
-        """What the site's own code measures on its held-out data; nothing if it has no such code."""
+        """Call the evaluation function, or return an empty result if there is none."""
         arrays = self._arrays(model)
         num_examples, metrics = self._evaluate(arrays) if self._evaluate else (0, {})
-        return Measurement(num_examples=int(num_examples), metrics=_numbers(metrics))
+        return Measurement(num_examples=int(num_examples), metrics=_to_floats(metrics))
 
     @cached_property
     def _layout(self) -> Layout:
         arrays = {name: np.asarray(array) for name, array in self._initial(0).items()}
         unknown = sorted(self._roles.keys() - arrays.keys())
         if unknown:
-            raise ConfigError(f"task {self.name!r} gives a role to {unknown[0]!r}, which is no array of its model")
+            raise ConfigError(f"task {self.name!r} gives a role to {unknown[0]!r}, but its model has no such array")
         return infer_layout(arrays, self._roles)
 
     def _arrays(self, model: Model) -> dict[str, npt.NDArray[Any]]:
@@ -141,5 +136,5 @@ class ArrayTask:
         return arrays
 
 
-def _numbers(metrics: Mapping[str, float]) -> dict[str, float]:
+def _to_floats(metrics: Mapping[str, float]) -> dict[str, float]:
     return {name: float(value) for name, value in metrics.items()}

@@ -1,4 +1,4 @@
-"""Linear scikit-learn estimators that learn in batches, as a task."""
+"""Task adapter for linear scikit-learn estimators that support ``partial_fit``."""
 
 from __future__ import annotations
 
@@ -35,29 +35,27 @@ def sklearn_task(
     test_data: Callable[[], Table] | None = None,
     classes: Sequence[Any] | None = None,
 ) -> ArrayTask:
-    """A task from a linear estimator with ``partial_fit``, such as ``SGDClassifier``.
+    """Create a task from a linear estimator with ``partial_fit``, such as ``SGDClassifier``.
 
-    ``coef_`` and ``intercept_`` are the model; a fresh one is all zeros. Each step hands one batch
-    to ``partial_fit``. Note that ``SGDClassifier`` and its kin then move once per *example* of the
-    batch; regularisation is the estimator's own (``penalty``, ``alpha``). The plan's learning rate
-    is used, constant, by every estimator that has ``eta0``.
+    The model consists of ``coef_`` and ``intercept_``, initially zero. Each step passes one batch to ``partial_fit``;
+    SGD estimators then update once per *example*. Set regularisation on the estimator (``penalty``, ``alpha``).
+    Estimators with ``eta0`` use the plan's learning rate as a constant rate.
 
-    Metrics: classifiers measure "accuracy" and "loss" (log loss, or the share of errors where the
-    estimator has no probabilities), regressors "loss" (mean squared error).
+    Classifiers report "accuracy" and "loss" (log loss, or the error rate without ``predict_proba``). Regressors report
+    "loss" (mean squared error).
 
     Args:
-        name: the name under which plans ask for the task.
-        estimator: an unfitted estimator; it is cloned, never changed.
-        num_features: columns of X, so that the model can be made without data.
-        data: gives (X, y) to train on, X of shape (N, num_features).
-        test_data: gives held-out (X, y), or None.
-        classes: every label that can occur at any site; the same at all sites. For classifiers.
+        name: Name by which plans refer to the task.
+        estimator: An unfitted estimator. It is cloned, never modified.
+        num_features: Number of columns of X, needed to create the model without data.
+        data: Returns the training data (X, y), with X of shape (N, num_features).
+        test_data: Returns the held-out data (X, y).
+        classes: For classifiers, all labels that can occur at any site. Must be the same at every site.
 
     Raises:
-        ConfigError: the estimator is not linear, cannot learn in batches, averages its weights, or
-            is a classifier without ``classes``.
+        ConfigError: the estimator is not linear, lacks ``partial_fit``, averages its weights, or needs ``classes``.
     """
-    linear = _Linear(name, estimator, num_features, None if classes is None else tuple(classes))
+    linear = _LinearAdapter(name, estimator, num_features, None if classes is None else tuple(classes))
     linear.check()
     return ArrayTask(
         name=name,
@@ -70,7 +68,7 @@ def sklearn_task(
 
 
 @dataclass(frozen=True, slots=True)
-class _Linear:
+class _LinearAdapter:
     task: str
     estimator: Any
     num_features: int
@@ -93,14 +91,14 @@ class _Linear:
                 f"task {self.task!r}: {kind} averages its weights over the steps, which the server does too",
                 hint="set average=False",
             )
-        if not hasattr(self.primed(self.estimator), "coef_"):
+        if not hasattr(self.prime(self.estimator), "coef_"):
             raise ConfigError(
                 f"task {self.task!r}: {kind} has no coef_ and intercept_, so it is not linear",
                 hint="wrap the estimator in an ArrayTask",
             )
 
-    def primed(self, estimator: Any) -> Any:
-        """A clone that has seen one all-zero row, so that every fitted attribute exists."""
+    def prime(self, estimator: Any) -> Any:
+        """Return a clone fitted on one all-zero row, so that all fitted attributes exist."""
         fresh = clone(estimator)
         row = np.zeros((1, self.num_features))
         if self.classes is None:
@@ -108,18 +106,18 @@ class _Linear:
         return fresh.partial_fit(row, np.asarray(self.classes[:1]), classes=np.unique(self.classes))
 
     def zeros(self) -> Arrays:
-        fitted = self.primed(self.estimator)
+        fitted = self.prime(self.estimator)
         return {"coef": np.zeros_like(fitted.coef_), "intercept": np.zeros_like(np.atleast_1d(fitted.intercept_))}
 
-    def loaded(self, arrays: Arrays, estimator: Any) -> Any:
-        fitted = self.primed(estimator)
+    def load(self, arrays: Arrays, estimator: Any) -> Any:
+        fitted = self.prime(estimator)
         fitted.coef_ = np.ascontiguousarray(arrays["coef"])
         fitted.intercept_ = np.ascontiguousarray(arrays["intercept"])
         return fitted
 
     def train(self, arrays: Arrays, table: Table, job: TrainingJob) -> tuple[Arrays, int, dict[str, float]]:
-        fitted = self.loaded(arrays, self.configured(job))
-        x, y = self.checked(table)
+        fitted = self.load(arrays, self.configure(job))
+        x, y = self.to_arrays(table)
         started = job.clock.monotonic()
         last = planned_steps(job.training, len(x))
         done = 0
@@ -135,18 +133,18 @@ class _Linear:
         return (
             {"coef": fitted.coef_, "intercept": fitted.intercept_},
             len(x),
-            {"loss": self.measure(fitted, x, y)["loss"]},
+            {"loss": self.compute_metrics(fitted, x, y)["loss"]},
         )
 
     def evaluate(self, arrays: Arrays, table: Table) -> tuple[int, dict[str, float]]:
-        x, y = self.checked(table)
-        return len(x), self.measure(self.loaded(arrays, self.estimator), x, y) if len(x) else {}
+        x, y = self.to_arrays(table)
+        return len(x), self.compute_metrics(self.load(arrays, self.estimator), x, y) if len(x) else {}
 
     def evaluate_rows(self, arrays: Arrays, table: Table) -> Iterator[dict[str, float]]:
-        (x, y), fitted = self.checked(table), self.loaded(arrays, self.estimator)
+        (x, y), fitted = self.to_arrays(table), self.load(arrays, self.estimator)
         for row in range(len(x)):
             try:
-                yield self.measure(fitted, x[row : row + 1], y[row : row + 1])
+                yield self.compute_metrics(fitted, x[row : row + 1], y[row : row + 1])
             except ValueError:  # NaN or an unknown label; a failed evaluation would reveal the row
                 yield {}
 
@@ -154,7 +152,7 @@ class _Linear:
         """Return the SHA-256 of the held-out rows, or "" if one of them is also a training row."""
 
         def hash_rows(table: Table) -> Iterator[bytes]:
-            for features, target in zip(*self.checked(table), strict=True):
+            for features, target in zip(*self.to_arrays(table), strict=True):
                 check()
                 label = target if self.classes is None else (*self.classes, target).index(target)
                 yield hashlib.sha256(np.append(features, label).astype(np.float32).tobytes()).digest()
@@ -162,7 +160,7 @@ class _Linear:
         digests = set(hash_rows(held_out))
         return hashlib.sha256(b"".join(sorted(digests))).hexdigest() if digests.isdisjoint(hash_rows(training)) else ""
 
-    def measure(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:
+    def compute_metrics(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:
         if not is_classifier(fitted):
             return {"loss": float(mean_squared_error(y, fitted.predict(x)))}
         accuracy = float(np.mean(fitted.predict(x) == y))
@@ -170,9 +168,9 @@ class _Linear:
             return {"loss": 1.0 - accuracy, "accuracy": accuracy}
         return {"loss": float(log_loss(y, fitted.predict_proba(x), labels=fitted.classes_)), "accuracy": accuracy}
 
-    def configured(self, job: TrainingJob) -> Any:
-        """The estimator with the plan's learning rate and the job's seed."""
-        _refuse(job.training, self.task)
+    def configure(self, job: TrainingJob) -> Any:
+        """Return a clone with the plan's learning rate and the job's seed."""
+        _validate_training(job.training, self.task)
         known = self.estimator.get_params()
         wanted = {
             "eta0": job.training.learning_rate,
@@ -184,8 +182,8 @@ class _Linear:
             del wanted["learning_rate"]
         return clone(self.estimator).set_params(**{key: value for key, value in wanted.items() if key in known})
 
-    def checked(self, table: Table) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
-        # The model is float64, and scikit-learn's loops take examples of the model's own dtype alone.
+    def to_arrays(self, table: Table) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
+        # The model is float64, and scikit-learn requires the data to have the same dtype.
         x, y = np.asarray(table[0], np.float64), np.asarray(table[1])
         if x.ndim != 2 or x.shape[1] != self.num_features or y.shape != (len(x),):
             raise ConfigError(
@@ -195,8 +193,8 @@ class _Linear:
         return x, y
 
 
-def _refuse(training: LocalTraining, task: str) -> None:
-    """Raise ConfigError for what ``partial_fit`` cannot do exactly."""
+def _validate_training(training: LocalTraining, task: str) -> None:
+    """Raise ConfigError for training settings that ``partial_fit`` does not support."""
     if training.proximal_mu:
         raise ConfigError(
             f"task {task!r}: partial_fit cannot apply the proximal term (proximal_mu is {training.proximal_mu})",
@@ -204,17 +202,17 @@ def _refuse(training: LocalTraining, task: str) -> None:
         )
     if training.optimizer != "sgd" or training.momentum:
         raise ConfigError(
-            f"task {task!r}: the estimator brings its own optimizer, not {training.optimizer} "
+            f"task {task!r}: the estimator has its own optimizer and cannot use {training.optimizer} "
             f"with momentum {training.momentum}",
             hint='set optimizer = "sgd" and momentum = 0, or write the model as a TorchTask',
         )
     if training.max_gradient_norm or training.schedule != "constant" or training.warmup_steps:
         raise ConfigError(
-            f"task {task!r}: the estimator takes its own steps, without max_gradient_norm, schedule and warmup_steps",
-            hint="leave them out of the plan, or write the model as a TorchTask",
+            f"task {task!r}: partial_fit does not support max_gradient_norm, schedule and warmup_steps",
+            hint="remove them from the plan, or write the model as a TorchTask",
         )
     if training.weight_decay:
         raise ConfigError(
             f"task {task!r}: partial_fit cannot apply weight_decay ({training.weight_decay})",
-            hint="set weight_decay = 0 and the estimator's own penalty and alpha",
+            hint="set weight_decay = 0, and use the estimator's penalty and alpha instead",
         )

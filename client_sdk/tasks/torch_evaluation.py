@@ -17,17 +17,17 @@ log = logging.getLogger(__name__)
 
 
 def evaluate_separately(
-    module: nn.Module, state: ModelState, examples: Examples, measure: Callable[[Examples], Mapping[str, float]]
+    module: nn.Module, state: ModelState, examples: Examples, evaluate: Callable[[Examples], Mapping[str, float]]
 ) -> Iterator[Mapping[str, float]]:
-    """Call ``measure`` on one example at a time, restoring ``state`` after each.
+    """Call ``evaluate`` on one example at a time, restoring ``state`` after each.
 
     An example that raises yields no metrics, since a failed evaluation would reveal it. The first error is logged.
     """
 
-    def measure_copies(index: int, copies: int) -> Mapping[str, float]:
+    def evaluate_copies(index: int, copies: int) -> Mapping[str, float]:
         try:
             with module_mode(module, training=False), torch.no_grad():
-                return measure(torch.utils.data.Subset(examples, [index] * copies))  # type: ignore[arg-type]
+                return evaluate(torch.utils.data.Subset(examples, [index] * copies))  # type: ignore[arg-type]
         finally:
             state.restore()
 
@@ -35,12 +35,12 @@ def evaluate_separately(
     for index in range(len(examples)):
         try:
             try:
-                metrics = measure_copies(index, 1)
+                metrics = evaluate_copies(index, 1)
             except (ValueError, IndexError, RuntimeError, TypeError) as error:
                 if NEEDS_BATCH in str(error):  # BatchNorm would normalize two copies to zero
                     raise
                 # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.
-                metrics = measure_copies(index, 2)
+                metrics = evaluate_copies(index, 2)
         except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
             if not failed:
                 log_event(log, "example_not_evaluated", logging.WARNING, error)

@@ -1,4 +1,4 @@
-"""A task whose model is a torch module."""
+"""Task adapter for PyTorch modules."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ Train = Callable[[nn.Module, Examples, TrainingJob], tuple[int, Mapping[str, flo
 
 @dataclass(frozen=True, kw_only=True)
 class TorchTask:
-    """Wraps the model, loss and data a site already has.
+    """A task built from a PyTorch model, a loss function and datasets.
 
     ::
 
@@ -62,38 +62,35 @@ class TorchTask:
             test_data=lambda: TensorDataset(x_test, y_test),
         )
 
-    The SDK owns the training loop: order of the examples, optimizer, proximal term, stopping and
-    checkpoints follow the plan. The same job on the same machine gives the same bits. The last
-    batch of an epoch may be small, down to one example, which BatchNorm refuses to train on:
-    prefer GroupNorm, or plan a batch size that leaves more than one.
+    foedus runs the training loop as the plan specifies, including shuffling, the optimizer, FedProx, stopping and
+    checkpoints. Without DP-SGD, a job is bitwise reproducible on the same machine. The last batch of an epoch may hold
+    a single example, which BatchNorm rejects: use GroupNorm, or a batch size that avoids this.
 
     Attributes:
-        name: the name under which plans ask for the task.
-        model: builds the module, always with the same tensors.
-        loss: ``loss(model, batch)``, the scalar mean over the batch, with a gradient.
-        train_data: gives the examples to train on: a torch ``Dataset`` with a length, or any sequence.
-        test_data: gives held-out examples, or None.
-        metrics: ``metrics(model, batches)`` over the *whole* held-out set, in evaluation mode and
-            without gradients. ``batches`` can be iterated more than once. Returns a number for
-            each metric; a metric that is undefined here (an AUC on one class) is left out, and
-            sites that leave it out do not count in its mean. The mean loss is always added as "loss".
-        collate: makes a batch of a list of examples.
-        example_losses: ``example_losses(model, batch)``, one loss per example, [B], used by DP-SGD instead of
+        name: Name by which plans refer to the task.
+        model: Builds the module. Every call must give the same tensor names, shapes and dtypes.
+        loss: ``loss(model, batch)`` returns the mean loss of the batch as a differentiable scalar.
+        train_data: Returns the training set, a map-style ``Dataset`` or any sequence.
+        test_data: Returns the held-out set, or None.
+        metrics: ``metrics(model, batches)`` returns named metrics of the *whole* held-out set. It runs in evaluation
+            mode without gradients, and may iterate over ``batches`` repeatedly. Omit a metric that is undefined, such
+            as AUC on one class; the site then does not count in its mean. The mean loss is always added as "loss".
+        collate: Merges a list of examples into a batch, like ``collate_fn`` of a ``DataLoader``.
+        example_losses: ``example_losses(model, batch)`` returns one loss per example, [B], which DP-SGD uses instead of
             ``loss``. Passing it declares that neither the model nor this function mixes the examples of a batch, and
             enables batched clipping. By default DP-SGD runs one example at a time, which is safe for any model.
-        examples_at_once: the largest number of examples in one pass of batched DP-SGD; None for no limit.
-        train_function: replaces the SDK's loop: ``train_function(model, data, job)`` trains the
-            module in place, calls ``job.report(steps)`` as it goes (the last value is the number of
-            steps) and returns the number of examples and the metrics. It has to honour
-            ``job.training`` (the proximal term too), ``job.should_stop`` and ``job.checkpoints`` itself.
-        device: where the model trains, such as "cpu" or "cuda:0".
-        evaluation_batch_size: examples in one evaluation batch.
-        checkpoint_seconds: how often training is saved inside a round, if the job names a folder.
-        blocks: names of submodules in the order in which one takes what the one before gave, from the model's inputs
-            to its output; None: found by trying. Needed where a pipeline of processes trains a model that is not just
-            its children one after the other.
-        tensor_parallel: how layers are shared by several processes: a style for each pattern of module names, the
-            first that matches (``fnmatch``); None: found from the usual names of transformers' layers.
+        examples_at_once: Largest physical batch of batched DP-SGD, like ``max_physical_batch_size`` in Opacus.
+        train_function: A custom training loop. ``train_function(model, data, job)`` trains the module in place and
+            returns the number of examples and the metrics. It calls ``job.report(steps)``, whose last value is the step
+            count, and must itself follow ``job.training`` (including FedProx), ``job.should_stop`` and
+            ``job.checkpoints``.
+        device: Training device, such as "cpu" or "cuda:0".
+        evaluation_batch_size: Examples per evaluation batch.
+        checkpoint_seconds: Interval between checkpoints within a round, if the job has a checkpoint folder.
+        blocks: For pipeline parallelism, names of the submodules that form the forward pass, in order. Detected if
+            None; required if the model does more than call its children in sequence.
+        tensor_parallel: Tensor parallel style by module name pattern (``fnmatch``); the first match applies. If None,
+            styles are inferred from common transformer layer names.
     """
 
     name: str
@@ -113,61 +110,57 @@ class TorchTask:
     tensor_parallel: Mapping[str, TensorStyle] | None = None
 
     def layout(self) -> Layout:
-        """The module's tensors.
-
-        Raises:
-            ConfigError: the module has nothing to train or a tensor that cannot travel.
-        """
+        """Return the module's layout; raise ConfigError if nothing is trainable or a tensor is unsupported."""
         return self._layout
 
     def initial(self, seed: int) -> Model:
-        """The module as built right after seeding every generator with ``seed``."""
+        """Build an initial model with all random generators seeded from ``seed``."""
         return module_to_model(self._build(seed), self.layout())
 
     def fresh(self) -> nn.Module:
-        """The module on the CPU as it is built before a model is loaded into it, every time the same."""
+        """Build the module on the CPU with a fixed seed, without loading weights into it."""
         return self._build(BUILD_SEED)
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
-        """Train as ``job.training`` says.
+        """Train with the settings in ``job.training``.
 
-        The weight is the number of the site's examples, also after partial work; without any
-        example or any step it is 0 and the model comes back as it was received.
+        The reported example count is the dataset size, even if training stops early. If no step is taken, it is 0 and
+        the model is returned unchanged.
 
         Raises:
-            LayoutMismatch: ``received`` is not a model of this task.
+            LayoutMismatch: ``received`` does not match the task's layout.
             InvalidUpdate: a loss or a trained value is not finite.
-            ConfigError: the data has no length, the loss is no scalar, the device is missing.
+            ConfigError: the dataset has no length, the loss is not a scalar, or the device is unavailable.
             StoreError: a checkpoint could not be written.
         """
         if self.train_function is not None:
             return self._train_by_function(self.train_function, received, job)
 
-        def descent(module: nn.Module, data: Batches) -> GradientMethod:
+        def minibatch(module: nn.Module, data: Batches) -> GradientMethod:
             return MinibatchGradient(module, data, self.loss, job)
 
-        return self._trained(received, job, descent)
+        return self._train(received, job, minibatch)
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
-        """What DP-SGD as ``job.privacy`` asks for comes to here: steps, sampling and noise, to be charged for.
+        """Compute the steps, sample rate and noise multiplier that ``job.privacy`` implies for this dataset.
 
         Raises:
-            ConfigError: the task has its own training loop or no examples, or no noise meets the target.
+            ConfigError: the task has a custom training loop or no examples, or the target ε is unreachable.
         """
         if job.privacy is None:
-            raise ConfigError("the job asks for no privacy")
+            raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
         if self.train_function is not None:
             raise ConfigError(
-                f"task {self.name!r} trains by its own function, in which nothing is clipped or noised",
-                hint="leave train_function out, so that foedus trains",
+                f"task {self.name!r} has a custom train_function, to which DP-SGD cannot be applied",
+                hint="remove train_function to use the built-in training loop",
             )
         return calibrate_dp_sgd(job.privacy, job.training, len(require_sized(self.train_data(), self.name)), job.rounds)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
-        """As ``train``, by DP-SGD as ``job.privacy`` says (Abadi et al. 2016). No loss is told, since none is noised.
+        """Train with DP-SGD (Abadi et al. 2016). The training loss has no noise, so it is not reported.
 
         Raises:
-            ConfigError: as ``private_terms``; or the task keeps state between examples that cannot be restored.
+            ConfigError: ``private_terms`` fails, or the task keeps state between examples that cannot be restored.
         """
         terms = self.private_terms(job)
 
@@ -177,29 +170,29 @@ class TorchTask:
             clipper, per_example = path.build(module), path.losses.example_losses
             return DpSgd(module, data, self.loss, per_example, terms, clipper, path.at_once, seed=job.seed)
 
-        return self._trained(received, job, dp_sgd)
+        return self._train(received, job, dp_sgd)
 
     def evaluate(self, model: Model) -> Measurement:
-        """The mean loss and the task's own metrics on the held-out examples.
+        """Compute the mean loss and ``metrics`` on the held-out set.
 
         Raises:
-            LayoutMismatch: ``model`` is not a model of this task.
-            ConfigError: a metric is called "loss", or the data has no length.
+            LayoutMismatch: ``model`` does not match the task's layout.
+            ConfigError: a metric is named "loss", or the dataset has no length.
         """
         return self.evaluate_interruptibly(model, no_check)
 
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
-        """As ``evaluate``; ``check`` is called before every batch, and what it raises ends the evaluation."""
+        """Evaluate like ``evaluate``. ``check`` is called before every batch and raises to cancel."""
         examples = self.test_data()
         if examples is None or not len(require_sized(examples, self.name)):
             return Measurement(num_examples=0, metrics={})
-        module = self._loaded(model)
+        module = self._load_module(model)
         with module_mode(module, training=False), torch.no_grad():
             return self.measured(module, examples, self.checked_device, check)
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield ``loss`` and ``metrics`` of each held-out example alone, for private evaluation."""
-        module, examples, device = self._loaded(model), self.test_data(), self.checked_device
+        module, examples, device = self._load_module(model), self.test_data(), self.checked_device
         return evaluate_separately(
             module,
             ModelState(module, self.loss, self.metrics),
@@ -216,26 +209,20 @@ class TorchTask:
     def measured(
         self, model: Callable[..., Any], examples: Examples, device: torch.device, check: Callable[[], None]
     ) -> Measurement:
-        """The mean loss and the task's own metrics of a model in evaluation mode, or of what stands for it.
-
-        ``check`` is called before every batch.
-
-        Raises:
-            ConfigError: a metric is called "loss".
-        """
+        """Evaluate a module in evaluation mode, or an equivalent callable, calling ``check`` before every batch."""
         batches = Batches(examples, self.evaluation_batch_size, self.collate, device, check)
         with isolated_randomness(BUILD_SEED, device):
-            measured = {"loss": mean_loss(model, batches, self.loss)}
-            own = self.metrics(model, batches) if self.metrics else {}
-        if "loss" in own:
-            raise ConfigError(f"task {self.name!r} measures 'loss' itself", hint="give the metric another name")
-        measured.update({name: float(value) for name, value in own.items()})
-        return Measurement(num_examples=len(examples), metrics=measured)
+            metrics = {"loss": mean_loss(model, batches, self.loss)}
+            custom = self.metrics(model, batches) if self.metrics else {}
+        if "loss" in custom:
+            raise ConfigError(f"task {self.name!r} uses the reserved metric name 'loss'", hint="rename the metric")
+        metrics.update({name: float(value) for name, value in custom.items()})
+        return Measurement(num_examples=len(examples), metrics=metrics)
 
-    def _trained(
+    def _train(
         self, received: Model, job: TrainingJob, method: Callable[[nn.Module, Batches], GradientMethod]
     ) -> LocalResult:
-        module, examples = self._loaded(received), require_sized(self.train_data(), self.name)
+        module, examples = self._load_module(received), require_sized(self.train_data(), self.name)
         if not len(examples):
             return LocalResult(model=received, num_examples=0, num_steps=0)
         data = Batches(examples, job.training.batch_size, self.collate, self.checked_device)
@@ -254,12 +241,12 @@ class TorchTask:
         )
 
     def _train_by_function(self, train: Train, received: Model, job: TrainingJob) -> LocalResult:
-        module, examples = self._loaded(received), require_sized(self.train_data(), self.name)
+        module, examples = self._load_module(received), require_sized(self.train_data(), self.name)
         if not len(examples):
             return LocalResult(model=received, num_examples=0, num_steps=0)
-        counted, num_steps = track_steps(job)
+        tracked_job, num_steps = track_steps(job)
         with isolated_randomness(job.seed, self.checked_device), module_mode(module, training=True):
-            num_examples, metrics = train(module, examples, counted)
+            num_examples, metrics = train(module, examples, tracked_job)
         return LocalResult(
             model=module_to_model(module, self.layout(), received),
             num_examples=num_examples,
@@ -273,11 +260,7 @@ class TorchTask:
 
     @cached_property
     def checked_device(self) -> torch.device:
-        """Where the model trains.
-
-        Raises:
-            ConfigError: there is no such device here.
-        """
+        """Training device. Raises ConfigError if it is not available on this machine."""
         try:
             device = torch.device(self.device)
         except RuntimeError:
@@ -295,7 +278,7 @@ class TorchTask:
         with isolated_randomness(seed, torch.device("cpu")):
             return self.model()
 
-    def _loaded(self, model: Model) -> nn.Module:
+    def _load_module(self, model: Model) -> nn.Module:
         model.layout.require(self.layout(), f"task {self.name!r}")
         module = self.fresh().to(self.checked_device)
         load_model(module, model)
@@ -303,11 +286,7 @@ class TorchTask:
 
 
 def require_sized(examples: Examples, task: str) -> Examples:
-    """The data of a task, which must have a length.
-
-    Raises:
-        ConfigError: it has none.
-    """
+    """Return a task's dataset; raise ConfigError if it has no length."""
     if not hasattr(examples, "__len__"):
         raise ConfigError(
             f"the data of task {task!r} is a {type(examples).__name__}, which has no length",

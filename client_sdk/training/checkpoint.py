@@ -1,4 +1,4 @@
-"""Resuming inside a round: the state of local training on disk, bound to exactly one job."""
+"""Checkpoints for resuming local training within a round."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ READ_ERRORS = (OSError, EOFError, NotImplementedError, zipfile.BadZipFile)
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far local training has come.
+    """Progress of local training.
 
     Attributes:
-        num_steps: optimizer steps done.
-        num_seen: examples seen, counted as often as they were.
-        loss_sum: sum of their losses.
-        elapsed_seconds: time spent, in earlier processes too.
-        clip_norm: what adaptive clipping of examples' gradients has come to.
+        num_steps: Optimizer steps completed.
+        num_seen: Examples processed, counting repeats.
+        loss_sum: Sum of their losses.
+        elapsed_seconds: Training time, including time before a restart.
+        clip_norm: Current DP-SGD clip norm, which adaptive clipping changes.
     """
 
     num_steps: int = 0
@@ -40,9 +40,9 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """One file per run and site; a file left by any other job is ignored and overwritten.
+    """A checkpoint file per run and site. A file from a different job is ignored and overwritten.
 
-    Random state needs no place in it: every step is seeded from the job's seed and its number.
+    It holds no RNG state, because every step is seeded from the job's seed and the step number.
     """
 
     path: Path
@@ -50,7 +50,7 @@ class Checkpoint:
 
     @staticmethod
     def for_job(job: TrainingJob, received: Model, num_examples: int) -> Checkpoint | None:
-        """Where the job's checkpoint belongs, or None if the job names no folder."""
+        """Return the job's checkpoint, or None if the job has no checkpoint folder."""
         if job.checkpoints is None:
             return None
         owner = hashlib.sha256(f"{job.run}/{job.site}".encode()).hexdigest()[:16]
@@ -66,15 +66,11 @@ class Checkpoint:
         return Checkpoint(job.checkpoints / f"training-{owner}.pt", identity.hexdigest())
 
     def save(self, module: nn.Module, optimizer: Optimizer, progress: Progress) -> None:
-        """Write the state of training, whole or not at all.
-
-        Raises:
-            StoreError: the file could not be written.
-        """
+        """Save the training state atomically; raise StoreError on failure."""
         state = {
             "job": self.job,
             "progress": asdict(progress),
-            "tensors": _moving(module),
+            "tensors": _mutable_tensors(module),
             "optimizer": optimizer.state_dict(),
         }
         private_folder(self.path.parent)
@@ -82,21 +78,18 @@ class Checkpoint:
             torch.save(state, file)
 
     def restore(self, module: nn.Module, optimizer: Optimizer) -> Progress:
-        """Put the job's saved state into module and optimizer; a fresh start if there is none.
-
-        A damaged file is no error: training from the start gives the same bits.
-        """
+        """Load the saved state into the module and optimizer. Start over if the file is missing or damaged."""
         state = self._read()
         if state is None:
             return Progress()
         with torch.no_grad():
-            for name, tensor in _moving(module).items():
+            for name, tensor in _mutable_tensors(module).items():
                 tensor.copy_(state["tensors"][name])
         optimizer.load_state_dict(state["optimizer"])
         return Progress(**state["progress"])
 
     def discard(self) -> None:
-        """Remove the file: the job is done."""
+        """Delete the checkpoint of a finished job."""
         with storage_errors(f"removing {self.path}"):
             self.path.unlink(missing_ok=True)
 
@@ -113,7 +106,7 @@ class Checkpoint:
         return state
 
 
-def _moving(module: nn.Module) -> dict[str, Tensor]:
-    """What training can change: trainable parameters and all buffers, non-persistent ones too."""
+def _mutable_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return the trainable parameters and all buffers, including non-persistent ones."""
     parameters = {f"parameter/{name}": p.detach() for name, p in module.named_parameters() if p.requires_grad}
     return parameters | {f"buffer/{name}": buffer.detach() for name, buffer in module.named_buffers()}

@@ -1,8 +1,8 @@
-"""A torch module as a federated model, and back.
+"""Conversion between a PyTorch module and a ``Model``.
 
-Parameters that require gradients are trainable, the others frozen; floating buffers are
-averaged, integer buffers (BatchNorm's ``num_batches_tracked``) are counters. Tied weights count
-once, under their first name; buffers registered as non-persistent stay at the site.
+Parameters are trainable if they require gradients, otherwise frozen. Floating-point buffers are averaged, and integer
+buffers such as ``num_batches_tracked`` are counters. Tied weights appear once, under their first name. Non-persistent
+buffers stay at the site.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ HALF = frozenset({torch.float16, torch.bfloat16})
 
 
 def module_to_layout(module: nn.Module) -> Layout:
-    """The module's tensors, named as in its ``state_dict``.
+    """Return the module's layout, with tensors named as in its ``state_dict``.
 
     Raises:
-        ConfigError: nothing is trainable, a dtype cannot travel, or a lazy parameter has no shape yet.
+        ConfigError: nothing is trainable, a dtype is unsupported, or a lazy parameter is uninitialised.
     """
     return Layout(
         tuple(
             TensorSpec(name, tuple(tensor.shape), str(tensor.dtype).removeprefix("torch."), role)
-            for name, tensor, role in _federated(module)
+            for name, tensor, role in _federated_tensors(module)
         )
     )
 
 
 def load_model(module: nn.Module, model: Model) -> None:
-    """Copy a model's values into the module, each in the module's own dtype; nothing is shared."""
+    """Copy the weights of ``model`` into ``module``, converting them to the module's dtypes."""
     arrays = model.arrays()
     with torch.no_grad():
-        for name, tensor, role in _federated(module):
+        for name, tensor, role in _federated_tensors(module):
             if role is not Role.FROZEN:
                 tensor.copy_(torch.from_numpy(np.array(arrays[name])))
             elif tensor.numel():
@@ -54,11 +54,10 @@ def load_model(module: nn.Module, model: Model) -> None:
 
 
 def module_to_model(module: nn.Module, layout: Layout, received: Model | None = None) -> Model:
-    """The module's values as a model, copied.
+    """Copy the module's weights into a ``Model``.
 
-    float16 and bfloat16 parameters are trained in their own dtype from the rounded float32
-    values of ``received``. What comes back is received + (trained - rounded received), so that the
-    rounding itself is no update: an untrained model comes back bit for bit.
+    Half-precision parameters were rounded when ``received`` was loaded. They are exported as received + (trained −
+    rounded received), so that rounding does not count as an update.
 
     Raises:
         InvalidUpdate: a trainable value or a buffer is not finite.
@@ -66,10 +65,10 @@ def module_to_model(module: nn.Module, layout: Layout, received: Model | None = 
     before = received.arrays() if received is not None else {}
     arrays: dict[str, npt.NDArray[Any]] = {}
     frozen: dict[str, bytes] = {}
-    for name, tensor, role in _federated(module):
+    for name, tensor, role in _federated_tensors(module):
         value = tensor.detach().cpu()
         if role is Role.FROZEN:
-            frozen[name] = received.frozen[name] if received is not None else _raw(value)
+            frozen[name] = received.frozen[name] if received is not None else _to_bytes(value)
         elif role is Role.COUNTER:
             arrays[name] = value.to(torch.int64).numpy()
         else:
@@ -78,13 +77,9 @@ def module_to_model(module: nn.Module, layout: Layout, received: Model | None = 
 
 
 def export_values(name: str, trained: Tensor, before: npt.NDArray[np.float32] | None) -> npt.NDArray[np.float32]:
-    """Trained CPU values as float32, free of the rounding that ``model_of_module`` tells of.
+    """Convert a trained CPU tensor to float32, possibly sharing its memory; raise InvalidUpdate if it is not finite.
 
-    ``before``, of the same shape, is what was received; None where no difference is sent. The result may share
-    memory with ``trained``.
-
-    Raises:
-        InvalidUpdate: a value is not finite.
+    If the received values ``before`` are given, half-precision rounding is removed as in ``module_to_model``.
     """
     values: npt.NDArray[np.float32] = trained.float().numpy()
     if before is not None and trained.dtype in HALF:
@@ -98,7 +93,7 @@ def export_values(name: str, trained: Tensor, before: npt.NDArray[np.float32] | 
     return values
 
 
-def _federated(module: nn.Module) -> Iterator[tuple[str, Tensor, Role]]:
+def _federated_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor, Role]]:
     for name, parameter in module.named_parameters():
         if is_lazy(parameter):
             raise ConfigError(
@@ -112,5 +107,5 @@ def _federated(module: nn.Module) -> Iterator[tuple[str, Tensor, Role]]:
             yield name, buffer, Role.BUFFER if buffer.is_floating_point() else Role.COUNTER
 
 
-def _raw(value: Tensor) -> bytes:
+def _to_bytes(value: Tensor) -> bytes:
     return value.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()

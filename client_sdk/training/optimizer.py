@@ -1,4 +1,4 @@
-"""From gradients to weights as a plan says: proximal pull, clipping, learning rate, optimizer."""
+"""Local optimizer, FedProx gradient and batch gradient clipping."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ...plan import LocalTraining
 
 
 def make_optimizer(parameters: Sequence[nn.Parameter], training: LocalTraining) -> Optimizer:
-    """The plan's local optimizer."""
+    """Create the local optimizer that the plan specifies."""
     if training.optimizer == "sgd":
         return SGD(parameters, training.learning_rate, training.momentum, weight_decay=training.weight_decay)
     kind = Adam if training.optimizer == "adam" else AdamW
@@ -22,16 +22,13 @@ def make_optimizer(parameters: Sequence[nn.Parameter], training: LocalTraining) 
 
 
 def set_learning_rate(optimizer: Optimizer, rate: float) -> None:
-    """Let the next step be taken with this learning rate."""
+    """Set the learning rate of all parameter groups."""
     for group in optimizer.param_groups:
         group["lr"] = rate
 
 
 def add_proximal_gradient(parameters: Sequence[Tensor], anchors: Sequence[Tensor], mu: float) -> None:
-    """Add μ(w − w_received), the gradient of μ/2·‖w − w_received‖² (Li et al. 2020, eq. 2), to each ``grad``.
-
-    A parameter that the batch's loss did not reach has no gradient of its own and is pulled too.
-    """
+    """Add the FedProx gradient μ(w − w_received) to each ``grad``, even if it is None (Li et al. 2020, eq. 2)."""
     with torch.no_grad():
         for parameter, anchor in zip(parameters, anchors, strict=True):
             pull = (parameter - anchor).mul_(mu)
@@ -39,18 +36,18 @@ def add_proximal_gradient(parameters: Sequence[Tensor], anchors: Sequence[Tensor
 
 
 def clip_gradients(parameters: Iterable[nn.Parameter], max_norm: float) -> None:
-    """Scale all gradients back, if the norm of all together is longer than ``max_norm`` (Pascanu et al. 2013)."""
+    """Clip the total gradient norm to ``max_norm`` (Pascanu et al. 2013)."""
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     scale_gradients(gradients, clip_factor(float(get_total_norm(gradients)), max_norm))
 
 
 def clip_factor(norm: float, max_norm: float) -> float:
-    """What makes a vector of this norm no longer than ``max_norm``: exactly 1 if it is not; 1 if it is not finite."""
+    """Return the factor that clips ``norm`` to ``max_norm``; exactly 1 if it is within the bound or not finite."""
     return max_norm / norm if math.isfinite(norm) and norm > max_norm else 1.0
 
 
 def scale_gradients(gradients: Sequence[Tensor], factor: float) -> None:
-    """Multiply gradients in place; by 1 it does nothing."""
+    """Multiply gradients by ``factor`` in place."""
     if gradients and factor != 1.0:
         with torch.no_grad():
             torch._foreach_mul_(list(gradients), factor)

@@ -1,4 +1,4 @@
-"""Seeded randomness that leaves the host application's own generators as they were."""
+"""Seeding of the global random generators without disturbing the host application."""
 
 from __future__ import annotations
 
@@ -12,20 +12,19 @@ from typing import Any
 import numpy as np
 import torch
 
-_TURN = threading.RLock()
+_LOCK = threading.RLock()
 _TWISTER = slice(24, 24 + 624 * 8)  # the Mersenne Twister's words in the state of a CPU generator
 
 
 @contextmanager
 def isolated_randomness(seed: int, device: torch.device) -> Iterator[None]:
-    """Seed torch, numpy and ``random`` inside the block and put their states back afterwards.
+    """Seed torch, numpy and ``random`` for the block, and restore their states afterwards.
 
-    These generators belong to the whole process, so blocks of several sites in one process take
-    turns. Another thread of the host that draws from them inside a block still makes the block's
-    numbers irreproducible.
+    The generators are global, so a lock serialises these blocks. Results are not reproducible if another thread draws
+    from the generators meanwhile.
     """
     devices = [device] if device.type == "cuda" else []
-    with _TURN:
+    with _LOCK:
         python_state, numpy_state = random.getstate(), np.random.get_state()
         try:
             with torch.random.fork_rng(devices=devices):
@@ -37,7 +36,7 @@ def isolated_randomness(seed: int, device: torch.device) -> Iterator[None]:
 
 
 def random_state() -> dict[str, Any]:
-    """Where the process's generators (torch on the CPU and the present device, numpy, ``random``) are."""
+    """Return the RNG states of torch (CPU and current CUDA device), numpy and ``random``."""
     algorithm, keys, position, has_gauss, gauss = np.random.get_state(legacy=True)
     return {
         "torch": torch.get_rng_state(),
@@ -48,7 +47,7 @@ def random_state() -> dict[str, Any]:
 
 
 def set_random_state(state: Mapping[str, Any]) -> None:
-    """Put the generators back to where ``random_state`` found them."""
+    """Restore the states returned by ``random_state``."""
     torch.set_rng_state(state["torch"])
     if state["cuda"] is not None and torch.cuda.is_available():
         torch.cuda.set_rng_state(state["cuda"])

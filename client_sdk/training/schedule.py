@@ -1,7 +1,6 @@
-"""Which examples each step trains on, and when local training ends.
+"""Batch order, learning rate schedule and stopping condition of local training.
 
-Pure functions of seed and step, so that a job that starts again in the middle sees the same
-examples in the same order.
+Batches depend only on the seed and step number, so a resumed job sees the same examples in the same order.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ Indices = npt.NDArray[np.int64]
 
 
 def planned_steps(training: LocalTraining, num_examples: int) -> int:
-    """How many optimizer steps a plan asks of a site with this many examples; 0 without examples."""
+    """Return the number of optimizer steps in a round; 0 for an empty dataset."""
     if not num_examples:
         return 0
     if training.steps is not None:
@@ -30,15 +29,12 @@ def planned_steps(training: LocalTraining, num_examples: int) -> int:
 
 
 def epoch_order(seed: int, epoch: int, num_examples: int) -> Indices:
-    """The order of the examples in one epoch, from 0."""
+    """Return the shuffled example indices of an epoch, counted from 0."""
     return np.random.default_rng([seed, epoch]).permutation(num_examples)
 
 
 def batches(seed: int, num_examples: int, batch_size: int, first: int, last: int) -> Iterator[tuple[int, Indices]]:
-    """Steps ``first`` to ``last`` (exclusive) with the indices of their examples.
-
-    Every epoch visits every example once; its last batch may be smaller.
-    """
+    """Yield (step, example indices) for ``first <= step < last``. An epoch's last batch may be smaller."""
     per_epoch = _steps_per_epoch(num_examples, batch_size)
     shuffled, order = -1, np.empty(0, np.int64)
     for step in range(first, last):
@@ -49,10 +45,9 @@ def batches(seed: int, num_examples: int, batch_size: int, first: int, last: int
 
 
 def learning_rate(training: LocalTraining, step: int, num_steps: int) -> float:
-    """The learning rate of a step, from 0, in a round of ``num_steps``: a function of the step alone.
+    """Return the learning rate of ``step``, counted from 0, in a round of ``num_steps``.
 
-    It rises in equal parts to the plan's over the warm-up. After it ``t`` goes from 0 to 1 at the round's end, and the
-    plan's rate is multiplied by 1, 1 − t, or (1 + cos πt)/2 (Loshchilov and Hutter 2017, eq. 5).
+    A linear warm-up is followed by a constant rate, linear decay or cosine decay (Loshchilov and Hutter 2017, eq. 5).
     """
     if step < training.warmup_steps:
         return training.learning_rate * (step + 1) / training.warmup_steps
@@ -62,19 +57,19 @@ def learning_rate(training: LocalTraining, step: int, num_steps: int) -> float:
 
 
 def step_seed(seed: int, step: int) -> int:
-    """The seed of everything random inside one step: 63 bits of SHA-256."""
+    """Derive the 63-bit seed of one step."""
     text = f"foedus/step-seed/{seed}/{step}".encode()
     return int.from_bytes(hashlib.sha256(text).digest()[:8], "big") >> 1
 
 
 def must_stop(job: TrainingJob, elapsed_seconds: float) -> bool:
-    """Whether the job is to return what it has: it was asked to, or its time is used up."""
+    """Return whether the job was asked to stop or has reached its time limit."""
     limit = job.training.max_seconds
     return job.should_stop() or (limit is not None and elapsed_seconds >= limit)
 
 
 def track_steps(job: TrainingJob) -> tuple[TrainingJob, Callable[[], int]]:
-    """The job with its reports overheard, and how many steps were reported last (1 if none were)."""
+    """Return a job that records progress reports, and a getter for the last step count (1 if none was reported)."""
     reported = 1
 
     def report(steps: int) -> None:

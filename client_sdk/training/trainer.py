@@ -1,4 +1,4 @@
-"""The training loop of torch models: seeded, resumable, able to stop between any two steps."""
+"""Local PyTorch training loop: seeded, resumable and interruptible between steps."""
 
 from __future__ import annotations
 
@@ -36,10 +36,7 @@ class Examples(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Batches:
-    """Examples in their own order, collated and on the device; can be iterated again and again.
-
-    An iteration calls ``check`` before each batch, and ends with what it raises.
-    """
+    """A re-iterable, unshuffled loader of batches on ``device``. ``check`` runs before each and raises to cancel."""
 
     examples: Examples
     batch_size: int
@@ -57,12 +54,12 @@ class Batches:
             yield self.batch(range(start, min(start + self.batch_size, total)))
 
     def batch(self, indices: Sequence[int]) -> Any:
-        """The examples with these indices as one batch."""
+        """Collate the examples at ``indices`` and move the batch to the device."""
         return to_device(self.collate([self.examples[index] for index in indices]), self.device)
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
-    """The batch with every tensor in it, through tuples, lists and mappings, on ``device``."""
+    """Move all tensors in a nested batch to ``device``."""
     if isinstance(batch, Tensor):
         return batch.to(device)
     if isinstance(batch, Mapping):
@@ -76,35 +73,35 @@ def to_device(batch: Any, device: torch.device) -> Any:
 
 @contextmanager
 def module_mode(module: nn.Module, *, training: bool) -> Iterator[None]:
-    """Switch the module to training or evaluation, and every part back to what it was afterwards."""
-    before = {part: part.training for part in module.modules()}
+    """Set training or evaluation mode for the block, then restore each submodule's mode."""
+    before = {submodule: submodule.training for submodule in module.modules()}
     module.train(training)
     try:
         yield
     finally:
-        for part, was_training in before.items():
-            part.training = was_training
+        for submodule, was_training in before.items():
+            submodule.training = was_training
 
 
 class GradientMethod(Protocol):
-    """How a step gets its examples and its gradient."""
+    """Batch sampling and gradient computation for the training loop: plain minibatches or DP-SGD."""
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
-        """How many steps there are in all, and those not done yet, each with its examples."""
+        """Return the total number of steps, and the remaining steps with their example indices."""
         ...
 
     def differentiate(self, step: int, indices: Indices) -> float:
-        """Leave the step's gradient in the parameters' empty ``grad``, and return the mean loss."""
+        """Store the step's gradient in each parameter's cleared ``grad``, and return the mean loss."""
         ...
 
     def clip_norm(self) -> float | None:
-        """What clips examples' gradients now, where that changes with the steps."""
+        """Return the current per-sample clip norm for checkpoints, if there is one."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MinibatchGradient:
-    """Plain training: the gradient of the mean loss over batches that visit every example once an epoch."""
+    """Non-private training: the gradient of the mean loss over shuffled minibatches."""
 
     module: nn.Module
     data: Batches
@@ -112,25 +109,18 @@ class MinibatchGradient:
     job: TrainingJob
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
-        """The plan's steps; a function of the job's seed."""
         num_examples = len(self.data.examples)
         last = planned_steps(self.job.training, num_examples)
         return last, batches(self.job.seed, num_examples, self.data.batch_size, progress.num_steps, last)
 
     def differentiate(self, step: int, indices: Indices) -> float:
-        """The gradient of the examples' mean loss.
-
-        Raises:
-            InvalidUpdate: the loss is not finite.
-            ConfigError: it is not a scalar.
-        """
         value = self.loss(self.module, self.data.batch(indices.tolist()))
-        loss_value = _checked(value, step, self.job)
+        loss_value = _validate_loss(value, step, self.job)
         value.backward()  # type: ignore[no-untyped-call]
         return loss_value
 
     def clip_norm(self) -> None:
-        """Nothing is clipped by example."""
+        """Return None: there is no per-sample clipping."""
 
 
 def train_module(
@@ -141,18 +131,18 @@ def train_module(
     checkpoint: Checkpoint | None,
     every_seconds: float,
 ) -> Progress:
-    """Train the module in place as the job's plan says, from the checkpoint if it has one.
+    """Train the module in place, resuming from ``checkpoint`` and saving it every ``every_seconds``.
 
-    The process's random generators are seeded anew for every step and put back after it.
-    Returns early, with the true number of steps, when the job is asked to stop or out of time.
+    The global random generators are seeded for each step and restored after it. Training ends early if the job is asked
+    to stop or reaches its time limit.
 
     Raises:
-        InvalidUpdate: the loss of a step is not finite.
-        ConfigError: the method has no gradient for such a module or loss.
+        InvalidUpdate: a loss is not finite.
+        ConfigError: ``method`` does not support the module or loss.
         StoreError: a checkpoint could not be written.
     """
     parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    # Copies, taken before any step and before a checkpoint moves the live weights.
+    # Copy the FedProx anchors before a checkpoint overwrites the received weights.
     anchors = [parameter.detach().clone() for parameter in parameters] if job.training.proximal_mu else []
     optimizer = make_optimizer(parameters, job.training)
     progress = checkpoint.restore(module, optimizer) if checkpoint else Progress()
@@ -193,7 +183,7 @@ def _update(optimizer: Optimizer, job: TrainingJob, anchors: Sequence[Tensor]) -
 
 
 def mean_loss(module: Any, data: Batches, loss: Loss) -> float:
-    """The mean of the loss over the examples, without gradients, in the module's present mode."""
+    """Return the mean loss over all examples, without gradients and in the module's current mode."""
     total = 0.0
     remaining = len(data.examples)
     with torch.no_grad():
@@ -204,7 +194,7 @@ def mean_loss(module: Any, data: Batches, loss: Loss) -> float:
     return total / len(data.examples)
 
 
-def _checked(value: Tensor, step: int, job: TrainingJob) -> float:
+def _validate_loss(value: Tensor, step: int, job: TrainingJob) -> float:
     if value.numel() != 1:
         raise ConfigError(
             f"the loss has shape {tuple(value.shape)}, expected one number", hint="return the mean over the batch"

@@ -318,6 +318,6 @@ def test_a_bug_is_admitted_and_exits_70(monkeypatch, capsys, tmp_path):
         cli.main()
     assert caught.value.code == 70
     said = capsys.readouterr().err
-    assert "a bug: ZeroDivisionError" in said
+    assert "internal error: ZeroDivisionError" in said
     (report,) = tmp_path.glob("foedus-bug-*.txt")
     assert "ZeroDivisionError" in report.read_text()

@@ -16,11 +16,11 @@ async def test_a_second_server_touches_nothing(tmp_path):
         update = local.fed.inbox.update("a-run", 1, "a")
         update.parent.mkdir(parents=True)
         update.write_bytes(b"an update")
-        with pytest.raises(StoreError, match="another process works in") as caught:
+        with pytest.raises(StoreError, match="another process is using") as caught:
             async with loopback(tmp_path):
                 pass
         assert "stop the foedus server" in caught.value.hint
-        with pytest.raises(StoreError, match="another process works in"):
+        with pytest.raises(StoreError, match="another process is using"):
             reissue_operator(local.home.folder, SystemClock())
         assert scratch.exists()
         assert update.exists()

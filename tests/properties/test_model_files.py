@@ -194,7 +194,7 @@ def test_files_of_other_writers(tmp_path):
         "v": ("trainable", (4,)),
     }
     save_file({"w": np.ones((2, 3), np.float32), "n": np.array([5], np.int64)}, path)  # it puts integers first
-    with pytest.raises(ConfigError, match="in another order"):
+    with pytest.raises(ConfigError, match="order, shapes or dtypes"):
         ModelFile.open(path)
     save_file({"w": np.ones(2, np.float16)}, path)
     with pytest.raises(ConfigError, match="F16") as caught:

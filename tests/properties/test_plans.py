@@ -30,7 +30,11 @@ IMPOSSIBLE = [
     ({"training": {"epochs": 1, "learning_rate": float("inf")}}, "training.learning_rate", "finite"),
     ({"training": {"epochs": 1, "learning_rate": 0}}, "training.learning_rate", "greater than 0"),
     ({"training": {"epochs": 1, "momentum": 1.0}}, "training.momentum", "less than 1"),
-    ({"training": {"epochs": 1, "momentum": 0.9, "optimizer": "adam"}}, "training", "momentum belongs to sgd"),
+    (
+        {"training": {"epochs": 1, "momentum": 0.9, "optimizer": "adam"}},
+        "training",
+        'momentum requires optimizer "sgd"',
+    ),
     ({"training": {"epochs": 1, "optimizer": "lbfgs"}}, "training.optimizer", "'sgd', 'adam' or 'adamw'"),
     ({"training": {"epochs": 1, "proximal_mu": -1}}, "training.proximal_mu", "greater than or equal to 0"),
     ({"cohort": {"fraction": 0}}, "cohort.fraction", "greater than 0"),
@@ -42,7 +46,7 @@ IMPOSSIBLE = [
     ({"cohort": {"late": "maybe"}}, "cohort.late", "'drop' or 'keep'"),
     ({"cohort": {"over_selection": 5}}, "cohort.over_selection", "less than or equal to 4"),
     ({"aggregator": {"name": "Magic!"}}, "aggregator.name", "lower-case letters"),
-    ({"aggregator": {"parameters": {"f": 1}}}, "aggregator", "f is no key of parameters: write it beside name"),
+    ({"aggregator": {"parameters": {"f": 1}}}, "aggregator", "f does not belong in parameters: set aggregator.f"),
     ({"aggregator": {"max_examples": 0}}, "aggregator.max_examples", "greater than 0"),
     ({"server_optimizer": {"name": "sgd"}}, "server_optimizer", "'fedavg'"),
     ({"server_optimizer": {"name": "fedavg", "learning_rate": -1}}, "learning_rate", "greater than 0"),
@@ -56,7 +60,7 @@ IMPOSSIBLE = [
     (
         {"privacy": {"unit": "site", "noise_multiplier": 1.0, "mechanism": "tree", "population": 9}},
         "privacy.site",
-        "for a fixed clip norm and no sampling",
+        "needs a fixed clip norm and no sampling",
     ),
 ]
 
@@ -157,14 +161,14 @@ def test_any_text_is_a_plan_or_a_config_error(text):
 @pytest.mark.parametrize(
     ("values", "reason"),
     [
-        ({"topology": "random-peer"}, "random-peer sends one way, and average needs an answer"),
-        ({"topology": "edges"}, "topology edges needs edges"),
-        ({"edges": [["a", "b"]]}, "topology edges needs edges"),
+        ({"topology": "random-peer"}, 'one-way links, but mixing "average" needs two-way'),
+        ({"topology": "edges"}, "edges must be set together"),
+        ({"edges": [["a", "b"]]}, "edges must be set together"),
         ({"group_size": 1}, "greater than or equal to 2"),
         ({"mixing": "median"}, "'average'"),
-        ({"mixing": "masked"}, "where all average with all"),
-        ({"mixing": "masked", "topology": "groups", "group_size": 2}, "groups of 3 or more"),
-        ({"mixing": "clipped"}, "1 of 2 neighbours cannot be outvoted: set clip"),
+        ({"mixing": "masked"}, 'needs topology "full" or "groups"'),
+        ({"mixing": "masked", "topology": "groups", "group_size": 2}, "group_size of at least 3"),
+        ({"mixing": "clipped"}, "needs 3 neighbours per site, .* gives 2: set clip"),
     ],
 )
 def test_gossip_that_cannot_work_is_refused(values: dict[str, object], reason: str) -> None:

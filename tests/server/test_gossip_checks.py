@@ -40,5 +40,5 @@ def test_what_needs_a_model_at_the_server_is_refused(changes, told):
 
 @pytest.mark.parametrize("changes", [{"gossip": None}, {"coordinator": "synchronous"}])
 def test_the_table_and_the_coordinator_go_together(changes):
-    with pytest.raises(ConfigError, match="coordinator gossip needs a table gossip"):
+    with pytest.raises(ConfigError, match=r"\[gossip\] table must be set together"):
         validate(Plan, {**GOSSIP, **changes}, "a test")

@@ -90,7 +90,7 @@ async def test_strangers_are_not_let_in(tmp_path):
                 await bring(address, local.certified(role, "anna"), [peers_pb2.ParcelMessage(label=b"?")])
 
 
-async def test_the_policy_is_asked_before_anything_is_read(tmp_path):
+async def test_policy_is_checked_before_reading(tmp_path):
     async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial:
         home = trial.homes["berlin"]
         home.policy.write_text(home.policy.read_text().replace('"*" = "any"', 'munich = "any"'))
@@ -101,7 +101,7 @@ async def test_the_policy_is_asked_before_anything_is_read(tmp_path):
             (tmp_path / "state").write_bytes(CONTENT)
             with pytest.raises(SiteVeto):
                 await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
-            with pytest.raises(AccessDenied, match="does not exchange models with this site"):
+            with pytest.raises(AccessDenied, match="is not an allowed peer of this site"):
                 await berlin.peer_transport.send(exchange, "anna", tmp_path / "state")
 
 
@@ -139,7 +139,7 @@ async def test_no_site_can_pose_as_the_server_nor_as_another(tmp_path):
                 await bring(impostor.peer_transport.record.address, credentials, [], "foedus.server.site.foedus")
 
 
-async def test_a_server_that_changes_a_card_is_found_out(tmp_path):
+async def test_tampered_peer_record_is_rejected(tmp_path):
     """It sits between the sites, hands on their cards and certifies their names. It cannot sign for them."""
     async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial:
         async with connected(trial.homes["anna"]) as anna, connected(trial.homes["berlin"]) as berlin:
@@ -157,7 +157,7 @@ async def test_a_server_that_changes_a_card_is_found_out(tmp_path):
             ):
                 other = replace(exchange, attempt=exchange.attempt + 1)
                 anna.peer_transport.expect(other, {"berlin": forged}, MAX_BYTES)
-                with pytest.raises(AccessDenied, match="does not exchange models with this site"):
+                with pytest.raises(AccessDenied, match="is not an allowed peer of this site"):
                     await anna.peer_transport.send(other, "berlin", tmp_path / "state")
             anna.peer_transport.expect(
                 replace(exchange, attempt=3), {"munich": card}, MAX_BYTES
@@ -166,7 +166,7 @@ async def test_a_server_that_changes_a_card_is_found_out(tmp_path):
                 await anna.peer_transport.send(replace(exchange, attempt=3), "munich", tmp_path / "state")
 
 
-async def test_what_is_no_honest_parcel_is_refused(tmp_path):
+async def test_invalid_peer_messages_are_rejected(tmp_path):
     async with peer_trial(tmp_path, listening=("berlin",), dialling=("anna", "eve")) as trial:
         async with (
             connected(trial.homes["anna"]) as anna,
@@ -187,12 +187,12 @@ async def test_what_is_no_honest_parcel_is_refused(tmp_path):
                 (anna, [honest[0], long], ProtocolError, "more bytes came|starts at byte"),
                 (anna, honest[1:], ProtocolError, "begins with its label"),
                 (anna, [peers_pb2.ParcelMessage(label=bytes(3000))], ProtocolError, "at most 2048"),
-                (anna, parcel(exchange, anna, berlin, num_bytes=MAX_BYTES + 1), MessageTooLarge, "at most"),
-                (eve, honest, AccessDenied, "'eve' brings a parcel of 'anna'"),
-                (anna, parcel(exchange, anna, eve), AccessDenied, "a parcel for 'eve' was brought to 'berlin'"),
+                (anna, parcel(exchange, anna, berlin, num_bytes=MAX_BYTES + 1), MessageTooLarge, "the limit is"),
+                (eve, honest, AccessDenied, "'eve' sent a message that names 'anna'"),
+                (anna, parcel(exchange, anna, eve), AccessDenied, "a message for 'eve' was delivered to 'berlin'"),
                 (anna, parcel(exchange, anna, berlin, key=eve.home.signer()), AccessDenied, "not signed by it"),
-                (anna, parcel(exchange, anna, berlin, sender=before), StaleRound, "incarnation"),
-                (anna, parcel(replace(exchange, attempt=2), anna, berlin), NotFound, "not heard"),
+                (anna, parcel(exchange, anna, berlin, sender=before), StaleRound, "has restarted"),
+                (anna, parcel(replace(exchange, attempt=2), anna, berlin), NotFound, "has not started"),
             ]
             for site, messages, refusal, told in cases:
                 with pytest.raises(refusal, match=told):

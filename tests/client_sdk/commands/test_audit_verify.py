@@ -181,7 +181,7 @@ def test_keys_are_held_against_the_roster_and_each_other(tmp_path):
         verified(tmp_path, "--roster", str(roster))
 
 
-def test_what_is_no_ledger_is_said_to_be_none(tmp_path):
+def test_invalid_ledger_file_is_reported(tmp_path):
     (tmp_path / "notes").write_text("hello\n")
-    with pytest.raises(ConfigError, match="does not begin as a merge ledger does"):
+    with pytest.raises(ConfigError, match="is not a merge ledger"):
         CliRunner().invoke(root, ["audit", "verify", str(tmp_path / "notes")], catch_exceptions=False)

@@ -124,11 +124,15 @@ def test_half_precision_is_normed_and_summed_in_single() -> None:
             IMAGES,
             "statistics",
         ),
-        (lambda: nn.Sequential(nn.Flatten(), models.Doubled(128, 11)), IMAGES, "'1', a Doubled, which has no rule"),
-        (models.Scaled, IMAGES, "Scaled, which has no rule"),
-        (lambda: nn.Sequential(nn.Embedding(11, 8, max_norm=1.0), nn.Flatten(), nn.Linear(40, 11)), IDS, "no rule"),
-        (lambda: nn.Sequential(nn.EmbeddingBag(11, 11)), IDS, "EmbeddingBag, which has no rule"),
-        (lambda: models.Recomputed(reentrant=True), IDS, "recomputes activations"),
+        (lambda: nn.Sequential(nn.Flatten(), models.Doubled(128, 11)), IMAGES, "not support Doubled .layer '1'"),
+        (models.Scaled, IMAGES, "not support Scaled"),
+        (
+            lambda: nn.Sequential(nn.Embedding(11, 8, max_norm=1.0), nn.Flatten(), nn.Linear(40, 11)),
+            IDS,
+            "not support Embedding ",
+        ),
+        (lambda: nn.Sequential(nn.EmbeddingBag(11, 11)), IDS, "not support EmbeddingBag"),
+        (lambda: models.Recomputed(reentrant=True), IDS, "reentrant activation checkpointing"),
     ],
 )
 def test_what_cannot_be_clipped_is_refused_by_name(
@@ -148,7 +152,7 @@ def test_a_weight_used_past_its_layer_is_refused() -> None:
 def test_rows_that_are_no_examples_are_refused() -> None:
     places, head = nn.Embedding(5, 8), nn.Linear(8, 11)
     model = nn.ModuleList([places, head])
-    with pytest.raises(ConfigError, match="sees 5 rows for 6 examples"):
+    with pytest.raises(ConfigError, match="got 5 rows for 6 examples"):
         GhostClipper(model)(lambda: head(places(torch.arange(5)) + torch.ones(6, 5, 8)).sum(), 6, ClipBound(1.0))
 
 

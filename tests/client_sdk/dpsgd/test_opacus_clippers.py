@@ -104,7 +104,7 @@ def test_an_example_that_is_not_finite_counts_as_zero(mode: str) -> None:
 @pytest.mark.parametrize(
     ("clipper", "build", "word"),
     [
-        ("hooks", models.Attention, "moves the padding row of layer 'table'"),
+        ("hooks", models.Attention, "update the padding row of layer 'table'"),
         ("functorch", lambda: nn.Sequential(nn.EmbeddingBag(11, 11)), "take the mean of its rows"),
         ("auto", lambda: nn.Sequential(nn.Embedding(11, 8), nn.GRU(8, 8)), "'1' is GRU"),
         ("auto", lambda: nn.Sequential(nn.Embedding(11, 8), nn.MultiheadAttention(8, 2)), "'1' is MultiheadAttention"),

@@ -48,8 +48,8 @@ def test_a_probability_that_is_none_is_refused(probability: float) -> None:
         PoissonSampler(N, probability)
 
 
-def test_no_examples_and_no_room_are_refused() -> None:
+def test_empty_dataset_and_zero_batch_size_are_rejected() -> None:
     with pytest.raises(ConfigError, match="0 examples"):
         PoissonSampler(0, 0.5)
-    with pytest.raises(ConfigError, match="physical batch of 0"):
+    with pytest.raises(ConfigError, match=r"physical batch .* got 0"):
         split_batch(np.arange(3), 0)

@@ -195,7 +195,7 @@ def test_a_resumed_round_draws_new_noise(tmp_path: Path) -> None:
         ({"model": lambda: nn.BatchNorm1d(FEATURES, track_running_stats=False)}, "without running statistics"),
         ({"loss": lambda model, batch: model(batch[0]) * batch[0]}, "expected one number"),
         ({"example_losses": squares}, "expected one for each example"),
-        ({"train_function": lambda model, data, job: (1, {})}, "trains by its own function"),
+        ({"train_function": lambda model, data, job: (1, {})}, "has a custom train_function"),
         ({"train_data": list}, "no examples"),
     ],
 )

@@ -55,12 +55,12 @@ class Sites:
             exchange=ExchangeId("run", round, attempt),
             members=cards,
             layout=LAYOUT,
-            combining=ExactMean(),
-            named=named,
-            post=post or self.office.attach(site),
+            rule=ExactMean(),
+            hash_model=named,
+            transport=post or self.office.attach(site),
             ledger=self.ledger(site),
             folder=self.folder / site / "files",
-            came=came,
+            on_arrival=came,
         )
 
     async def all(self, members, **which):
@@ -101,7 +101,7 @@ def test_a_lone_site_leads_itself(tmp_path):
 
 
 @pytest.mark.parametrize("num_told", [0, 2])
-def test_a_leader_that_dies_while_merging_is_replaced_and_refused_afterwards(tmp_path, num_told):
+def test_failed_leader_is_replaced_and_its_late_result_rejected(tmp_path, num_told):
     """It may have told some of its result already: they give their own model once more, and take another result."""
     first = elect_leader(SITES, SEED, 1)
     rest = [site for site in SITES if site != first]
@@ -128,7 +128,7 @@ def test_a_leader_that_dies_while_merging_is_replaced_and_refused_afterwards(tmp
         sites.office.carry = PeerNetwork(tmp_path).carry
         late = asyncio.create_task(sites.merging(first, SITES).run(own(first)))  # it is back, and knows nothing
         for site in rest:
-            with pytest.raises(StaleRound, match="has gone on to attempt 2 at round 1"):
+            with pytest.raises(StaleRound, match="is already at attempt 2 at round 1"):
                 await sites.merging(site, SITES).run(own(site))
         await late
 
@@ -195,7 +195,7 @@ class Forging:
         await self.post.send(exchange, receiver, path)
 
 
-def test_nobody_adopts_what_the_leader_has_not_signed(tmp_path):
+def test_unsigned_merge_is_not_adopted(tmp_path):
     sites, first = Sites(tmp_path), elect_leader(SITES, SEED, 1)
 
     async def scenario():
@@ -204,7 +204,7 @@ def test_nobody_adopts_what_the_leader_has_not_signed(tmp_path):
         made = await asyncio.gather(*(one.run(own(one.site)) for one in merges), return_exceptions=True)
         refused = [error for error in made if isinstance(error, ProtocolError)]
         assert len(refused) == len(SITES) - 1
-        assert f"{first} has signed model" in str(refused[0])
+        assert f"{first} signed model" in str(refused[0])
 
     asyncio.run(scenario())
     assert {found.fault for found in sites.findings()} == {"not-countersigned"}

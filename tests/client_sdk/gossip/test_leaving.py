@@ -54,7 +54,7 @@ def peer(tmp_path, office):
 
 
 async def allow():
-    """Of ``Hands`` a site that leaves needs no more."""
+    """The part of ``LocalTrainer`` that a departing site uses."""
 
 
 async def forbid():

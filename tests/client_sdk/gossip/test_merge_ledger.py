@@ -55,7 +55,7 @@ def test_what_is_said_again_after_a_crash_is_entered_once(ledgers, tmp_path):
     assert len(entries(ledger_of(tmp_path, "berlin"))) == 5
 
 
-def test_nothing_is_adopted_in_which_the_own_model_is_not(ledgers):
+def test_merge_without_local_model_is_not_adopted(ledgers):
     merge = through_leader(ledgers, "munich", 1, adopting=())
     berlin, receipt, output = ledgers["berlin"], merge.receipt("berlin"), merge.deed.output
     foreign = replace(receipt.input, sha256=digest("foreign"))
@@ -66,7 +66,7 @@ def test_nothing_is_adopted_in_which_the_own_model_is_not(ledgers):
     ):
         with pytest.raises(ProtocolError):
             berlin.adopt(refused, "munich", MUNICH, refused.merged.output)
-    with pytest.raises(ProtocolError, match="and sent"):
+    with pytest.raises(ProtocolError, match="but sent"):
         berlin.adopt(receipt, "munich", MUNICH, digest("something else"))
     for leader, key in (("cologne", MUNICH), ("munich", key_of("cologne").public_key().public_bytes_raw())):
         with pytest.raises(ProtocolError, match="is not signed by its leader"):
@@ -74,7 +74,7 @@ def test_nothing_is_adopted_in_which_the_own_model_is_not(ledgers):
     # The leader may merge, and sign, another model in this site's name; but not have it adopted.
     inputs = [MergeInput(site=site, sha256=digest("foreign"), weight=1.0) for site in SITES]
     swapped = ledgers["munich"].record_merge(1, "leader", "mean", inputs, output, {})
-    with pytest.raises(ProtocolError, match="does not hold this site's model"):
+    with pytest.raises(ProtocolError, match="does not include this site's model"):
         berlin.adopt(swapped.receipt("berlin"), "munich", MUNICH, output)
     berlin.adopt(receipt, "munich", MUNICH, output)
 
@@ -83,7 +83,7 @@ def test_a_leader_that_was_replaced_is_refused(ledgers):
     late = through_leader(ledgers, "munich", 1, adopting=())
     remaining = {site: ledgers[site] for site in ("berlin", "cologne")}
     through_leader(remaining, "cologne", 1, attempt=2)
-    with pytest.raises(StaleRound, match=r"attempt 1 at round 1 .* gone on to attempt 2 at round 1"):
+    with pytest.raises(StaleRound, match=r"attempt 1 at round 1 .* already at attempt 2 at round 1"):
         ledgers["berlin"].adopt(late.receipt("berlin"), "munich", MUNICH, late.deed.output)
     with pytest.raises(StaleRound):
         ledgers["berlin"].record_sent(1, {"munich": digest("new")})

@@ -40,7 +40,7 @@ def test_every_start_is_a_later_incarnation_with_the_same_key_even_if_the_clock_
         assert (card.site, card.address) == ("anna", "10.0.0.1:8445")
 
 
-def test_a_key_is_on_the_card_for_a_week_and_kept_for_another(home):
+def test_key_is_rotated_weekly_and_kept_for_two_weeks(home):
     clock = ManualClock()
     own = PeerIdentity(home, clock)
     before = own.current()
@@ -54,7 +54,7 @@ def test_a_key_is_on_the_card_for_a_week_and_kept_for_another(home):
         assert public_key(own.private_key(card.exchange_key)) == card.exchange_key
     clock.advance(KEY_RETENTION_SECONDS - KEY_SECONDS)
     own.current()
-    with pytest.raises(NotFound, match="does not have any more"):
+    with pytest.raises(NotFound, match="no longer has"):
         own.private_key(before.exchange_key)
     assert own.private_key(after.exchange_key)
     assert {path.stat().st_mode & 0o777 for path in (home.peers / "keys").iterdir()} == {0o600}

@@ -70,7 +70,7 @@ def test_a_roster_that_the_operator_has_not_signed_changes_nothing(trust):
         roster(2, "anna", "berlin", federation="lungs"),
         b"no roster",
     ):
-        with pytest.raises(AccessDenied, match="the server's roster is refused"):
+        with pytest.raises(AccessDenied, match="rejected the server's roster"):
             trust.update_roster(forged)
     assert trust.filter_trusted({"anna": card("anna"), "berlin": card("berlin")}) == {"anna"}
 

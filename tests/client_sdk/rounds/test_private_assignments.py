@@ -94,7 +94,7 @@ async def test_buffers_that_a_round_without_noise_left_here_enter_no_other(tmp_p
     assert got.buffers_B.tolist() == [mean]
 
 
-def test_a_task_that_does_not_know_how_never_begins():
+def test_task_without_dp_sgd_support_never_trains():
     started = []
     task = ArrayTask(
         name="toy",
@@ -102,6 +102,6 @@ def test_a_task_that_does_not_know_how_never_begins():
         train=lambda arrays, job: started.append(job),
     )
     job = TrainingJob(run="r", round=1, site="a", training=LocalTraining(steps=1), privacy=PRIVACY, seed=0)
-    with pytest.raises(ConfigError, match="'toy' cannot train by DP-SGD"):
+    with pytest.raises(ConfigError, match="'toy' does not support DP-SGD"):
         train_model(task, task.initial(0), job)
     assert not started

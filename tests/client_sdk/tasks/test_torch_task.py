@@ -241,7 +241,7 @@ def test_a_last_step_into_infinity_is_refused() -> None:
         task(loss=lambda m, b: 1e3 * squares(m, b)).train(task().initial(0), job(diverging))
 
 
-def test_wrong_pieces_are_refused_with_what_was_seen() -> None:
+def test_invalid_task_arguments_are_named_in_errors() -> None:
     class Stream(IterableDataset):
         def __iter__(self):
             yield 0
@@ -255,7 +255,7 @@ def test_wrong_pieces_are_refused_with_what_was_seen() -> None:
         task(model=lambda: nn.Linear(FEATURES, 1)).train(received, job())
     with pytest.raises(ConfigError, match="unknown device 'warp'"):
         task(device="warp").train(received, job())
-    with pytest.raises(ConfigError, match="measures 'loss' itself"):
+    with pytest.raises(ConfigError, match="reserved metric name 'loss'"):
         task(test_data=examples, metrics=lambda m, b: {"loss": 1.0}).evaluate(received)
 
 

@@ -105,5 +105,5 @@ def test_what_hangs_on_one_model_for_all_is_refused(changes, reason):
 
 @pytest.mark.parametrize("changes", [{"buffer": None}, {"coordinator": "synchronous"}])
 def test_a_buffer_and_its_coordinator_come_together(changes):
-    with pytest.raises(ConfigError, match="needs a table buffer"):
+    with pytest.raises(ConfigError, match="table with a size must be set together"):
         plan(**{**ASYNCHRONOUS, **changes})

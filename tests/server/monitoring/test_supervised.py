@@ -120,7 +120,7 @@ def test_a_home_in_use_ends_it_with_the_status_that_is_retried(supervised: Super
     supervised.reports("READY=1")
     second = up(Path(supervised.process.args[-1]))  # type: ignore[index]
     assert second.returncode == 1, second.stderr
-    assert "another process works in" in second.stderr
+    assert "another process is using" in second.stderr
     assert "Traceback" not in second.stderr
 
 
