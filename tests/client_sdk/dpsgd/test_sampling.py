@@ -49,7 +49,7 @@ def test_a_probability_that_is_none_is_refused(probability: float) -> None:
 
 
 def test_empty_dataset_and_zero_batch_size_are_rejected() -> None:
-    with pytest.raises(ConfigError, match="0 examples"):
+    with pytest.raises(ConfigError, match="at least one example, got 0"):
         PoissonSampler(0, 0.5)
     with pytest.raises(ConfigError, match=r"physical batch .* got 0"):
         split_batch(np.arange(3), 0)

@@ -1,4 +1,4 @@
-"""Who may bring parcels at the same time."""
+"""Limits on concurrent peer transfers."""
 
 from __future__ import annotations
 
@@ -33,30 +33,30 @@ class Caller:
         raise Aborted(message)
 
 
-async def test_no_site_keeps_the_others_out():
-    """It may hold its own calls open for as long as it likes."""
+async def test_call_limit_is_per_site():
+    """A site that holds its calls open does not block other sites."""
     authority, arrived = c.new_authority("hearts", time.time(), 1000), []
     over = asyncio.Event()
 
-    async def take(site, _messages):
+    async def receive(site, _messages):
         arrived.append(site)
         await over.wait()
         yield "receipt"
 
-    async def bring(site):
-        return [reply async for reply in door.deliver(None, site)]
+    async def deliver(site):
+        return [reply async for reply in service.deliver(None, site)]
 
-    door = PeerService(SimpleNamespace(take=take), "hearts")
+    service = PeerService(SimpleNamespace(receive=receive), "hearts")
     eve, anna = Caller(authority, "eve"), Caller(authority, "anna")
     async with asyncio.TaskGroup() as group:
-        calls = [group.create_task(bring(eve)) for _ in range(MAX_CALLS_PER_SITE)]
+        calls = [group.create_task(deliver(eve)) for _ in range(MAX_CALLS_PER_SITE)]
         while len(arrived) < MAX_CALLS_PER_SITE:
             await asyncio.sleep(0)
-        with pytest.raises(Aborted, match="'eve' brings 4 parcels already"):
-            await bring(eve)
-        calls.append(group.create_task(bring(anna)))
+        with pytest.raises(Aborted, match="'eve' already has 4 open transfers"):
+            await deliver(eve)
+        calls.append(group.create_task(deliver(anna)))
         while "anna" not in arrived:
             await asyncio.sleep(0)
         over.set()
     assert [call.result() for call in calls] == [["receipt"]] * (MAX_CALLS_PER_SITE + 1)
-    assert await bring(eve) == ["receipt"]
+    assert await deliver(eve) == ["receipt"]
