@@ -1,4 +1,4 @@
-"""``foedus.simulate``: a federation in this process, by the server's own rules, optimizers and cohorts."""
+"""``foedus.simulate``: in-process simulation with the server's aggregation, optimizer and sampling code."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from ..plan import AggregatorPlan, Cohort, LocalTraining, Plan
 from ..server.storage.records import RunState
 from ..server.validation import validate_plan
 from .history import History, Round
-from .inprocess.loop import can_run_untimed, run_untimed
+from .inprocess.executors import SynchronousExecutor
+from .inprocess.gossip import GossipExecutor
+from .inprocess.loop import run_rounds
 from .notices import attach_notices
 from .partitions import iid
 from .partitions.partitioners import Indices, name_sites
@@ -36,7 +38,7 @@ def simulate(
     vectorised: bool = False,
     **plan: Any,
 ) -> History:
-    """Train a task by many sites in this process.
+    """Simulate federated training in this process.
 
     ::
 
@@ -44,28 +46,28 @@ def simulate(
         history.frame().plot(x="round", y="accuracy")
 
     Args:
-        task: a ``TorchTask`` on all examples, which ``sites`` shares out; or the task of each site by its name.
-        sites: how many there are, with as many examples each, drawn at random; or the indices of each site's examples,
-            by its name or not, such as ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``.
-        rounds: how many.
-        aggregator: the name of a rule, or a rule with its parameters.
-        training: what each site does in a round.
-        seed: of everything random, but noise that must be private.
-        fleet: how fast the sites' machines and lines are, and how often they fail, under a virtual clock; None: nothing
-            takes time.
-        vectorised: whether sites with small torch models are trained together, which is several times faster and gives
-            models that differ by rounding; where that cannot be, as under a virtual clock, each is trained alone.
-        plan: further keys of a plan, such as ``cohort={"count": 5}`` or ``server_optimizer={"name": "fedadam"}``.
+        task: A ``TorchTask`` whose examples are split according to ``sites``, or a mapping from site names to tasks.
+        sites: The number of sites for an equal IID split, or each site's example indices as a list or by name, such as
+            ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``.
+        rounds: The number of rounds.
+        aggregator: The name of an aggregation rule, or a rule with its parameters.
+        training: The local training settings.
+        seed: The seed for all randomness except that of differential privacy.
+        fleet: The sites' compute speeds, network links and failure rates, simulated on a virtual clock. By default
+            neither time nor failures are simulated.
+        vectorised: Train small torch models together with vmap. This is several times faster and changes results only
+            by rounding. Where unsupported, as on a virtual clock, sites are trained one by one.
+        plan: Other plan keys, such as ``cohort={"count": 5}`` or ``server_optimizer={"name": "fedadam"}``.
 
     Raises:
-        ConfigError: the plan is not valid or cannot be simulated, or the examples cannot be shared.
+        ConfigError: The plan is invalid or cannot be simulated, or the examples cannot be partitioned.
     """
-    tasks = task if isinstance(task, Mapping) else _shared(task, sites, seed)
+    tasks = task if isinstance(task, Mapping) else _partition_task(task, sites, seed)
     if isinstance(task, Mapping) and sites is not None:
-        raise ConfigError("each site has its task already: leave sites out")
+        raise ConfigError("task is already a mapping of per-site tasks: omit the sites argument")
     if not tasks:
         raise ConfigError("there are no sites to simulate, expected 1 or more")
-    wanted = {
+    values = {
         "name": "simulated",
         "task": next(iter(tasks.values())).name,
         "rounds": rounds,
@@ -74,51 +76,57 @@ def simulate(
         "seed": seed,
         **plan,
     }
-    return run(configuration.validate(Plan, wanted, "the simulation"), tasks, fleet, vectorised=vectorised)
+    return run(configuration.validate(Plan, values, "the simulation"), tasks, fleet, vectorised=vectorised)
 
 
 def run(plan: Plan, tasks: Mapping[str, Task], fleet: Fleet | None = None, *, vectorised: bool = False) -> History:
-    """Do a run of a plan by these sites, until its last round or its target.
+    """Simulate a plan until its last round or its evaluation target.
 
-    Args:
-        plan: the run's.
-        tasks: by the name of the site that has it.
-        fleet: what machines the sites have, under a virtual clock; None: nothing takes time, and nobody fails.
-        vectorised: as in ``simulate``.
+    ``tasks`` maps site names to tasks. See ``simulate`` for ``fleet`` and ``vectorised``.
 
     Raises:
-        ConfigError: the plan cannot be run, or not here.
-        RoundFailed: the run failed.
+        ConfigError: The plan is invalid or cannot be simulated.
+        RoundFailed: The run failed.
     """
     plan = adapt_plan(plan, tasks)
     if fleet is None and can_run_untimed(plan):
         return attach_notices(plan, run_untimed(plan, tasks, vectorised=vectorised))
-    from .virtual.federation import run_in_time  # the whole server, which takes longer to import than small runs do
+    from .virtual.federation import run_in_time  # lazy: importing the server outlasts a small run
 
-    return attach_notices(plan, _told(run_in_time(plan, tasks, fleet or INSTANT_FLEET, seed=plan.seed)))
+    return attach_notices(plan, _to_history(run_in_time(plan, tasks, fleet or INSTANT_FLEET, seed=plan.seed)))
 
 
-def _told(done: TimedRun) -> History:
-    if done.run.state is not RunState.FINISHED:
-        raise RoundFailed(f"the simulated run is {done.run.state}: {done.run.reason}")
+def can_run_untimed(plan: Plan) -> bool:
+    """Return whether the plan can be simulated without the server's clock and database."""
+    has_leader = plan.gossip is not None and plan.gossip.topology == "leader"
+    return not (plan.coordinator == "asynchronous" or plan.protection != "none" or plan.site_privacy or has_leader)
+
+
+def run_untimed(plan: Plan, tasks: Mapping[str, Task], *, vectorised: bool = False) -> History:
+    """Run the in-process loop, which gives the same models as the virtual clock, several times faster."""
+    initial = next(iter(tasks.values())).initial(plan.seed)
+    executor = (GossipExecutor if plan.gossip else SynchronousExecutor)(plan, tasks, initial, vectorised=vectorised)
+    rounds = run_rounds(executor, plan.rounds, plan.evaluation)
+    return History(rounds=rounds, model=executor.model)
+
+
+def _to_history(result: TimedRun) -> History:
+    if result.run.state is not RunState.FINISHED:
+        raise RoundFailed(f"the simulated run is {result.run.state}: {result.run.reason}")
     rounds = (
         Round(
             number=round.number,
-            seconds=(round.finished or round.started) - done.run.created,
-            num_bytes=count_bytes(done.stints, until=round.finished or round.started),
+            seconds=(round.finished or round.started) - result.run.created,
+            num_bytes=count_bytes(result.stints, until=round.finished or round.started),
             metrics=round.evaluation_metrics,
         )
-        for round in done.rounds
+        for round in result.rounds
     )
-    return History(rounds=tuple(rounds), model=done.model)
+    return History(rounds=tuple(rounds), model=result.model)
 
 
 def adapt_plan(plan: Plan, tasks: Mapping[str, Task]) -> Plan:
-    """The plan for these sites: if it says nothing of its cohort, all of them take part in each round.
-
-    Raises:
-        ConfigError: the rule is not for so few, or does not go with the rest of the plan.
-    """
+    """Adapt the plan to these tasks and validate it. Without a ``cohort`` table, all sites train in every round."""
     changes: dict[str, Any] = {"task": next(iter(tasks.values())).name}
     if "cohort" not in plan.model_fields_set:
         changes["cohort"] = Cohort(minimum=len(tasks))
@@ -127,11 +135,13 @@ def adapt_plan(plan: Plan, tasks: Mapping[str, Task]) -> Plan:
     return plan
 
 
-def _shared(task: Any, sites: int | Sequence[Indices] | Mapping[str, Indices] | None, seed: int) -> Mapping[str, Task]:
+def _partition_task(
+    task: Any, sites: int | Sequence[Indices] | Mapping[str, Indices] | None, seed: int
+) -> Mapping[str, Task]:
     if sites is None or not hasattr(task, "train_data"):
         raise ConfigError(
-            f"task {task.name!r} is one site's",
-            hint="give the task of every site by its name, or a TorchTask and how many sites share its examples",
+            f"task {task.name!r} cannot be split among sites",
+            hint="pass a TorchTask together with sites=N, or a mapping from site names to tasks",
         )
     from .parts import count_examples, split_task
 

@@ -1,6 +1,6 @@
-"""What the federation's model is compared with: all patients in one place, each hospital alone, and no privacy.
+"""Baselines for the heart demo: centralised, local-only and in-process federated training.
 
-All use the federation's own trainer, plan and number of passes over the patients.
+All use the same trainer, plan and number of epochs as the federation.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from importlib import resources
 import numpy as np
 import torch
 
-from ...client_sdk.task import Task, TrainingJob, job_seed, train_model
+from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed
 from ...client_sdk.training.conversion import load_model
 from ...core import configuration
 from ...modelfile import Model
 from ...plan import LocalTraining, Plan
+from ...simulations.inprocess.executors import TaskExecutor
+from ...simulations.inprocess.loop import run_rounds
 from .data import HOSPITALS, Patients, pool_patients, split_patients
 from .model import HeartModel
 from .scaling import expected_scaling, fit_scaling
@@ -26,14 +28,14 @@ from .task import heart_task, initial_model, task_for
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quality:
-    """One model measured on the test patients of every hospital.
+    """Test metrics of one model.
 
     Attributes:
-        accuracy: on all hospitals' test patients together.
-        auc: on all of them ranked together.
-        hospital_accuracy: on each hospital's own test patients.
-        hospital_auc: the same; NaN where all test patients are ill, or none.
-        num_patients: how many test patients there are.
+        accuracy: The accuracy on the pooled test patients.
+        auc: The ROC AUC on the pooled test patients.
+        hospital_accuracy: The accuracy at each hospital.
+        hospital_auc: The ROC AUC at each hospital, or NaN if its test set has only one class.
+        num_patients: The total number of test patients.
     """
 
     accuracy: float
@@ -44,60 +46,49 @@ class Quality:
 
 
 def heart_plan(name: str = "plan") -> Plan:
-    """The plan of this example, or its "private_plan", without its initial model."""
+    """Load the example's "plan" or "private_plan", without an initial model."""
     with resources.as_file(resources.files(__package__).joinpath(f"{name}.toml")) as path:
         return configuration.load(Plan, path)
 
 
 def train_federated(split: int, plan: Plan) -> Model:
-    """What the four hospitals' own tasks make of a model in this process."""
+    """Train the four hospitals with FedAvg in this process, on the given train/test split."""
     tasks = {hospital: task_for(hospital=hospital, split=split) for hospital in HOSPITALS}
-    everyone = pool_patients([split_patients(hospital, split)[0] for hospital in HOSPITALS])
-    scaling = expected_scaling() if plan.example_privacy else fit_scaling(everyone)
+    pooled = pool_patients([split_patients(hospital, split)[0] for hospital in HOSPITALS])
+    scaling = expected_scaling() if plan.example_privacy else fit_scaling(pooled)
     return run_fedavg(tasks, initial_model(scaling, plan.seed), plan, plan.seed + split)
 
 
 def run_fedavg(tasks: Mapping[str, Task], model: Model, plan: Plan, seed: int) -> Model:
-    """Federated averaging in its plainest form, over sites by their names."""
-    for number in range(1, plan.rounds + 1):
-        results = []
-        for site, task in tasks.items():
-            job = TrainingJob(
-                run="simulated",
-                round=number,
-                site=site,
-                training=plan.training,
-                seed=job_seed(seed, number, site),
-                privacy=plan.example_privacy,
-                rounds=plan.rounds,
-            )
-            results.append(train_model(task, model, job))
-        weights = [result.num_examples for result in results]
-        trainable = np.average([result.model.trainable_D for result in results], axis=0, weights=weights)
-        model = replace(model, trainable_D=trainable.astype(np.float32))
-    return model
+    """Run textbook FedAvg over all sites, ignoring the plan's cohort, aggregator and server optimizer."""
+    executor = _FedAvgExecutor(plan.model_copy(update={"name": "simulated", "seed": seed}), tasks, model)
+    run_rounds(executor, plan.rounds)
+    return executor.model
+
+
+class _FedAvgExecutor(TaskExecutor):
+    def aggregate(self, _number: int, results: Mapping[str, LocalResult]) -> None:
+        weights = [result.num_examples for result in results.values()]
+        mean_D = np.average([result.model.trainable_D for result in results.values()], axis=0, weights=weights)
+        self.model = replace(self.model, trainable_D=mean_D.astype(np.float32))
 
 
 def train_centralised(split: int, plan: Plan | None = None) -> Model:
-    """A model trained on the training patients of all hospitals in one place."""
+    """Train on the pooled training patients of all hospitals."""
     groups = [split_patients(hospital, split)[0] for hospital in HOSPITALS]
-    return _trained(pool_patients(groups), "centralised", split, plan or heart_plan())
+    return _train(pool_patients(groups), "centralised", split, plan or heart_plan())
 
 
 def train_local(hospital: str, split: int, plan: Plan | None = None) -> Model:
-    """A model trained on one hospital's training patients only, scaled by their statistics alone."""
-    return _trained(split_patients(hospital, split)[0], hospital, split, plan or heart_plan())
+    """Train on one hospital's patients only, standardised by its own statistics."""
+    return _train(split_patients(hospital, split)[0], hospital, split, plan or heart_plan())
 
 
 def evaluate_model(model: Model, split: int) -> Quality:
-    """Measure a model of the heart task, from whichever source, on every hospital's test patients.
-
-    Raises:
-        LayoutMismatch: it is not a model of the heart task.
-    """
+    """Evaluate a heart model on every hospital's test patients. Raises ``LayoutMismatch`` for other models."""
     tests = {hospital: split_patients(hospital, split)[1] for hospital in HOSPITALS}
-    everyone = pool_patients(list(tests.values()))
-    model.layout.require(heart_task(everyone, everyone).layout(), "the heart task")
+    pooled = pool_patients(list(tests.values()))
+    model.layout.require(heart_task(pooled, pooled).layout(), "the heart task")
     module = HeartModel()
     load_model(module, model)
     module.eval()
@@ -105,24 +96,24 @@ def evaluate_model(model: Model, split: int) -> Quality:
         logits = {name: module(torch.from_numpy(test.features_NF)).numpy() for name, test in tests.items()}
     logits_N = np.concatenate(list(logits.values()))
     return Quality(
-        accuracy=accuracy(logits_N, everyone.disease_N),
-        auc=auc(logits_N, everyone.disease_N),
+        accuracy=accuracy(logits_N, pooled.disease_N),
+        auc=auc(logits_N, pooled.disease_N),
         hospital_accuracy={name: accuracy(logits[name], tests[name].disease_N) for name in HOSPITALS},
         hospital_auc={name: auc(logits[name], tests[name].disease_N) for name in HOSPITALS},
-        num_patients=len(everyone),
+        num_patients=len(pooled),
     )
 
 
-def _trained(patients: Patients, name: str, split: int, plan: Plan) -> Model:
+def _train(patients: Patients, name: str, split: int, plan: Plan) -> Model:
     task = heart_task(patients, patients, fit_scaling(patients))
     job = TrainingJob(
-        run="baseline", round=1, site=name, training=_whole_run(plan), seed=job_seed(plan.seed + split, 1, name)
+        run="baseline", round=1, site=name, training=_merge_rounds(plan), seed=job_seed(plan.seed + split, 1, name)
     )
     return task.train(task.initial(plan.seed), job).model
 
 
-def _whole_run(plan: Plan) -> LocalTraining:
-    """All rounds' local training in one go."""
+def _merge_rounds(plan: Plan) -> LocalTraining:
+    """Return training settings that cover the local work of all rounds at once."""
     training = plan.training
     length = {
         "epochs": training.epochs and training.epochs * plan.rounds,

@@ -1,10 +1,8 @@
-"""Gossip in this process: every site has a model of its own, and whatever is sent arrives."""
+"""Round executor for gossip, in which each site has its own model and every message arrives."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Mapping
 
 import numpy as np
 
@@ -13,67 +11,43 @@ from ...aggregators.gossip.mixing import create_gossip_method, simulate_exchange
 from ...aggregators.gossip.state import JOINING, GossipState
 from ...aggregators.gossip.topology import build_graph, choose_cyclic_site
 from ...client_sdk.gossip.model_store import flatten_model, unflatten_model
-from ...client_sdk.task import LocalResult
+from ...client_sdk.task import LocalResult, Task
 from ...modelfile import Model
 from ...plan import Plan
 from ...server.validation import validate_gossip_plan
+from .executors import TaskExecutor
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class RoundModels:
-    """What a round leaves.
+class GossipExecutor(TaskExecutor):
+    """Executor for all gossip topologies except "leader". Its ``model`` is the mean of the sites' models."""
 
-    Attributes:
-        common: the model of all; under gossip the mean of their models, which all take over after the last round.
-        own: what each site has and measures.
-    """
+    def __init__(self, plan: Plan, tasks: Mapping[str, Task], model: Model, *, vectorised: bool = False) -> None:
+        super().__init__(plan, tasks, model, vectorised=vectorised)
+        validate_gossip_plan(plan)
+        settings = plan.gossip
+        assert settings is not None  # noqa: S101  (validated above)
+        if settings.mixing == "masked":  # masks cancel when no message is lost
+            settings = settings.model_copy(update={"mixing": "average"})
+        self._settings, self._method = settings, create_gossip_method(settings)
+        holders = [choose_cyclic_site(tuple(tasks), plan.seed, 1)] if settings.topology == "cyclic" else list(tasks)
+        self._states = dict.fromkeys(tasks, JOINING) | dict.fromkeys(holders, GossipState(flatten_model(model)))
+        self._counters = dict.fromkeys(tasks, model.counters_C)
+        self._merged = False
 
-    common: Model
-    own: Mapping[str, Model]
+    def get_site_models(self) -> Mapping[str, Model]:
+        """Return each site's own model, or the mean model after the final global merge."""
+        if self._merged:
+            return super().get_site_models()
+        ready = [site for site, state in self._states.items() if state.ready]
+        return {site: unflatten_model(self.model, self._states[site], self._counters[site]) for site in ready}
 
-
-class Training(Protocol):
-    """What sites do in a round."""
-
-    def __call__(self, models: Mapping[str, Model], number: int) -> Mapping[str, LocalResult]:
-        """Each trains from its model, in the round of this number."""
-        ...
-
-
-def gossip_rounds(plan: Plan, initial: Model, sites: Sequence[str], train: Training) -> Iterator[RoundModels]:
-    """Every site trains, sends and mixes, as the plan's table ``gossip`` says; its topology is not "leader".
-
-    Raises:
-        ConfigError: the plan cannot be done by gossip.
-    """
-    validate_gossip_plan(plan)
-    settings = plan.gossip
-    assert settings is not None  # noqa: S101  (it is a gossip plan)
-    if settings.mixing == "masked":  # to the same mean, where nothing is lost
-        settings = settings.model_copy(update={"mixing": "average"})
-    method = create_gossip_method(settings)
-    states = dict.fromkeys(sites, GossipState(flatten_model(initial)))
-    if settings.topology == "cyclic":
-        states = dict.fromkeys(sites, JOINING) | {
-            choose_cyclic_site(sites, plan.seed, 1): GossipState(flatten_model(initial))
-        }
-    counters = dict.fromkeys(sites, initial.counters_C)
-    for number in range(1, plan.rounds + 1):
-        models = {
-            site: unflatten_model(initial, state, counters[site]) for site, state in states.items() if state.ready
-        }
-        for site, result in train(models, number).items():
-            states[site], counters[site] = (
-                states[site].apply_training(flatten_model(result.model)),
-                result.model.counters_C,
-            )
-        states = simulate_exchange(method, states, build_graph(settings, sites, plan.seed, number))
-        mean = GossipState(merge_models({site: state.whole for site, state in states.items()}))
-        common = unflatten_model(initial, mean, np.max(list(counters.values()), axis=0))
-        if settings.unites and number == plan.rounds:
-            yield RoundModels(common, dict.fromkeys(sites, common))
-        else:
-            own = {
-                site: unflatten_model(initial, state, counters[site]) for site, state in states.items() if state.ready
-            }
-            yield RoundModels(common, own)
+    def aggregate(self, number: int, results: Mapping[str, LocalResult]) -> None:
+        """Exchange and mix the trained models along this round's graph."""
+        for site, result in results.items():
+            self._states[site] = self._states[site].apply_training(flatten_model(result.model))
+            self._counters[site] = result.model.counters_C
+        graph = build_graph(self._settings, tuple(self.tasks), self.plan.seed, number)
+        self._states = simulate_exchange(self._method, self._states, graph)
+        mean = GossipState(merge_models({site: state.whole for site, state in self._states.items()}))
+        self.model = unflatten_model(self.model, mean, np.max(list(self._counters.values()), axis=0))
+        self._merged = self._settings.unites and number == self.plan.rounds

@@ -1,9 +1,9 @@
-"""A scenario's case in Flower: its messages and foedus' strategy, over nodes in this process or on Ray."""
+"""Running a scenario case through Flower's message API, with nodes in this process or on Ray."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache, partial
 
@@ -24,8 +24,9 @@ from ..flower.grid import InProcessGrid
 from ..flower.records import arrays_of, model_of
 from ..flower.strategy import FoedusStrategy
 from ..flower.telemetry import disable_telemetry
-from ..history import History, Round
+from ..history import History
 from ..inprocess.cohort import sample_cohort
+from ..inprocess.loop import run_rounds
 from ..notices import attach_notices
 from ..simulation import adapt_plan
 from .settings import Case
@@ -36,7 +37,7 @@ ONE_CORE = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Without what Flower tells of every message."""
+    """Suppress Flower's per-message logging."""
     log = logging.getLogger("flwr")
     level = log.level
     log.setLevel(logging.ERROR)
@@ -48,103 +49,113 @@ def _quiet() -> Iterator[None]:
 
 @_quiet()
 def run_in_flower(case: Case, *, on_ray: bool) -> History:
-    """Simulate a case by Flower; on Ray its nodes are actors with a core each.
+    """Simulate a case in Flower. On Ray, each node is an actor with one core.
 
-    Cohorts, seeds and models are those of foedus' own engine, bit for bit. Time is not simulated.
+    Cohorts, seeds and models are bit-identical to those of the in-process engine. Time is not simulated.
 
     Raises:
-        ConfigError: the plan asks for what Flower has not.
-        RoundFailed: Flower ended before the run did; its log says why.
+        ConfigError: The plan uses a feature that this engine lacks.
+        RoundFailed: Flower stopped before the run finished. See its log.
     """
     disable_telemetry()
     plan = case.plan
     if plan.coordinator != "synchronous" or plan.site_privacy or case.fleet:
-        raise ConfigError("Flower has neither a virtual clock nor other coordinators", hint="use --engine inproc")
+        raise ConfigError(
+            "the Flower engine supports only synchronous rounds, without a fleet or central DP",
+            hint="use --engine inproc",
+        )
     if plan.evaluation.protected:
         raise ConfigError("the Flower engine has neither private nor masked evaluation", hint="use --engine inproc")
-    text = case.model_dump_json(exclude={"fleet"})
-    tasks = _tasks(text)
+    case_json = case.model_dump_json(exclude={"fleet"})
+    tasks = _load_tasks(case_json)
     plan = adapt_plan(plan, tasks)
     model = next(iter(tasks.values())).initial(plan.seed)
-    app = _named_app(plan, text)
+    app = _make_client_app(plan, case_json)
     if not on_ray:
-        return _led(plan, model, InProcessGrid(app, len(tasks)), len(tasks))
+        return _run_on_grid(plan, model, InProcessGrid(app, len(tasks)), len(tasks))
     server, histories = ServerApp(), list[History]()
 
     @server.main()
     def main(grid: Grid, _context: Context) -> None:
-        histories.append(_led(plan, model, grid, len(tasks)))
+        histories.append(_run_on_grid(plan, model, grid, len(tasks)))
 
     run_simulation(server, app, len(tasks), backend_config=ONE_CORE)
     if not histories:
-        raise RoundFailed("Flower has ended the run")
+        raise RoundFailed("Flower stopped before the run finished; see its log")
     return histories[0]
 
 
-def _named_app(plan: Plan, text: str) -> ClientApp:
-    """The case's tasks as a ClientApp that also tells which site a node is; Ray sends it with each message."""
+def _make_client_app(plan: Plan, case_json: str) -> ClientApp:
+    """Create a ClientApp for the case that also reports each node's site name. Ray sends it with every message."""
     app = client_app(
-        partial(_task, text),
+        partial(_get_task, case_json),
         training=plan.training,
         privacy=plan.example_privacy,
         rounds=plan.rounds,
         seed=plan.seed,
-        site=partial(_site, text),
+        site=partial(_get_site, case_json),
     )
 
     @app.query()
-    def tell(message: Message, context: Context) -> Message:
-        return Message(RecordDict({"site": ConfigRecord({"name": _site(text, context)})}), reply_to=message)
+    def report_site(message: Message, context: Context) -> Message:
+        return Message(RecordDict({"site": ConfigRecord({"name": _get_site(case_json, context)})}), reply_to=message)
 
     return app
 
 
-def _led(plan: Plan, model: Model, grid: Grid, num_sites: int) -> History:
-    """Do the rounds, with the cohorts that foedus' server would draw."""
-    names = _names(grid, num_sites)
-    nodes = {name: node for node, name in names.items()}
-    reference = plan.aggregator.reference
-    strategy = FoedusStrategy(
-        aggregator=aggregator_for(plan.aggregator),
-        optimizer=build_optimizer(plan.server_optimizer),
-        layout=model.layout,
-        reference_node=None if reference is None else nodes[reference],
-        name=names.__getitem__,
-        min_available_nodes=len(names),
-    )
-    arrays, rounds = arrays_of(model), list[Round]()
-    for number in range(1, plan.rounds + 1):
-        cohort = sample_cohort(plan, nodes, number)
-        asked = strategy.configure_train(number, arrays, ConfigRecord(), grid)
-        of_cohort = [message for message in asked if names[message.metadata.dst_node_id] in cohort]
-        made, _ = strategy.aggregate_train(number, grid.send_and_receive(of_cohort))
-        arrays = arrays if made is None else made
-        metrics = {}
-        if plan.evaluation.due(number, plan.rounds):
-            asked = strategy.configure_evaluate(number, arrays, ConfigRecord(), grid)
-            metrics = dict(strategy.aggregate_evaluate(number, grid.send_and_receive(asked)) or {})
-        rounds.append(Round(number=number, metrics=metrics))
-        if plan.evaluation.metric in metrics and plan.evaluation.reached(metrics[plan.evaluation.metric]):
-            break
-    return attach_notices(plan, History(rounds=tuple(rounds), model=model_of(arrays, model.layout)))
+def _run_on_grid(plan: Plan, model: Model, grid: Grid, num_sites: int) -> History:
+    executor = _FlowerExecutor(plan, model, grid, _query_site_names(grid, num_sites))
+    rounds = run_rounds(executor, plan.rounds, plan.evaluation)
+    return attach_notices(plan, History(rounds=rounds, model=model_of(executor.arrays, model.layout)))
 
 
-def _names(grid: Grid, num_sites: int) -> dict[int, str]:
-    """Which site each node is, once all are there."""
+class _FlowerExecutor:
+    """Round executor that drives ``FoedusStrategy`` with the cohorts that the foedus server would sample."""
+
+    def __init__(self, plan: Plan, model: Model, grid: Grid, names: Mapping[int, str]) -> None:
+        self.plan, self.grid, self.arrays = plan, grid, arrays_of(model)
+        self.nodes = {name: node for node, name in names.items()}
+        reference = plan.aggregator.reference
+        self.strategy = FoedusStrategy(
+            aggregator=aggregator_for(plan.aggregator),
+            optimizer=build_optimizer(plan.server_optimizer),
+            layout=model.layout,
+            reference_node=None if reference is None else self.nodes[reference],
+            name=names.__getitem__,
+            min_available_nodes=len(names),
+        )
+
+    def train(self, number: int) -> Iterable[Message]:
+        cohort = {self.nodes[site] for site in sample_cohort(self.plan, self.nodes, number)}
+        messages = self.strategy.configure_train(number, self.arrays, ConfigRecord(), self.grid)
+        return list(self.grid.send_and_receive([m for m in messages if m.metadata.dst_node_id in cohort]))
+
+    def aggregate(self, number: int, replies: Iterable[Message]) -> None:
+        arrays, _ = self.strategy.aggregate_train(number, replies)
+        if arrays is not None:
+            self.arrays = arrays
+
+    def evaluate(self, number: int) -> dict[str, float]:
+        messages = self.strategy.configure_evaluate(number, self.arrays, ConfigRecord(), self.grid)
+        return dict(self.strategy.aggregate_evaluate(number, self.grid.send_and_receive(messages)) or {})
+
+
+def _query_site_names(grid: Grid, num_sites: int) -> dict[int, str]:
+    """Wait for all nodes and return the site name of each."""
     nodes, _ = sample_nodes(grid, num_sites, num_sites)
-    asked = [Message(RecordDict(), dst_node_id=node, message_type=MessageType.QUERY) for node in nodes]
-    return {reply.metadata.src_node_id: str(reply.content["site"]["name"]) for reply in grid.send_and_receive(asked)}
+    queries = [Message(RecordDict(), dst_node_id=node, message_type=MessageType.QUERY) for node in nodes]
+    return {reply.metadata.src_node_id: str(reply.content["site"]["name"]) for reply in grid.send_and_receive(queries)}
 
 
 @lru_cache(maxsize=2)
-def _tasks(text: str) -> Mapping[str, Task]:
-    """The tasks of a case, made once in each process."""
-    return build_sites(Case.model_validate_json(text)).tasks
+def _load_tasks(case_json: str) -> Mapping[str, Task]:
+    """Build the tasks of a case once per process."""
+    return build_sites(Case.model_validate_json(case_json)).tasks
 
 
-def _site(text: str, context: Context) -> str:
-    return list(_tasks(text))[int(context.node_config["partition-id"])]
+def _get_site(case_json: str, context: Context) -> str:
+    return list(_load_tasks(case_json))[int(context.node_config["partition-id"])]
 
 
-def _task(text: str, context: Context) -> Task:
-    return _tasks(text)[_site(text, context)]
+def _get_task(case_json: str, context: Context) -> Task:
+    return _load_tasks(case_json)[_get_site(case_json, context)]
