@@ -1,7 +1,7 @@
-"""Flower's deployment engine on the same job: a real SuperLink and SuperNodes on loopback.
+"""The transport workload on Flower's deployment engine, with a SuperLink and SuperNodes on loopback.
 
-Insecure and with in-memory state, as Flower starts by default. Each reply differs from the model
-sent by a constant of its node, so that its object store has to carry it.
+Flower runs without TLS and with in-memory state. Each node adds its own constant to the model, so that Flower's object
+store cannot deduplicate the replies.
 """
 
 from __future__ import annotations
@@ -122,16 +122,16 @@ def main(grid: Grid, context: Context) -> None:
 """
 
 
-def flower_rounds(nodes: int, mb: float, rounds: int, timeout: float = 900.0) -> dict[str, Any] | None:
-    """Seconds per round and the peak memory of SuperLink and ServerApp together; None without flwr."""
+def time_flower_rounds(nodes: int, mb: float, rounds: int, timeout: float = 900.0) -> dict[str, Any] | None:
+    """Return seconds per round and the combined peak memory of SuperLink and ServerApp, or None without flwr."""
     if importlib.util.find_spec("flwr") is None:
         return None
     with tempfile.TemporaryDirectory(prefix="foedus-flower-") as name:
         return _measure(Path(name), nodes, mb, rounds, timeout)
 
 
-def _measure(work: Path, nodes: int, mb: float, rounds: int, timeout: float) -> dict[str, Any] | None:
-    app, home, out = work / "app", work / "home", work / "out.json"
+def _measure(folder: Path, nodes: int, mb: float, rounds: int, timeout: float) -> dict[str, Any] | None:
+    app, home, out = folder / "app", folder / "home", folder / "out.json"
     (app / "echoapp").mkdir(parents=True)
     home.mkdir()
     (app / "echoapp" / "__init__.py").write_text("")
@@ -152,10 +152,10 @@ def _measure(work: Path, nodes: int, mb: float, rounds: int, timeout: float) -> 
         OMP_NUM_THREADS="1",
     )
     processes: list[subprocess.Popen[bytes]] = []
-    with (work / "log.txt").open("wb") as log:
+    with (folder / "log.txt").open("wb") as log:
 
         def spawn(*command: str) -> subprocess.Popen[bytes]:
-            process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, cwd=work)
+            process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, cwd=folder)
             processes.append(process)
             return process
 
@@ -177,8 +177,8 @@ def _measure(work: Path, nodes: int, mb: float, rounds: int, timeout: float) -> 
                     "--port",
                     str(free_port()),
                 )
-            watch = Watch(link.pid)
-            watch.start()
+            monitor = MemoryMonitor(link.pid)
+            monitor.start()
             settings = f'size-mb={mb} layers={LAYERS} nodes={nodes} rounds={rounds} mode="distinct" out="{out}"'
             subprocess.run(
                 [str(binaries / "flwr"), "run", str(app), "b", "--run-config", settings],
@@ -191,8 +191,8 @@ def _measure(work: Path, nodes: int, mb: float, rounds: int, timeout: float) -> 
             while not out.exists() and time.monotonic() < deadline and link.poll() is None:
                 time.sleep(0.1)
             time.sleep(0.5)
-            watch.halt.set()
-            watch.join()
+            monitor.halt.set()
+            monitor.join()
         finally:
             for process in reversed(processes):
                 _stop(process)
@@ -200,11 +200,11 @@ def _measure(work: Path, nodes: int, mb: float, rounds: int, timeout: float) -> 
         return None
     seconds = [entry["total_s"] for entry in json.loads(out.read_text())["rounds"]]
     # The first round also starts every node's executor.
-    return {"s_per_round": statistics.median(seconds[1:] or seconds), "both_peak_mb": round(watch.peak_kb / 1024, 1)}
+    return {"s_per_round": statistics.median(seconds[1:] or seconds), "both_peak_mb": round(monitor.peak_kb / 1024, 1)}
 
 
-class Watch(threading.Thread):
-    """Highest memory of the SuperLink and its ServerApps at once."""
+class MemoryMonitor(threading.Thread):
+    """A thread that samples the combined peak memory of the SuperLink and its ServerApps."""
 
     def __init__(self, pid: int) -> None:
         super().__init__(daemon=True)
@@ -212,7 +212,7 @@ class Watch(threading.Thread):
 
     def run(self) -> None:
         while not self.halt.wait(0.05):
-            apps = [pid for pid in _below(self.pid) if "flwr-serverapp" in _command(pid)]
+            apps = [pid for pid in _list_descendants(self.pid) if "flwr-serverapp" in _command(pid)]
             self.peak_kb = max(self.peak_kb, sum(map(_rss_kb, [self.pid, *apps])))
 
 
@@ -225,12 +225,12 @@ def _wait_for(port: int, link: subprocess.Popen[bytes]) -> None:
             time.sleep(0.05)
 
 
-def _below(pid: int) -> list[int]:
+def _list_descendants(pid: int) -> list[int]:
     found: list[int] = []
     try:
         for task in Path(f"/proc/{pid}/task").iterdir():
             for child in (task / "children").read_text().split():
-                found += [int(child), *_below(int(child))]
+                found += [int(child), *_list_descendants(int(child))]
     except OSError:
         pass
     return found
@@ -254,13 +254,13 @@ def _command(pid: int) -> str:
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
-    below = _below(process.pid)
+    descendants = _list_descendants(process.pid)
     process.send_signal(signal.SIGTERM)
     try:
         process.wait(10)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
-    for pid in below:  # descendants of what this file started, and nothing else
+    for pid in descendants:  # only descendants of a process started here
         with suppress(OSError):
             os.kill(pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The images that a benchmark was told to train on."""
+"""Image dataset loading for the accuracy benchmarks."""
 
 from __future__ import annotations
 
@@ -10,12 +10,8 @@ from foedus.simulations.datasets.images import Images, load_images
 
 
 @cache
-def images_from(folder: Path | None) -> Images:
-    """Those of a folder with four idx files, or scikit-learn's digits.
-
-    Raises:
-        SystemExit: there are none, with where to find them.
-    """
+def load_dataset(folder: Path | None) -> Images:
+    """Load a folder of IDX files, or scikit-learn's digits if None. Exit with an install hint if missing."""
     try:
         return load_images("digits" if folder is None else str(folder))
     except ConfigError as error:

@@ -1,4 +1,4 @@
-"""Processes of this machine that train together for a measurement, and give back one value each."""
+"""Launcher for measurements on several local torch.distributed ranks."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ import torch.multiprocessing
 TIMEOUT = timedelta(seconds=120)
 
 
-def on_ranks(work: Callable[..., Any], num_ranks: int, *arguments: Any) -> list[Any]:
-    """What ``work(*arguments)`` returns on each of so many fresh processes, which share a gloo group."""
+def run_on_ranks(work: Callable[..., Any], num_ranks: int, *arguments: Any) -> list[Any]:
+    """Call ``work(*arguments)`` on each rank of a new gloo process group and return the results."""
     with tempfile.TemporaryDirectory() as folder:
         torch.multiprocessing.spawn(_rank, (num_ranks, folder, work, arguments), nprocs=num_ranks)
         return [torch.load(Path(folder) / f"{rank}.pt") for rank in range(num_ranks)]

@@ -1,4 +1,4 @@
-"""Seconds of the rounds of a real federation whose task does nothing but carry bytes."""
+"""Round timing of a real federation whose task only transfers data."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def make(num_values=1, bump=0.0):
 
 
 @dataclass(frozen=True)
-class Measured:
-    """Seconds of each round, the CPU seconds of all processes in one of the later, and the server's peak memory."""
+class RoundTimes:
+    """Wall time of each round, CPU time of all processes per round after the first, and server memory."""
 
     seconds: list[float]
     cpu_seconds: float = 0.0
@@ -35,12 +35,12 @@ class Measured:
 
     @property
     def median(self) -> float:
-        """The typical round; the first also pays for connecting and is left out."""
+        """The median round time, excluding the first round, which includes connecting."""
         return statistics.median(self.seconds[1:] or self.seconds)
 
 
-def foedus_rounds(sites: int, mb: float, rounds: int, protection: Protection = "none") -> Measured:
-    """A server and sites as processes of their own, with mutual TLS and durable state."""
+def time_foedus_rounds(sites: int, mb: float, rounds: int, protection: Protection = "none") -> RoundTimes:
+    """Time rounds between server and site processes, with mutual TLS and durable state."""
     with tempfile.TemporaryDirectory(prefix="foedus-rounds-") as name:
         folder, num_values = Path(name), max(1, int(mb * 1e6 / 4))
         (folder / "task.py").write_text(TASK)
@@ -65,17 +65,17 @@ def foedus_rounds(sites: int, mb: float, rounds: int, protection: Protection = "
                 evaluation=Evaluation(every=0),
             )
             run = federation.submit(plan, load_task(entry, {"num_values": num_values}, folder).initial(0))
-            federation.wait(run, lambda shown: len(shown.rounds) > min(1, rounds - 1), seconds=1200)
-            begun = _cpu_seconds(federation)
+            federation.wait(run, lambda status: len(status.rounds) > min(1, rounds - 1), seconds=1200)
+            started = _cpu_seconds(federation)
             done = federation.wait(run, seconds=1200)
             assert done.state == "finished", done.reason
             seconds = [r.finished_unix_seconds - r.started_unix_seconds for r in done.rounds]
-            cpu_seconds = (_cpu_seconds(federation) - begun) / max(1, rounds - 1)
-            return Measured(seconds, cpu_seconds, status_mb(pid, "VmHWM"), idle)
+            cpu_seconds = (_cpu_seconds(federation) - started) / max(1, rounds - 1)
+            return RoundTimes(seconds, cpu_seconds, status_mb(pid, "VmHWM"), idle)
 
 
 def status_mb(pid: int | None, key: str) -> float | None:
-    """A figure of /proc/PID/status in megabytes."""
+    """Return a field of /proc/PID/status in megabytes."""
     try:
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             if line.startswith(f"{key}:"):
@@ -86,7 +86,7 @@ def status_mb(pid: int | None, key: str) -> float | None:
 
 
 def _cpu_seconds(federation: LocalFederation) -> float:
-    """What all processes have used so far; 0 where /proc does not tell."""
+    """Return the total CPU time of all processes so far, or 0 without /proc."""
     ticks = 0
     for process in federation.processes.values():
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Every rule as something that can be timed.
+"""Workloads and timing for each aggregation rule.
 
 Shape suffixes: N updates, D parameters.
 """
@@ -11,8 +11,9 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from _peers import peers
-from _timing import Work, in_turn, peak_mb
+from _other_libraries import library_workloads
+from _report import make_row
+from _timing import Workload, peak_mb, time_interleaved
 from foedus.aggregators import rule
 from foedus.aggregators.compute import engine
 from foedus.aggregators.compute.kernel_compiled import best_kernel
@@ -20,7 +21,7 @@ from foedus.aggregators.compute.kernel_numpy import NumpyKernel
 from foedus.aggregators.compute.rows import ArrayRows, Rows, select_rows
 from foedus.aggregators.compute.workers import Threads
 
-# Parameters beside f, which each takes but the mean.
+# Parameters in addition to f, which every rule except the mean takes.
 RULES: dict[str, dict[str, Any]] = {
     "mean": {},
     "median": {},
@@ -43,11 +44,11 @@ RULES: dict[str, dict[str, Any]] = {
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """N updates of D parameters, and who computes.
+    """Benchmark settings for n updates of d parameters.
 
     Attributes:
-        numpy_only: the kernel in numpy, even where another one was compiled.
-        repeats: how often everything is measured, at least 3 times.
+        numpy_only: Use the numpy kernel even if the compiled one is available.
+        repeats: The number of measurements. At least 3 are taken.
     """
 
     n: int
@@ -58,50 +59,49 @@ class Size:
 
     @property
     def f(self) -> int:
-        """How many liars the rules are to withstand: a fifth, if Bulyan can."""
+        """The number of Byzantine sites to tolerate: 20%, capped at Bulyan's bound."""
         return max(0, min(self.n // 5, (self.n - 3) // 4))
 
     def params(self) -> dict[str, Any]:
-        """For the result."""
+        """Return the settings for the JSON result."""
         kernel = (NumpyKernel() if self.numpy_only else best_kernel()).name
         return {"n": self.n, "d": self.d, "f": self.f, "threads": self.threads, "kernel": kernel}
 
 
 def measure(size: Size, names: list[str], with_peers: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Parameters and rows of the result."""
+    """Time the named rules and return the result's parameters and rows."""
     updates_ND = np.empty((size.n, size.d), np.float32)
     for index, row_D in enumerate(updates_ND):
-        row_D[:] = update(index, size.d)
+        row_D[:] = make_update(index, size.d)
     limit_name, read_once = _read_once(updates_ND)
-    elsewhere = peers(updates_ND, size.f, size.n - size.f - 2) if with_peers else {}
+    libraries = library_workloads(updates_ND, size.f, size.n - size.f - 2) if with_peers else {}
     rows = []
     for name in names:
-        ours = both_passes(name, ArrayRows(updates_ND), size)
-        works = {"ours": ours, "limit": read_once, **elsewhere.get(name, {})}
+        ours = rule_workload(name, ArrayRows(updates_ND), size)
+        workloads = {"ours": ours, "limit": read_once, **libraries.get(name, {})}
         if size.threads > 1:
-            works["one thread"] = both_passes(name, ArrayRows(updates_ND), size, threads=1)
-        taken = in_turn(works, size.repeats)
-        cpu, limit = taken["ours"].cpu, taken["limit"].cpu
-        ratios = {peer: taken[peer].cpu / cpu for peer in elsewhere.get(name, {})}
+            workloads["one thread"] = rule_workload(name, ArrayRows(updates_ND), size, threads=1)
+        timings = time_interleaved(workloads, size.repeats)
+        cpu = timings["ours"].cpu
+        ratios = {peer: timings[peer].cpu / cpu for peer in libraries.get(name, {})}
         rows.append(
-            {
-                "name": name,
-                "seconds": cpu,
-                "limit_seconds": limit,
-                "ratio_to_limit": cpu / limit,
-                "peer": min(ratios, key=ratios.__getitem__, default=None),
-                "ratio_to_peer": min(ratios.values(), default=None),
-                "peak_mb": peak_mb(ours),
-                "wall_seconds": taken["ours"].wall,
-                "speedup": taken["one thread"].wall / taken["ours"].wall if size.threads > 1 else None,
-                "ratios_to_peers": ratios,
-            }
+            make_row(
+                name,
+                cpu,
+                timings["limit"].cpu,
+                peer=min(ratios, key=ratios.__getitem__, default=None),
+                ratio_to_peer=min(ratios.values(), default=None),
+                peak_mb=peak_mb(ours),
+                wall_seconds=timings["ours"].wall,
+                speedup=timings["one thread"].wall / timings["ours"].wall if size.threads > 1 else None,
+                ratios_to_peers=ratios,
+            )
         )
     return {**size.params(), "limit": limit_name}, rows
 
 
-def both_passes(name: str, rows: Rows, size: Size, *, threads: int | None = None) -> Work:
-    """A rule from the rows to the last block of the combined row. The blocks are let go: a server writes them away."""
+def rule_workload(name: str, rows: Rows, size: Size, *, threads: int | None = None) -> Workload:
+    """Return a workload that scores and combines the rows. It discards output blocks, which a server streams."""
     if size.numpy_only:
         engine.best_kernel = NumpyKernel
     *pre, last = name.split(" + ")
@@ -117,15 +117,15 @@ def both_passes(name: str, rows: Rows, size: Size, *, threads: int | None = None
     return work
 
 
-def update(index: int, d: int) -> npt.NDArray[np.float32]:
-    """What a site might send: noise of its own around a direction that all share, both of length √D / 100."""
+def make_update(index: int, d: int) -> npt.NDArray[np.float32]:
+    """Generate an update: a shared direction plus site-specific noise, each of norm about √D / 100."""
     shared_D = np.random.default_rng(0).standard_normal(d, np.float32)
     shared_D += np.random.default_rng(1 + index).standard_normal(d, np.float32)
     shared_D *= np.float32(0.01)
     return shared_D
 
 
-def _read_once(updates_ND: npt.NDArray[np.float32]) -> tuple[str, Work]:
+def _read_once(updates_ND: npt.NDArray[np.float32]) -> tuple[str, Workload]:
     if importlib.util.find_spec("torch") is None:
         return "numpy sum, float32", updates_ND.sum
     import torch

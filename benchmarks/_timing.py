@@ -1,4 +1,4 @@
-"""CPU time of works measured in turn, so that what else runs on the machine falls on all of them alike."""
+"""Timing helpers. Workloads are interleaved so that background load affects all of them equally."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from typing import Any
 
 import numpy as np
 
-Work = Callable[[], object]
+Workload = Callable[[], object]
 
-# A work that is over sooner is done again, for the clocks to tell something.
+# Shorter workloads are repeated until they exceed the clock resolution.
 MIN_SECONDS = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
-    """Medians of what one call of a work took: CPU seconds of all threads, and seconds on the wall."""
+class Timing:
+    """Time per call in seconds: CPU time of all threads, and wall time."""
 
     cpu: float
     wall: float
 
 
-def in_turn(works: Mapping[str, Work], repeats: int) -> dict[str, Taken]:
-    """What each work takes, after one call of each that does not count; at least three rounds."""
-    for work in works.values():
+def time_interleaved(workloads: Mapping[str, Workload], repeats: int) -> dict[str, Timing]:
+    """Return each workload's median time over at least three repeats, after one warm-up call."""
+    for work in workloads.values():
         work()
-    seen: dict[str, list[Taken]] = {name: [] for name in works}
+    samples: dict[str, list[Timing]] = {name: [] for name in workloads}
     for _ in range(max(repeats, 3)):
-        for name, work in works.items():
-            seen[name].append(_once(work))
+        for name, work in workloads.items():
+            samples[name].append(_time_once(work))
     return {
-        name: Taken(statistics.median(taken.cpu for taken in of), statistics.median(taken.wall for taken in of))
-        for name, of in seen.items()
+        name: Timing(statistics.median(run.cpu for run in runs), statistics.median(run.wall for run in runs))
+        for name, runs in samples.items()
     }
 
 
-def peak_mb(work: Work) -> float:
-    """What one call allocates at its worst, as far as Python and numpy know; what was there before is not counted."""
+def peak_mb(work: Workload) -> float:
+    """Return the peak memory that Python and numpy allocate during one call."""
     tracemalloc.start()
     work()
     peak = tracemalloc.get_traced_memory()[1]
@@ -51,7 +51,7 @@ def peak_mb(work: Work) -> float:
 
 
 def machine() -> dict[str, Any]:
-    """What the figures depend on."""
+    """Describe the machine and software versions."""
     return {
         "processor": platform.machine(),
         "cores": os.cpu_count(),
@@ -61,9 +61,9 @@ def machine() -> dict[str, Any]:
     }
 
 
-def _once(work: Work) -> Taken:
+def _time_once(work: Workload) -> Timing:
     calls, cpu, wall = 0, time.process_time(), time.perf_counter()
     while not calls or time.perf_counter() - wall < MIN_SECONDS:
         work()
         calls += 1
-    return Taken((time.process_time() - cpu) / calls, (time.perf_counter() - wall) / calls)
+    return Timing((time.process_time() - cpu) / calls, (time.perf_counter() - wall) / calls)

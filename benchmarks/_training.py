@@ -41,12 +41,12 @@ class Training:
     batch: int
     learning_rate: float
     momentum: float
-    lying_momentum: bool
+    attacker_momentum: bool
     seed: int
 
 
 @dataclass(frozen=True, slots=True)
-class Lie:
+class AttackSpec:
     """An attack's name, or "none", and its parameters."""
 
     name: str
@@ -59,7 +59,12 @@ def make_network(num_pixels: int) -> nn.Module:
 
 
 def final_accuracy(
-    images: Images, sites: Sequence[Indices], num_attackers: int, spec: Lie, aggregator: Aggregator, training: Training
+    images: Images,
+    sites: Sequence[Indices],
+    num_attackers: int,
+    spec: AttackSpec,
+    aggregator: Aggregator,
+    training: Training,
 ) -> float:
     """Return the final test accuracy. Training stops early if the rule rejects a round, as after divergence."""
     executor = _GradientExecutor(images, sites, num_attackers, spec, aggregator, training)
@@ -75,7 +80,7 @@ class _GradientExecutor:
     images: Images
     sites: Sequence[Indices]
     num_attackers: int
-    attack: Lie
+    attack: AttackSpec
     aggregator: Aggregator
     training: Training
 
@@ -87,7 +92,7 @@ class _GradientExecutor:
         self.attackers = slice(len(self.sites) - self.num_attackers, len(self.sites))
         self.sites = [*self.sites, self.rng.choice(len(self.images.train.labels_N), ROOT_IMAGES, replace=False)]
         self.decay_N1 = np.full((len(self.sites), 1), self.training.momentum, np.float32)
-        if not self.training.lying_momentum:
+        if not self.training.attacker_momentum:
             self.decay_N1[self.attackers] = 0
         self.craft = _make_adversary(self.attack)
         self.momentum_ND = np.zeros((len(self.sites), self.model_D.size), np.float32)
@@ -133,7 +138,7 @@ class _GradientExecutor:
 Adversary = Callable[[Rows, Rows, int], Rows]
 
 
-def _make_adversary(spec: Lie) -> Adversary:
+def _make_adversary(spec: AttackSpec) -> Adversary:
     if spec.name in ("none", "label-flip"):  # these leave the update unchanged
         return lambda _honest_HD, own_AD, _seed: own_AD
     send = attack(spec.name, **spec.parameters)

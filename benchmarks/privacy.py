@@ -1,30 +1,27 @@
-"""What DP-SGD costs over plain SGD: a step's CPU time and memory, for a small CNN and a small transformer.
+"""Benchmark the CPU time and memory of a DP-SGD step against plain SGD, for a small CNN and transformer.
 
     python benchmarks/privacy.py [--only cnn] [--json]
 
-On one thread, every step in turn, medians. A step is all that a batch takes: forward, backward, clipping, noise and
-the optimizer. The limit is plain SGD written by hand (targets: 2.5 times its time for the CNN, 1.8 times for the
-transformer, 1.5 times its memory). The targets apply to "foedus", the batched path with layer rules. "default" runs
-one example at a time, and "hooks" is the batched path with Opacus' hooks. Their peer is Opacus by itself, whose noise
-is not cryptographically secure. "noise" compares the client's noise generation with torch's.
-Memory is what a step allocates beside the model, the first not counted.
+Times are interleaved single-thread medians of forward, backward, clipping, noise and optimizer step. "foedus" is the
+batched path with per-layer rules, "hooks" the batched path with Opacus hooks, and "default" processes one example at a
+time. They are also compared with Opacus itself, whose noise here is not cryptographically secure. "noise" compares
+noise generation with torch's. Memory is what a step after the first allocates in addition to the model.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
-import sys
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
+from _processes import run_isolated
+from _report import make_parser, make_row, print_json
+from _timing import Workload, machine, time_interleaved
 from foedus.client_sdk.dpsgd.clipper import Clipper, GhostClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.opacus_clippers import OpacusClipper
@@ -37,18 +34,14 @@ from torch.nn import functional
 from torch.profiler import ProfilerActivity, profile
 from torch.utils.data import DataLoader, TensorDataset
 
-sys.path.insert(0, str(Path(__file__).parent))
-from _apart import apart
-from _timing import Work, in_turn, machine
-
 CLASSES, WORDS, LENGTH = 10, 1000, 64
 LEARNING_RATE = 0.01
-QUIET = {"KINETO_LOG_LEVEL": "99", "TORCH_CPP_LOG_LEVEL": "ERROR"}  # torch's profiler, which sees the memory
+QUIET = {"KINETO_LOG_LEVEL": "99", "TORCH_CPP_LOG_LEVEL": "ERROR"}  # silences torch's memory profiler
 Sample = tuple[Tensor, Tensor]
 
 
 class Block(nn.Module):
-    """A transformer's block, layers normed first."""
+    """A pre-norm transformer block."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -58,17 +51,17 @@ class Block(nn.Module):
         self.widened, self.narrowed = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
 
     def forward(self, x_BTD: Tensor) -> Tensor:
-        """[B, T, D] to the same."""
+        """Transform a (B, T, D) tensor into one of the same shape."""
         parts = self.queries_keys_values(self.first_norm(x_BTD)).chunk(3, -1)
         queries, keys, values = (part.unflatten(-1, (self.heads, -1)).transpose(1, 2) for part in parts)
-        seen_BHTD = functional.scaled_dot_product_attention(queries, keys, values)
-        x_BTD = x_BTD + self.mixed(seen_BHTD.transpose(1, 2).flatten(2))
+        attended_BHTD = functional.scaled_dot_product_attention(queries, keys, values)
+        x_BTD = x_BTD + self.mixed(attended_BHTD.transpose(1, 2).flatten(2))
         narrowed_BTD: Tensor = self.narrowed(functional.gelu(self.widened(self.second_norm(x_BTD))))
         return x_BTD + narrowed_BTD
 
 
 class Transformer(nn.Module):
-    """Classifies texts of ``LENGTH`` words; 526,000 parameters."""
+    """A classifier for sequences of ``LENGTH`` tokens, with 526,000 parameters."""
 
     def __init__(self, width: int = 128) -> None:
         super().__init__()
@@ -77,13 +70,13 @@ class Transformer(nn.Module):
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, CLASSES)
 
     def forward(self, ids_BT: Tensor) -> Tensor:
-        """Logits, [B, classes]."""
+        """Return logits of shape (B, classes)."""
         logits_BC: Tensor = self.head(self.norm(self.blocks(self.words(ids_BT))).mean(1))
         return logits_BC
 
 
 def cnn() -> nn.Module:
-    """Classifies images of 28 by 28; 407,000 parameters."""
+    """Create a classifier for 28x28 images, with 407,000 parameters."""
     return nn.Sequential(
         *(nn.Conv2d(1, 16, 3, padding=1), nn.ReLU()),
         *(nn.Conv2d(16, 32, 3, padding=1, stride=2), nn.GroupNorm(4, 32), nn.ReLU()),
@@ -114,8 +107,8 @@ CLIPPERS: dict[str, Callable[[nn.Module], Clipper]] = {
 }
 
 
-def plain(model: nn.Module, data: Batches) -> Work:
-    """A step of SGD by hand."""
+def make_sgd_step(model: nn.Module, data: Batches) -> Workload:
+    """Return a plain SGD step."""
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
 
     def step() -> None:
@@ -127,8 +120,8 @@ def plain(model: nn.Module, data: Batches) -> Work:
     return step
 
 
-def private(model: nn.Module, data: Batches, clipper: Clipper) -> Work:
-    """A step of the client's DP-SGD."""
+def make_dpsgd_step(model: nn.Module, data: Batches, clipper: Clipper) -> Workload:
+    """Return a foedus DP-SGD step."""
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), 100 * data.batch_size, data.batch_size, 1, 1.0)
 
@@ -147,11 +140,11 @@ def private(model: nn.Module, data: Batches, clipper: Clipper) -> Work:
     return step
 
 
-def opacus(model: nn.Module, data: Batches, mode: str) -> Work:
-    """A step of Opacus as its users write it."""
+def make_opacus_step(model: nn.Module, data: Batches, mode: str) -> Workload:
+    """Return a DP-SGD step built with the Opacus ``PrivacyEngine``."""
     from opacus import PrivacyEngine
 
-    made = PrivacyEngine(accountant="rdp").make_private(
+    wrapped = PrivacyEngine(accountant="rdp").make_private(
         module=model,
         optimizer=torch.optim.SGD(model.parameters(), LEARNING_RATE),
         criterion=nn.CrossEntropyLoss(),
@@ -161,7 +154,7 @@ def opacus(model: nn.Module, data: Batches, mode: str) -> Work:
         grad_sample_mode=mode,
         poisson_sampling=False,
     )
-    module, optimizer, criterion = made[0], made[1], made[2] if mode == "ghost" else nn.CrossEntropyLoss()
+    module, optimizer, criterion = wrapped[0], wrapped[1], wrapped[2] if mode == "ghost" else nn.CrossEntropyLoss()
 
     def step() -> None:
         inputs, labels = data.batch(range(data.batch_size))
@@ -172,62 +165,61 @@ def opacus(model: nn.Module, data: Batches, mode: str) -> Work:
     return step
 
 
-def noises(model: nn.Module) -> dict[str, Work]:
-    """A step's noise alone: the client's, and torch's."""
+def noise_workloads(model: nn.Module) -> dict[str, Workload]:
+    """Return workloads that generate one step's noise with foedus and with torch."""
     noise, sums = GaussianNoise(), {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
 
-    def ours() -> None:
+    def foedus_noise() -> None:
         for name, value in sums.items():
             noise.add(value, 1.0, step=0, name=name)
 
-    def torchs() -> None:
+    def torch_noise() -> None:
         for value in sums.values():
             torch.normal(0, 1.0, value.shape).add_(value)
 
-    return {"noise": ours, "torch's noise": torchs}
+    return {"noise": foedus_noise, "torch's noise": torch_noise}
 
 
-def allocated_mb(work: Work) -> float:
-    """What torch holds at the most while the work runs, beside what it held before."""
-    with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as seen:
+def allocated_mb(work: Workload) -> float:
+    """Return the peak memory that torch allocates during one call."""
+    with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as profiler:
         work()
     changes = sorted(
         (event.start_ns(), event.nbytes())
-        for event in seen.profiler.kineto_results.events()
+        for event in profiler.profiler.kineto_results.events()
         if event.name() == "[memory]"
     )
     return max(accumulate(size for _, size in changes)) / 1e6
 
 
-def measured(name: str, repeats: int) -> list[dict[str, Any]]:
-    """The rows of one subject."""
+def measure(name: str, repeats: int) -> list[dict[str, Any]]:
+    """Return the result rows for one model."""
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")  # Opacus' hooks warn at every step
     subject = SUBJECTS[name]
     inputs = subject.inputs()
     examples = TensorDataset(inputs, torch.randint(CLASSES, (len(inputs),)))
     data = Batches(examples, len(inputs), torch.utils.data.default_collate, torch.device("cpu"))
-    works = {"plain": plain(subject.model(), data)}
+    workloads = {"plain": make_sgd_step(subject.model(), data)}
     for clipper, make in CLIPPERS.items():
         model = subject.model()
-        works[clipper] = private(model, data, make(model))
-    works |= {f"opacus {mode}": opacus(subject.model(), data, mode) for mode in ("hooks", "ghost")}
-    works |= noises(subject.model())
-    taken = in_turn(works, repeats)
-    memory = {work: allocated_mb(works[work]) for work in works}
+        workloads[clipper] = make_dpsgd_step(model, data, make(model))
+    workloads |= {f"opacus {mode}": make_opacus_step(subject.model(), data, mode) for mode in ("hooks", "ghost")}
+    workloads |= noise_workloads(subject.model())
+    timings = time_interleaved(workloads, repeats)
+    memory = {work: allocated_mb(workloads[work]) for work in workloads}
 
     def row(work: str, limit: str | None = "plain", peer: str | None = None) -> dict[str, Any]:
-        seconds = taken[work].cpu
-        return {
-            "name": f"{name}: {work}",
-            "seconds": seconds,
-            "limit_seconds": taken[limit].cpu if limit else None,
-            "ratio_to_limit": seconds / taken[limit].cpu if limit else None,
-            "peer": peer,
-            "ratio_to_peer": taken[peer].cpu / seconds if peer else None,
-            "peak_mb": memory[work],
-            "memory_to_limit": memory[work] / memory[limit] if limit else None,
-        }
+        seconds = timings[work].cpu
+        return make_row(
+            f"{name}: {work}",
+            seconds,
+            timings[limit].cpu if limit else None,
+            peer=peer,
+            ratio_to_peer=timings[peer].cpu / seconds if peer else None,
+            peak_mb=memory[work],
+            memory_to_limit=memory[work] / memory[limit] if limit else None,
+        )
 
     return [
         row("plain", limit=None),
@@ -240,22 +232,17 @@ def measured(name: str, repeats: int) -> list[dict[str, Any]]:
 
 
 def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=SUBJECTS, help="one model alone")
-    parser.add_argument("--repeats", type=int, default=9)
-    parser.add_argument("--json", action="store_true", help="print JSON alone")
-    asked = parser.parse_args()
+    """Run the benchmark and print the results."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--only", choices=SUBJECTS, help="measure only this model")
+    parser.add_argument("--repeats", type=int, default=9, help="number of measurements")
+    options = parser.parse_args()
     os.environ.update(QUIET)
-    rows = [row for name in SUBJECTS if asked.only in (None, name) for row in apart(measured, name, asked.repeats)]
-    params = {name: value for name, value in vars(asked).items() if name != "json"}
-    result = {
-        "benchmark": "privacy",
-        "params": params,
-        "machine": machine() | {"torch": torch.__version__},
-        "rows": rows,
-    }
-    print(json.dumps(result, indent=2))
+    rows = [
+        row for name in SUBJECTS if options.only in (None, name) for row in run_isolated(measure, name, options.repeats)
+    ]
+    params = {name: value for name, value in vars(options).items() if name != "json"}
+    print_json("privacy", params, machine() | {"torch": torch.__version__}, rows, indent=2)
 
 
 if __name__ == "__main__":

@@ -1,17 +1,15 @@
-"""How long a round of a simulated federation takes: in foedus' own engine, the training alone, and in Flower on Ray.
+"""Benchmark a simulated round against bare local training and against Flower on Ray.
 
     python benchmarks/simulate.py [--rounds 50] [--repeats 3] [--without-peers] [--json]
 
-Sites share scikit-learn's digits, over and over where there are more sites than that feeds, and train a logistic model
-for an epoch. Each run is a ``foedus simulate`` of its own. One of a single round says how long it takes to the first;
-what a longer one takes beyond that, how long a round does. foedus' own engine does ten times as many rounds. The last
-row is of the same model in torch, in this process: CPU time of sites that are trained together, and one by one.
+Sites train a logistic regression for one epoch on scikit-learn's digits, reusing examples if needed. Each run is a
+separate ``foedus simulate`` process. A one-round run gives the start-up time, and the extra time of a longer run gives
+the time per round; the foedus engine runs ten times as many rounds. The last row compares the CPU time of vectorised
+and sequential training of the same model in torch.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
 import statistics
 import subprocess
@@ -33,10 +31,11 @@ from foedus.plan import LocalTraining
 from foedus.simulations.datasets.images import load_images
 from foedus.simulations.datasets.synthetic import softmax_task
 
-sys.path.insert(0, str(Path(__file__).parent))
-from _timing import in_turn, machine
+sys.path.insert(0, str(Path(__file__).parent))  # this file is also loaded as a task module
+from _report import make_parser, make_row, print_json
+from _timing import machine, time_interleaved
 
-EXAMPLES = 14  # of each site
+EXAMPLES = 14  # per site
 TRAINING = {"epochs": 1, "batch_size": 10, "learning_rate": 0.1}
 SCENARIO = """
 title = "digits"
@@ -52,7 +51,7 @@ evaluation = {{ every = 0 }}
 
 
 def digits(*, sites: int) -> dict[str, ArrayTask]:
-    """The task of every site."""
+    """Create the task of each site."""
     train = load_images("digits").train
     x_NW = np.column_stack([train.pixels_NP, np.ones(len(train.labels_N))]).astype(np.float64)
     rows = np.random.default_rng(0).permutation(len(x_NW))
@@ -65,66 +64,62 @@ def digits(*, sites: int) -> dict[str, ArrayTask]:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What one command took."""
+    """Wall time and peak memory of one command."""
 
     seconds: float
     peak_mb: float
 
 
-def simulated(engine: str, sites: int, cohort: int, rounds: int) -> Run:
-    """``foedus simulate``, seen from outside.
-
-    Raises:
-        SystemExit: it failed, with what it said.
-    """
+def time_simulation(engine: str, sites: int, cohort: int, rounds: int) -> Run:
+    """Time ``foedus simulate`` in a subprocess. Exit with its log if it fails."""
     with tempfile.TemporaryDirectory() as folder:
         path, log = Path(folder) / "digits.toml", Path(folder) / "log"
         path.write_text(SCENARIO.format(file=Path(__file__).resolve(), sites=sites, cohort=cohort, rounds=rounds))
         command = [sys.executable, "-m", "foedus", "simulate", str(path), "--engine", engine]
-        began = time.perf_counter()
-        with log.open("w") as told:
-            process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=told)
+        started = time.perf_counter()
+        with log.open("w") as stderr:
+            process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=stderr)
         _, status, usage = os.wait4(process.pid, 0)
-        seconds = time.perf_counter() - began
+        seconds = time.perf_counter() - started
         if status:
             raise SystemExit(f"{' '.join(command)} failed: {log.read_text()[-1000:]}")
     return Run(seconds, usage.ru_maxrss / 1000)
 
 
 def training_seconds(cohort: int) -> float:
-    """What a round's sites take to train, one after the other, with nothing around it."""
+    """Time the sequential local training of one cohort, without any simulation overhead."""
     tasks = list(digits(sites=cohort).values())
     received, training = tasks[0].initial(0), LocalTraining(**TRAINING)
-    began = time.perf_counter()
+    started = time.perf_counter()
     for number, task in enumerate(tasks):
         task.train(received, TrainingJob(run="", round=1, site="", training=training, seed=number))
-    return time.perf_counter() - began
+    return time.perf_counter() - started
 
 
-def measured(sites: int, cohort: int, rounds: int, repeats: int, peer: str | None) -> list[dict[str, Any]]:
-    """Rows for one size of federation: the first round, and every further one."""
+def measure(sites: int, cohort: int, rounds: int, repeats: int, peer: str | None) -> list[dict[str, Any]]:
+    """Return the rows for start-up time and time per round at one federation size."""
     engines = ["inproc", *([peer] if peer else [])]
-    firsts: dict[str, list[float]] = {engine: [] for engine in engines}
-    others: dict[str, list[float]] = {engine: [] for engine in engines}
+    startup: dict[str, list[float]] = {engine: [] for engine in engines}
+    per_round: dict[str, list[float]] = {engine: [] for engine in engines}
     limits, peaks = [], []
-    for _ in range(repeats):  # in turn, so that what else runs on the machine falls on all of them alike
+    for _ in range(repeats):  # interleaved, so that background load affects all engines equally
         limits.append(training_seconds(cohort))
         for engine in engines:
             more = rounds * 10 if engine == "inproc" else rounds
-            short, long = (simulated(engine, sites, cohort, of) for of in (1, 1 + more))
-            firsts[engine].append(short.seconds)
-            others[engine].append((long.seconds - short.seconds) / more)
+            short, long = (time_simulation(engine, sites, cohort, count) for count in (1, 1 + more))
+            startup[engine].append(short.seconds)
+            per_round[engine].append((long.seconds - short.seconds) / more)
             if engine == "inproc":
                 peaks.append(long.peak_mb)
     size = f"{sites} sites, {cohort} a round"
     return [
-        _row(f"to the first round, {size}", firsts, None, peer, max(peaks)),
-        _row(f"a round, {size}", others, statistics.median(limits), peer, max(peaks)),
+        _row(f"to the first round, {size}", startup, None, peer, max(peaks)),
+        _row(f"a round, {size}", per_round, statistics.median(limits), peer, max(peaks)),
     ]
 
 
-def vectorised(sites: int, rounds: int, repeats: int) -> dict[str, Any]:
-    """What sites trained together save."""
+def measure_vectorised(sites: int, rounds: int, repeats: int) -> dict[str, Any]:
+    """Measure the speed-up of vectorised over sequential training."""
     import torch
     from foedus.simulations.datasets.classifier import classifier
 
@@ -141,56 +136,43 @@ def vectorised(sites: int, rounds: int, repeats: int) -> dict[str, Any]:
             vectorised=together,
         )
 
-    taken = in_turn({"together": partial(run, together=True), "alone": partial(run, together=False)}, repeats)
-    return {
-        "name": f"a round, {sites} sites with torch, vectorised",
-        "seconds": taken["together"].cpu / rounds,
-        "limit_seconds": None,
-        "ratio_to_limit": None,
-        "peer": "one by one",
-        "ratio_to_peer": taken["alone"].cpu / taken["together"].cpu,
-        "peak_mb": None,
-    }
+    timings = time_interleaved(
+        {"together": partial(run, together=True), "alone": partial(run, together=False)}, repeats
+    )
+    name, cpu = f"a round, {sites} sites with torch, vectorised", timings["together"].cpu
+    return make_row(name, cpu / rounds, peer="one by one", ratio_to_peer=timings["alone"].cpu / cpu)
 
 
 def _row(
-    name: str, taken: Mapping[str, list[float]], limit: float | None, peer: str | None, mb: float
+    name: str, timings: Mapping[str, list[float]], limit: float | None, peer: str | None, mb: float
 ) -> dict[str, Any]:
-    seconds = statistics.median(taken["inproc"])
-    return {
-        "name": name,
-        "seconds": seconds,
-        "limit_seconds": limit,
-        "ratio_to_limit": None if limit is None else seconds / limit,
-        "peer": peer and "flower on ray",
-        "ratio_to_peer": statistics.median(taken[peer]) / seconds if peer else None,
-        "peak_mb": mb,
-    }
+    seconds = statistics.median(timings["inproc"])
+    ratio = statistics.median(timings[peer]) / seconds if peer else None
+    return make_row(name, seconds, limit, peer=peer and "flower on ray", ratio_to_peer=ratio, peak_mb=mb)
 
 
 def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=50)
-    parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--many", type=int, default=10_000, help="sites of the large federation; 0 leaves it out")
-    parser.add_argument("--without-peers", action="store_true")
-    parser.add_argument("--json", action="store_true", help="print the JSON object alone")
+    """Run the benchmark and print the results."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--rounds", type=int, default=50, help="rounds per measurement")
+    parser.add_argument("--repeats", type=int, default=3, help="number of measurements")
+    parser.add_argument("--many", type=int, default=10_000, help="sites of the large federation; 0 skips it")
+    parser.add_argument("--without-peers", action="store_true", help="skip other libraries")
     options = parser.parse_args()
     installed = all(find_spec(name) for name in ("flwr", "ray"))
     peer = "ray" if installed and not options.without_peers else None
-    rows = measured(100, 10, options.rounds, options.repeats, peer)
+    rows = measure(100, 10, options.rounds, options.repeats, peer)
     if options.many:
-        rows += measured(options.many, 100, max(1, options.rounds // 10), 1, None)
-    rows.append(vectorised(100, options.rounds, options.repeats))
+        rows += measure(options.many, 100, max(1, options.rounds // 10), 1, None)
+    rows.append(measure_vectorised(100, options.rounds, options.repeats))
     if options.json:
         params = {"rounds": options.rounds, "repeats": options.repeats}
-        print(json.dumps({"benchmark": "simulate", "params": params, "machine": machine(), "rows": rows}))
+        print_json("simulate", params, machine(), rows)
         return
     for row in rows:
-        beside = f", {row['peer']} takes {row['ratio_to_peer']:.1f} times as long" if row["peer"] else ""
+        comparison = f", {row['peer']} takes {row['ratio_to_peer']:.1f} times as long" if row["peer"] else ""
         memory = f"; {row['peak_mb']:.0f} MB" if row["peak_mb"] else ""
-        print(f"{row['name']}: {1000 * row['seconds']:.1f} ms{beside}{memory}")
+        print(f"{row['name']}: {1000 * row['seconds']:.1f} ms{comparison}{memory}")
 
 
 if __name__ == "__main__":

@@ -1,18 +1,18 @@
-"""How long ``foedus --help`` takes, against a bare interpreter and one that imports click only.
+"""Benchmark ``foedus --help`` against a bare interpreter and one that only imports click.
 
 python benchmarks/startup.py --json
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
 import platform
 import statistics
 import subprocess
 import sys
 import time
+
+from _report import make_parser, make_row, print_json
 
 COMMANDS = {
     "foedus --help": ["-m", "foedus", "--help"],
@@ -22,42 +22,34 @@ COMMANDS = {
 }
 
 
-def seconds(arguments: list[str]) -> float:
-    """One start, from the outside."""
-    begun = time.perf_counter()
+def time_command(arguments: list[str]) -> float:
+    """Return the wall time of one Python process."""
+    started = time.perf_counter()
     subprocess.run([sys.executable, *arguments], check=True, stdout=subprocess.DEVNULL)
-    return time.perf_counter() - begun
+    return time.perf_counter() - started
 
 
 def main() -> None:
-    """Measure in turn and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=int, default=9)
-    parser.add_argument("--json", action="store_true")
+    """Run the benchmark and print the results."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--runs", type=int, default=9, help="runs per command")
     options = parser.parse_args()
-    taken: dict[str, list[float]] = {name: [] for name in COMMANDS}
+    timings: dict[str, list[float]] = {name: [] for name in COMMANDS}
     for _ in range(options.runs):
         for name, arguments in COMMANDS.items():
-            taken[name].append(seconds(arguments))
-    medians = {name: statistics.median(values) for name, values in taken.items()}
+            timings[name].append(time_command(arguments))
+    medians = {name: statistics.median(values) for name, values in timings.items()}
+    baseline = medians["import click"]
     rows = [
-        {
-            "name": name,
-            "seconds": round(medians[name], 4),
-            "limit_seconds": round(medians["import click"], 4),
-            "ratio_to_limit": round(medians["import click"] / medians[name], 3),
-            "peer": None,
-            "ratio_to_peer": None,
-            "peak_mb": None,
-        }
-        for name in COMMANDS
+        make_row(name, round(median, 4), round(baseline, 4), ratio_to_limit=round(baseline / median, 3))
+        for name, median in medians.items()
     ]
     if not options.json:
         for row in rows:
             print(f"{row['name']}: {row['seconds'] * 1000:.0f} ms")
         return
     machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()}
-    print(json.dumps({"benchmark": "startup", "params": {"runs": options.runs}, "machine": machine, "rows": rows}))
+    print_json("startup", {"runs": options.runs}, machine, rows)
 
 
 if __name__ == "__main__":

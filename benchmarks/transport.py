@@ -1,43 +1,38 @@
-"""Seconds per round of a task that does nothing but carry bytes, against the limit and a peer.
+"""Benchmark the round time of a task that only transfers data.
 
-In one run, in turn: foedus (a real server and site processes, mutual TLS, durable state), a bare
-grpc.aio echo of the same bytes between as many processes with the same TLS (the practical limit),
-and Flower's deployment engine if ``flwr`` is installed (insecure, in-memory state: its default).
+foedus runs as server and site processes with mutual TLS and durable state. The baseline is a bare grpc.aio echo of the
+same bytes with the same processes and TLS. If ``flwr`` is installed, Flower's deployment engine runs too, without TLS
+and with in-memory state.
 
     python benchmarks/transport.py --sites 4 --mb 25 --rounds 5 --json
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import multiprocessing
 import os
 import platform
 import statistics
-import sys
 import time
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import grpc
+from _flower import time_flower_rounds
+from _report import make_parser, print_json
+from _rounds import RoundTimes, status_mb, time_foedus_rounds
 from foedus.privacy.pki.certificates import issue, new_authority, new_key_pem, new_request
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.channel import CHUNK_BYTES, SERVER_OPTIONS, secure_channel
 from foedus.simulations.local import free_port
 
-sys.path.insert(0, str(Path(__file__).parent))
-from _flower import flower_rounds
-from _rounds import Measured, foedus_rounds, status_mb
-
 ECHO = "/bench.Echo/Stream"
 DAY = 86_400.0
 
 
-def bare_rounds(sites: int, mb: float, rounds: int) -> Measured:
-    """As many processes, each sending the bytes and receiving them back, over the same TLS."""
+def time_echo_rounds(sites: int, mb: float, rounds: int) -> RoundTimes:
+    """Time a gRPC echo of the same bytes, with one client process per site and mutual TLS."""
     now = time.time()
     authority_key, authority = new_authority("bench", now, DAY)
     port, context = free_port(), multiprocessing.get_context("spawn")
@@ -61,15 +56,15 @@ def bare_rounds(sites: int, mb: float, rounds: int) -> Measured:
         seconds = []
         for _ in range(rounds):
             barrier.wait(120)
-            begun = time.perf_counter()
+            started = time.perf_counter()
             barrier.wait(600)
-            seconds.append(time.perf_counter() - begun)
+            seconds.append(time.perf_counter() - started)
         peak = status_mb(server.pid, "VmHWM")
     finally:
         stop.set()
         for process in [*clients, server]:
             process.join(20)
-    return Measured(seconds, peak_mb=peak)
+    return RoundTimes(seconds, peak_mb=peak)
 
 
 def _serve_echo(port: int, key: bytes, certificate: bytes, authority: bytes, ready: Any, stop: Any) -> None:
@@ -102,7 +97,7 @@ def _echo_client(
             yield block[:left] if left < len(block) else block
             left -= len(block)
 
-    async def talk() -> None:
+    async def exchange() -> None:
         channel = secure_channel(f"127.0.0.1:{port}", authority_pem=authority, key_pem=key, certificate_pem=certificate)
         stub = channel.stream_stream(ECHO)
         await channel.channel_ready()
@@ -113,28 +108,29 @@ def _echo_client(
             barrier.wait(600)
         await channel.close(None)
 
-    asyncio.run(talk())
+    asyncio.run(exchange())
 
 
 def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sites", type=int, default=4)
-    parser.add_argument("--mb", type=float, default=25.0)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--repeats", type=int, default=3, help="measurements of ours and the limit, in turn")
-    parser.add_argument("--without-peer", action="store_true", help="leave Flower out")
-    parser.add_argument("--json", action="store_true")
+    """Run the benchmark and print the results."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--sites", type=int, default=4, help="number of sites")
+    parser.add_argument("--mb", type=float, default=25.0, help="model size in MB")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds per measurement")
+    parser.add_argument("--repeats", type=int, default=3, help="number of interleaved measurements")
+    parser.add_argument("--without-peer", action="store_true", help="skip Flower")
     options = parser.parse_args()
     rows = []
     for mb in sorted({0.0001, options.mb}):
-        ours, limits = [], []
+        ours, baselines = [], []
         for _ in range(options.repeats):
-            ours.append(foedus_rounds(options.sites, mb, options.rounds))
-            limits.append(bare_rounds(options.sites, mb, options.rounds))
-        peer = None if options.without_peer or mb < 0.01 else flower_rounds(options.sites, mb, min(options.rounds, 3))
+            ours.append(time_foedus_rounds(options.sites, mb, options.rounds))
+            baselines.append(time_echo_rounds(options.sites, mb, options.rounds))
+        peer = (
+            None if options.without_peer or mb < 0.01 else time_flower_rounds(options.sites, mb, min(options.rounds, 3))
+        )
         seconds = statistics.median(m.median for m in ours)
-        limit = statistics.median(m.median for m in limits)
+        limit = statistics.median(m.median for m in baselines)
         rows.append(
             {
                 "name": f"{options.sites} sites, {mb:g} MB" if mb >= 0.01 else f"{options.sites} sites, no payload",
@@ -148,19 +144,14 @@ def main() -> None:
                 "peer_peak_mb": peer["both_peak_mb"] if peer else None,
             }
         )
-    result = {
-        "benchmark": "transport",
-        "params": {"sites": options.sites, "mb": options.mb, "rounds": options.rounds},
-        "machine": {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()},
-        "rows": rows,
-    }
     if options.json:
-        print(json.dumps(result))
+        machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()}
+        print_json("transport", {"sites": options.sites, "mb": options.mb, "rounds": options.rounds}, machine, rows)
         return
     for row in rows:
         print(
             f"{row['name']}: {row['seconds'] * 1000:.0f} ms a round, bare echo {row['limit_seconds'] * 1000:.0f} ms "
-            f"({row['ratio_to_limit']:.0%} of the limit), server peak {row['peak_mb']} MB (idle {row['idle_mb']})"
+            f"({row['ratio_to_limit']:.0%} of its speed), server peak {row['peak_mb']} MB (idle {row['idle_mb']})"
             + (f", Flower {row['ratio_to_peer']} times slower, {row['peer_peak_mb']} MB" if row["peer"] else "")
         )
 

@@ -1,6 +1,6 @@
-"""A secure sum between sites and a server in one process, step by step, so that each step can be measured.
+"""An in-process secure aggregation session, recorded so that each protocol step can be timed.
 
-Shape suffixes: D coordinates.
+Shape suffix: D coordinates.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ COLLUDING_PERCENT = 20
 
 @dataclass(frozen=True)
 class Group:
-    """Who takes part, and in what."""
+    """The participants and parameters of a session."""
 
     members: tuple[Member, ...]
     roster: Roster
     descriptor: SessionDescriptor
 
     @property
-    def known(self) -> LocalContext:
-        """What every site knows of the work by itself."""
+    def local(self) -> LocalContext:
+        """The session parameters that each site derives locally."""
         return LocalContext(
             num_coordinates=self.descriptor.num_coordinates,
             layout_digest=DIGEST,
@@ -52,24 +52,24 @@ class Group:
 
 @dataclass
 class Session:
-    """One session as it went.
+    """A recorded session.
 
     Attributes:
-        before: the first site's state and what it is sent, by what it answers.
-        taken: what the server received, in order, with the digest of the words beside it; None where a phase ended.
-        rows: the masked words of each site.
-        collection: the server's, at the end.
+        collection: The server's final state.
+        before: The first site's state and incoming message, by the phase of its reply.
+        messages: The server's incoming messages with their masked vector digests. None marks the end of a phase.
+        rows: Each site's masked vector.
     """
 
     group: Group
     collection: MaskingServer
     before: dict[Phase, tuple[SiteState, bytes]] = field(default_factory=dict)
-    taken: list[tuple[bytes, bytes | None] | None] = field(default_factory=list)
+    messages: list[tuple[bytes, bytes | None] | None] = field(default_factory=list)
     rows: dict[bytes, Words] = field(default_factory=dict)
 
 
-def group(n: int, d: int) -> Group:
-    """Sites with fresh keys, a fifth of which may collude, and the session of them all."""
+def make_group(n: int, d: int) -> Group:
+    """Create n sites with fresh keys and a session that tolerates 20% of them colluding."""
     operator = Ed25519PrivateKey.generate()
     keys = sorted((Ed25519PrivateKey.generate() for _ in range(n)), key=lambda key: site_id(_public(key)))
     roster = create_roster(operator, FEDERATION, 1, tuple(map(_public, keys)))
@@ -104,43 +104,47 @@ def group(n: int, d: int) -> Group:
     return Group(tuple(Member(key, FEDERATION, _public(operator), policy) for key in keys), roster, descriptor)
 
 
-def session(of: Group, update_D: npt.NDArray[np.float32], gone: int = 0) -> Session:
-    """A whole session in which every site sends the same update, but the last ``gone``, which deal shares and leave."""
-    collection = MaskingServer(of.descriptor, of.roster)
-    made, states = Session(of, collection), {}
-    leave = {member.site for member in of.members[len(of.members) - gone :]}
-    members = {member.site: member for member in of.members}
+def record_session(group: Group, update_D: npt.NDArray[np.float32], dropouts: int = 0) -> Session:
+    """Run a session in which all sites send the same update. The last ``dropouts`` leave after sharing keys."""
+    collection = MaskingServer(group.descriptor, group.roster)
+    session, states = Session(group, collection), {}
+    dropped = {member.site for member in group.members[len(group.members) - dropouts :]}
+    members = {member.site: member for member in group.members}
     for site, member in members.items():
-        step = join(collection.offer(), member, of.known)
+        step = join(collection.offer(), member, group.local)
         assert isinstance(step, Step), step
-        _take(made, states, site, step)
+        _deliver(session, states, site, step)
     for phase in (Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK):
-        made.taken.append(None)
+        session.messages.append(None)
         for site, message in collection.close().items():
-            first = site == of.members[0].site
+            first = site == group.members[0].site
             if first:
-                made.before[phase] = states[site], message
+                session.before[phase] = states[site], message
             step = receive(states[site], message, members[site])
-            _take(made, states, site, step)
-            if phase is Phase.MASKED and site not in leave:
+            _deliver(session, states, site, step)
+            if phase is Phase.MASKED and site not in dropped:
                 step = mask(states[site], update_D, members[site])
                 assert step.words is not None
-                made.rows[site] = step.words
-                _take(made, states, site, step)
-    return made
+                session.rows[site] = step.words
+                _deliver(session, states, site, step)
+    return session
 
 
-def masked_state(of: Session) -> SiteState:
-    """The first site's state when it may mask."""
-    state, delivery = of.before[Phase.MASKED]
-    return receive(state, delivery, of.group.members[0]).state
+def masked_state(session: Session) -> SiteState:
+    """Return the first site's state just before masking."""
+    state, delivery = session.before[Phase.MASKED]
+    return receive(state, delivery, session.group.members[0]).state
 
 
-def collected(of: Session) -> Mapping[Phase, float]:
-    """CPU seconds of the server for all messages of a phase and for ending it, as the session went."""
-    collection, seconds, begun = MaskingServer(of.group.descriptor, of.group.roster), {}, time.process_time()
-    num_bytes = of.group.descriptor.num_words * of.group.descriptor.ring.word_bytes
-    for item in [*of.taken, None]:
+def time_server_phases(session: Session) -> Mapping[Phase, float]:
+    """Replay the session and return the server's CPU seconds per phase."""
+    collection, seconds, started = (
+        MaskingServer(session.group.descriptor, session.group.roster),
+        {},
+        time.process_time(),
+    )
+    num_bytes = session.group.descriptor.num_words * session.group.descriptor.ring.word_bytes
+    for item in [*session.messages, None]:
         phase = collection.phase
         if item is not None:
             refusal = collection.receive(item[0], words_digest=item[1], num_bytes=num_bytes)
@@ -149,30 +153,32 @@ def collected(of: Session) -> Mapping[Phase, float]:
         if phase is not Phase.UNMASK:
             collection.close()
         now = time.process_time()
-        seconds[phase], begun = now - begun, now
+        seconds[phase], started = now - started, now
     return seconds
 
 
-def bytes_up(of: Session) -> int:
-    """What the first site has sent."""
-    site = of.group.members[0].site
-    messages = [item[0] for item in of.taken if item is not None]
+def count_upload_bytes(session: Session) -> int:
+    """Return the number of bytes that the first site sent."""
+    site = session.group.members[0].site
+    messages = [item[0] for item in session.messages if item is not None]
     return (
         sum(len(message) for message in messages if SignedMessage.from_bytes(message).sender == site)
-        + of.rows[site].nbytes
+        + session.rows[site].nbytes
     )
 
 
-def _take(of: Session, states: dict[bytes, SiteState], site: bytes, step: Step) -> None:
+def _deliver(session: Session, states: dict[bytes, SiteState], site: bytes, step: Step) -> None:
     assert step.refusal is None, step.refusal
     states[site] = step.state
     if step.reply is None:
         return
     words = step.words
     digest = None if words is None else hashlib.sha256(words.data).digest()
-    refusal = of.collection.receive(step.reply, words_digest=digest, num_bytes=0 if words is None else words.nbytes)
+    refusal = session.collection.receive(
+        step.reply, words_digest=digest, num_bytes=0 if words is None else words.nbytes
+    )
     assert refusal is None, refusal
-    of.taken.append((step.reply, digest))
+    session.messages.append((step.reply, digest))
 
 
 def _public(key: Ed25519PrivateKey) -> bytes:

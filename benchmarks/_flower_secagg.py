@@ -1,6 +1,6 @@
-"""The same work by Flower's SecAgg+ primitives, called as its client module and its workflow call them.
+"""Secure aggregation workloads using Flower's SecAgg+ primitives, called as its client mod and workflow do.
 
-Shape suffixes: D coordinates.
+Shape suffix: D coordinates.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ import os
 
 import numpy as np
 import numpy.typing as npt
-from _timing import Work
+from _timing import Workload
 
-CLIPPING, TARGET, MODULUS = 8.0, 1 << 22, 1 << 32  # its default range, and 32-bit words
+CLIPPING, TARGET, MODULUS = 8.0, 1 << 22, 1 << 32  # Flower's default range and a 32-bit modulus
 
 
-def flower_works(update_D: npt.NDArray[np.float32], n: int, threshold: int) -> dict[str, Work]:
-    """Works by the names of ours; none without flwr."""
+def flower_workloads(update_D: npt.NDArray[np.float32], n: int, threshold: int) -> dict[str, Workload]:
+    """Return Flower's workloads under the names of their foedus counterparts, or none without flwr."""
     try:
         from flwr.common import ndarray_to_bytes
         from flwr.common.secure_aggregation.crypto.shamir import combine_shares, create_shares
@@ -42,23 +42,23 @@ def flower_works(update_D: npt.NDArray[np.float32], n: int, threshold: int) -> d
     shares = create_shares(private, threshold, n)
     row = [part.astype(np.int64) for part in quantize([update_D], CLIPPING, TARGET)]
 
-    def agreed() -> bytes:
+    def agree_key() -> bytes:
         return generate_shared_key(bytes_to_private_key(private), bytes_to_public_key(public))
 
     def masks(start: list[npt.NDArray[np.int64]], seeds: list[bytes]) -> list[npt.NDArray[np.int64]]:
-        for number, one in enumerate(seeds):
+        for number, mask_seed in enumerate(seeds):
             add = parameters_subtraction if number % 2 else parameters_addition
-            start = add(start, pseudo_rand_gen(one, MODULUS, shape))
+            start = add(start, pseudo_rand_gen(mask_seed, MODULUS, shape))
         return parameters_mod(start, MODULUS)
 
     def upload() -> object:
-        words = quantize(parameters_multiply([update_D], 0.5), CLIPPING, TARGET)
-        return [ndarray_to_bytes(part) for part in masks(words, [seed, *(agreed() for _ in range(n - 1))])]
+        quantised = quantize(parameters_multiply([update_D], 0.5), CLIPPING, TARGET)
+        return [ndarray_to_bytes(part) for part in masks(quantised, [seed, *(agree_key() for _ in range(n - 1))])]
 
     def deal() -> object:
         create_shares(private, threshold, n)
         create_shares(seed, threshold, n)
-        return [encrypt(agreed(), bytes(300)) for _ in range(n - 1)]
+        return [encrypt(agree_key(), bytes(300)) for _ in range(n - 1)]
 
     def add_up() -> object:
         total = row

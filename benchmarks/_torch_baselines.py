@@ -1,7 +1,7 @@
-"""Training loops of one layout each, written by hand with torch alone: what the client's own loop is measured against.
+"""Plain PyTorch training steps for each parallel layout, as baselines for cluster training.
 
-They do what a step has to (gradients, their exchange, the optimizer, the mean loss on every rank once a step) and
-nothing else: no seeds, no names, no checks, no saving. A step gets this rank's examples.
+A step takes this rank's examples, computes and exchanges gradients, runs the optimizer and all-reduces the loss. It
+does no seeding, validation or checkpointing.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ LEARNING_RATE = 1e-3
 
 
 def one_process(model: CharacterGPT) -> Step:
-    """The whole model on one rank."""
-    return _whole(model, model)
+    """Build a step for the whole model on one rank."""
+    return _make_step(model, model)
 
 
 def replicas(model: CharacterGPT) -> Step:
-    """DistributedDataParallel over all ranks."""
+    """Build a DistributedDataParallel step."""
     wrapped = DistributedDataParallel(model, gradient_as_bucket_view=True)
-    return _whole(model, wrapped)
+    return _make_step(model, wrapped)
 
 
 def sharded(model: CharacterGPT) -> Step:
-    """FSDP2 over all ranks."""
+    """Build an FSDP2 step."""
     for block in model.blocks:
         fully_shard(block)
     fully_shard(model)
-    return _whole(model, model)
+    return _make_step(model, model)
 
 
 def tensor_parallel(model: CharacterGPT) -> Step:
-    """Columns and rows of every layer over all ranks."""
+    """Build a step with column- and row-parallel layers."""
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     plan: dict[str, Any] = {"embedding.character": RowwiseParallel(input_layouts=Replicate())}
     for number in range(len(model.blocks)):
@@ -54,11 +54,11 @@ def tensor_parallel(model: CharacterGPT) -> Step:
         plan |= {f"{block}.up": ColwiseParallel(), f"{block}.down": RowwiseParallel()}
         plan[f"{block}.attention.out"] = RowwiseParallel()
     parallelize_module(model, mesh, {**plan, "head": ColwiseParallel(output_layouts=Replicate())})
-    return _whole(model, model)
+    return _make_step(model, model)
 
 
 def pipeline(model: CharacterGPT, micro_batches: int) -> Step:
-    """Two halves, 1F1B."""
+    """Build a two-stage 1F1B pipeline step."""
     rank, half = dist.get_rank(), len(model.blocks) // 2
     part: nn.Module = (
         nn.Sequential(model.embedding, *model.blocks[:half])
@@ -69,25 +69,25 @@ def pipeline(model: CharacterGPT, micro_batches: int) -> Step:
     stage = PipelineStage(part, rank, 2, torch.device("cpu"))
     schedule = Schedule1F1B(stage, n_microbatches=micro_batches, loss_fn=_loss)
 
-    def step(characters_BS: Tensor, following_BS: Tensor) -> float:
+    def step(characters_BS: Tensor, targets_BS: Tensor) -> float:
         optimizer.zero_grad()
         losses: list[Tensor] = []
         if rank == 0:
             schedule.step(characters_BS)
         else:
-            schedule.step(target=following_BS, losses=losses)
+            schedule.step(target=targets_BS, losses=losses)
         optimizer.step()
         return _mean(torch.stack(losses).mean().double() if losses else torch.zeros((), dtype=torch.float64), 1)
 
     return step
 
 
-def _whole(model: nn.Module, called: nn.Module) -> Step:
+def _make_step(model: nn.Module, wrapper: nn.Module) -> Step:
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE)
 
-    def step(characters_BS: Tensor, following_BS: Tensor) -> float:
+    def step(characters_BS: Tensor, targets_BS: Tensor) -> float:
         optimizer.zero_grad()
-        loss = _loss(called(characters_BS), following_BS)
+        loss = _loss(wrapper(characters_BS), targets_BS)
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         return _mean(loss.detach().double(), dist.get_world_size())
@@ -100,5 +100,5 @@ def _mean(loss: Tensor, count: int) -> float:
     return float(loss) / count
 
 
-def _loss(logits_BSV: Tensor, following_BS: Tensor) -> Tensor:
-    return cross_entropy(logits_BSV.flatten(0, 1), following_BS.flatten())
+def _loss(logits_BSV: Tensor, targets_BS: Tensor) -> Tensor:
+    return cross_entropy(logits_BSV.flatten(0, 1), targets_BS.flatten())

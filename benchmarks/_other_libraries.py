@@ -1,6 +1,6 @@
-"""The same rules elsewhere: flwr, by both of its interfaces, and byzfl, as far as they are installed.
+"""Aggregation rules of other libraries, if installed: Flower (legacy and message APIs) and ByzFL.
 
-Each gets the updates in the form it keeps them in, and pays itself for what it makes of that.
+Each library receives the updates in its native format, and any further conversion counts towards its time.
 
 Shape suffixes: N updates, D parameters.
 """
@@ -16,36 +16,36 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from _timing import Work
+from _timing import Workload
 
-# Beyond this many operations a peer takes minutes for one call, and is left out.
-MOST = 6e9
+# Workloads with more operations take minutes per call and are skipped.
+MAX_OPERATIONS = 6e9
 
 
-def peers(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dict[str, dict[str, Work]]:
-    """Works of peers by the name of the rule and of the peer; ``m`` is how many Multi-Krum averages."""
-    found: dict[str, dict[str, Work]] = {}
-    for peer, of in (
+def library_workloads(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dict[str, dict[str, Workload]]:
+    """Return workloads by rule and library. ``m`` is the number of updates that Multi-Krum averages."""
+    found: dict[str, dict[str, Workload]] = {}
+    for library, by_rule in (
         ("flwr", _flower_legacy(updates_ND, f, m)),
         ("flwr messages", _flower_messages(updates_ND, f, m)),
         ("byzfl", _byzfl(updates_ND, f)),
     ):
-        for name, work in of.items():
-            found.setdefault(name, {})[peer] = work
+        for name, work in by_rule.items():
+            found.setdefault(name, {})[library] = work
     return found
 
 
-def _flower_legacy(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dict[str, Work]:
+def _flower_legacy(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dict[str, Workload]:
     try:
         from flwr.server.strategy import aggregate as flower
     except ImportError:
         return {}
     n, d = updates_ND.shape
 
-    def results() -> list[Any]:  # made anew: its Bulyan empties the list
+    def results() -> list[Any]:  # rebuilt for each call, because Flower's Bulyan empties the list
         return [([row_D], 100 + index) for index, row_D in enumerate(updates_ND)]
 
-    works: dict[str, Work] = {
+    workloads: dict[str, Workload] = {
         "mean": lambda: flower.aggregate(results()),
         "median": lambda: flower.aggregate_median(results()),
         "trimmed-mean": lambda: flower.aggregate_trimmed_avg(results(), f / n + 1e-9),
@@ -53,14 +53,14 @@ def _flower_legacy(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dict[
         "multi-krum": lambda: flower.aggregate_krum(results(), f, m),
         "bulyan": lambda: flower.aggregate_bulyan(results(), f, flower.aggregate_krum, to_keep=0),
     }
-    if n * n * d > MOST:
-        del works["krum"], works["multi-krum"]
-    if n * n * d * (n - 2 * f) > MOST:
-        del works["bulyan"]
-    return works
+    if n * n * d > MAX_OPERATIONS:
+        del workloads["krum"], workloads["multi-krum"]
+    if n * n * d * (n - 2 * f) > MAX_OPERATIONS:
+        del workloads["bulyan"]
+    return workloads
 
 
-def _flower_messages(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dict[str, Work]:
+def _flower_messages(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dict[str, Workload]:
     try:
         from flwr.app import Array, ArrayRecord, MetricRecord, RecordDict
         from flwr.serverapp.strategy.bulyan import aggregate_n_closest_weights
@@ -87,14 +87,14 @@ def _flower_messages(updates_ND: npt.NDArray[np.float32], f: int, m: int) -> dic
     }
 
 
-def _byzfl(updates_ND: npt.NDArray[np.float32], f: int) -> dict[str, Work]:
+def _byzfl(updates_ND: npt.NDArray[np.float32], f: int) -> dict[str, Workload]:
     if importlib.util.find_spec("byzfl") is None or importlib.util.find_spec("torch") is None:
         return {}
     import torch
 
-    rules, before = _byzfl_modules()
+    rules, preaggregators = _byzfl_modules()
     rows_ND, (n, d) = torch.from_numpy(updates_ND), updates_ND.shape
-    made = {
+    aggregators = {
         "mean": rules.Average(),
         "median": rules.Median(),
         "trimmed-mean": rules.TrMean(f),
@@ -106,22 +106,22 @@ def _byzfl(updates_ND: npt.NDArray[np.float32], f: int) -> dict[str, Work]:
         "mda": rules.MDA(f),
     }
     if math.comb(n, f) > 10_000:
-        del made["mda"]
-    works: dict[str, Work] = {name: lambda it=it: it(rows_ND) for name, it in made.items()}
-    if n * (n - f) * d < MOST / 4:
-        mixing, krum = before.NNM(f), rules.MultiKrum(f)
-        works["nnm + multi-krum"] = lambda: krum(mixing(rows_ND))
-    return works
+        del aggregators["mda"]
+    workloads: dict[str, Workload] = {name: lambda call=call: call(rows_ND) for name, call in aggregators.items()}
+    if n * (n - f) * d < MAX_OPERATIONS / 4:
+        mixing, krum = preaggregators.NNM(f), rules.MultiKrum(f)
+        workloads["nnm + multi-krum"] = lambda: krum(mixing(rows_ND))
+    return workloads
 
 
 def _byzfl_modules() -> tuple[ModuleType, ModuleType]:
-    """Its rules without the package around them, which wants torchvision for its own experiments."""
+    """Import ByzFL's aggregators without its top-level package, which requires torchvision."""
     spec = importlib.util.find_spec("byzfl")
     assert spec is not None
     assert spec.submodule_search_locations is not None
-    for name, below in (("byzfl", ""), ("byzfl.aggregators", "/aggregators"), ("byzfl.utils", "/utils")):
+    for name, suffix in (("byzfl", ""), ("byzfl.aggregators", "/aggregators"), ("byzfl.utils", "/utils")):
         package = ModuleType(name)
-        package.__path__ = [f"{spec.submodule_search_locations[0]}{below}"]
+        package.__path__ = [f"{spec.submodule_search_locations[0]}{suffix}"]
         sys.modules.setdefault(name, package)
     return importlib.import_module("byzfl.aggregators.aggregators"), importlib.import_module(
         "byzfl.aggregators.preaggregators"
