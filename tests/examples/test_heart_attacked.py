@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from foedus.examples.heart.scaling import fit_scaling
 from foedus.examples.heart.task import initial_model, task_for
 from foedus.modelfile import Model
 from foedus.plan import Plan
+from reference_loop import run_reference
 
 TASKS: dict[str, Task] = {hospital: task_for(hospital=hospital) for hospital in HOSPITALS}
 SCALING = fit_scaling(pool_patients([split_patients(hospital, 0)[0] for hospital in HOSPITALS]))
@@ -110,19 +110,9 @@ def test_the_command_reads_the_environment() -> None:
 
 
 def federated(tasks: dict[str, Task], plan: Plan) -> Model:
-    """The federation in its plainest form, over the sites' own tasks."""
-    aggregator, model = aggregator_for(plan.aggregator), initial_model(SCALING, plan.seed)
-    for number in range(1, plan.rounds + 1):
-        results = []
-        for site, task in tasks.items():
-            seed = job_seed(plan.seed, number, site)
-            results.append(
-                task.train(model, TrainingJob(run="r", round=number, site=site, training=plan.training, seed=seed))
-            )
-        updates_ND = np.array([result.model.trainable_D - model.trainable_D for result in results])
-        aggregate = aggregator(updates_ND, [result.num_examples for result in results])
-        model = replace(model, trainable_D=model.trainable_D + aggregate.update_D)
-    return model
+    """Run the reference loop with the plan's aggregation rule."""
+    rule, model = aggregator_for(plan.aggregator), initial_model(SCALING, plan.seed)
+    return run_reference(tasks, model, plan.training, plan.rounds, plan.seed, lambda *inputs: rule(*inputs).update_D)
 
 
 @pytest.fixture(scope="module")

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
-from foedus.client_sdk.task import TrainingJob, job_seed
 from foedus.errors import ConnectionFailed
 from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
 from foedus.examples.heart.logistic import PARTS, logistic_task, task_for
@@ -20,6 +17,7 @@ from foedus.plan import LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask
 from foedus.simulations.local import LocalFederation
+from reference_loop import run_reference
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -50,18 +48,9 @@ def accuracy(model: Model) -> float:
 
 @pytest.fixture(scope="module")
 def honest_accuracy() -> float:
-    """Plain averaging of all twenty, nobody lying."""
-    model, tasks = initial(), {site: task_for(hospital=site[0], part=site[1]) for site in SITES}
-    for number in range(1, ROUNDS + 1):
-        jobs = {
-            site: TrainingJob(
-                run="r", round=number, site=name(site), training=TRAINING, seed=job_seed(0, number, name(site))
-            )
-            for site in SITES
-        }
-        updates_ND = [tasks[site].train(model, jobs[site]).model.trainable_D - model.trainable_D for site in SITES]
-        model = replace(model, trainable_D=model.trainable_D + np.mean(updates_ND, axis=0))
-    return accuracy(model)
+    """Return the accuracy of unweighted FedAvg over twenty honest sites."""
+    tasks = {name(site): task_for(hospital=site[0], part=site[1]) for site in SITES}
+    return accuracy(run_reference(tasks, initial(), TRAINING, ROUNDS, aggregate=lambda rows, _: rows.mean(axis=0)))
 
 
 def _wait_for_all(federation: LocalFederation) -> None:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from dataclasses import replace
 
-import numpy as np
 import pytest
-from foedus.client_sdk.task import TrainingJob, job_seed
 from foedus.errors import ConnectionFailed
 from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
 from foedus.examples.heart.logistic import logistic_task, task_for
@@ -18,6 +15,7 @@ from foedus.plan import Cohort, Gossip, LocalTraining, Plan
 from foedus.protos.v1 import operations_pb2
 from foedus.server.operator import ask
 from foedus.simulations.local import LocalFederation
+from reference_loop import run_reference
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300), pytest.mark.slow]
 
@@ -33,21 +31,9 @@ def accuracy(model):
     return TOGETHER.evaluate(model).metrics["accuracy"]
 
 
-def averaged():
-    """What federated averaging makes of the eight sites in as many rounds."""
-    model, tasks = TOGETHER.initial(0), {site: task_for(**parameters) for site, parameters in SITES.items()}
-    for number in range(1, ROUNDS + 1):
-        results = [
-            task.train(
-                model,
-                TrainingJob(run="r", round=number, site=site, training=TRAINING, seed=job_seed(0, number, site)),
-            )
-            for site, task in tasks.items()
-        ]
-        weights = [result.num_examples for result in results]
-        trainable_D = np.average([result.model.trainable_D for result in results], axis=0, weights=weights)
-        model = replace(model, trainable_D=trainable_D.astype(np.float32))
-    return model
+def train_with_fedavg():
+    tasks = {site: task_for(**parameters) for site, parameters in SITES.items()}
+    return run_reference(tasks, TOGETHER.initial(0), TRAINING, ROUNDS)
 
 
 def wait_for_all(federation):
@@ -93,4 +79,4 @@ def test_sites_that_gossip_learn_as_well_as_by_fedavg_though_two_are_killed_and_
     assert {*SITES} == took_part[1]
     assert {*living} == took_part[ROUNDS]
     assert {model_sha256(model) for model in models.values()} == {done.last_sha256}
-    assert accuracy(models[COMER]) == pytest.approx(accuracy(averaged()), abs=0.02)
+    assert accuracy(models[COMER]) == pytest.approx(accuracy(train_with_fedavg()), abs=0.02)
