@@ -6,15 +6,15 @@ from __future__ import annotations
 DIGESTS = {
     "foedus.examples.heart": (
         "0cefb0be07ba1a1581dd00cbca00abd58f223b9916327f00458c694c694448a4",
-        "48b75722b10250900205aefec382d45e4d3aea26e55142a456905e90e1bc7f56",
+        "2eabeb8d6397d7dbaa94128bd4b943119d951925d7f024343a9c03144800c2ae",
     ),
     "foedus.examples.shakespeare": (
         "dddad3f45416796929ec95bf1a87f2f4f94660d57c10015f93328b2c46348fbf",
-        "4e6ecb3b591f2a9e58163ca8966a3829a2d8a97ac00b856aa748aaf961566a4b",
+        "b8d166cee42f43f1071c84477d407981953bd11dc9c564cf2e7bc77052a6b5a6",
     ),
     "foedus.simulations.datasets": (
         "cead2c8988899daae8f8ae7b6cdd32d592125d24af89ef8b15ad3c83e48eeabf",
-        "c87be2684cecd1661af668cd1db593cede40046b261a836ebe7292bc69b25ceb",
+        "b2131dd399262aafdea85b351833b9cfb8d9ec38e2f14b23392c156907815081",
     ),
 }
 SUCCESSORS = {released: digests[-1] for digests in DIGESTS.values() for released in digests[:-1]}

@@ -1,4 +1,4 @@
-"""``foedus demo``: examples that run whole federations on this machine."""
+"""The ``foedus demo`` commands, which run example federations on this machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import click
 
 @click.group()
 def demo() -> None:
-    """Watch a whole federation at work on this machine.
+    """Run an example federation on this machine.
 
     \b
     foedus demo heart
@@ -19,9 +19,7 @@ def demo() -> None:
     """
 
 
-rounds_option = click.option(
-    "--rounds", type=click.IntRange(min=1), help="Rounds to train; default: as the example's plan says."
-)
+rounds_option = click.option("--rounds", type=click.IntRange(min=1), help="Override the plan's number of rounds.")
 keep_option = click.option(
     "--keep", type=click.Path(path_type=Path, file_okay=False), help="Keep homes and logs in this new folder."
 )
@@ -35,9 +33,9 @@ json_option = click.option(
 
 @demo.command()
 @rounds_option
-@click.option("--attack", envvar="ATTACK", metavar="NAME", help="Let a fifth, malicious site take part, such as ipm.")
+@click.option("--attack", envvar="ATTACK", metavar="NAME", help="Add a malicious site with this attack, e.g. ipm.")
 @click.option(
-    "--aggregator", envvar="AGGREGATOR", metavar="NAME", help="The rule, such as multi-krum; default: as the plan says."
+    "--aggregator", envvar="AGGREGATOR", metavar="NAME", help="Aggregation rule, e.g. multi-krum. Default: mean."
 )
 @click.option("--privacy", is_flag=True, envvar="PRIVACY", help="Train with differential privacy, at ε = 8.")
 @click.option(
@@ -46,9 +44,9 @@ json_option = click.option(
     metavar="NAME",
     default="synchronous",
     show_default=True,
-    help="What leads the rounds: synchronous, asynchronous or gossip.",
+    help="Training mode: synchronous, asynchronous or gossip.",
 )
-@click.option("--split", type=click.IntRange(min=0), default=0, show_default=True, help="Which training/test split.")
+@click.option("--split", type=click.IntRange(min=0), default=0, show_default=True, help="Train/test split seed.")
 @keep_option
 @json_option
 def heart(
@@ -61,14 +59,15 @@ def heart(
     keep: Path | None,
     json_file: Path | None,
 ) -> None:
-    """Four hospitals train a model of heart disease, each in a process of its own, over mutual TLS.
+    """Train a heart disease classifier across four hospitals.
 
-    With --attack a fifth site sends what that attack says, and --aggregator names the rule that is to
-    hold against it; docs/attacks.md lists the attacks. With --privacy the hospitals train by DP-SGD, and the
-    table shows what that costs. With --coordinator asynchronous nobody waits for the slowest hospital; with gossip
-    models pass between hospitals alone. ATTACK, AGGREGATOR, PRIVACY=1 and COORDINATOR in the environment do the same.
+    Each hospital runs in its own process and connects over mutual TLS. --attack adds a fifth, Byzantine site (see
+    docs/guides/attacks.md), and --aggregator selects a robust rule against it. --privacy trains with DP-SGD and shows
+    its effect on accuracy. The asynchronous coordinator does not wait for the slowest hospital, and with gossip the
+    hospitals exchange models among themselves. The environment variables ATTACK, AGGREGATOR, PRIVACY=1 and COORDINATOR
+    set the same options.
     """
-    with _extras():
+    with _explain_missing_extras():
         from .heart.demo import run
     run(
         rounds=rounds,
@@ -87,17 +86,18 @@ def heart(
 @keep_option
 @json_option
 def shakespeare(rounds: int | None, keep: Path | None, json_file: Path | None) -> None:
-    """Four roles of Shakespeare train one model of the next character, each site on another layout.
+    """Train a character-level GPT across four sites.
 
-    Hamlet's trains in one process, Iago's data-parallel on two, Rosalind's tensor-parallel and Macbeth's in a pipeline.
+    Each site holds one role and uses a different parallel layout: a single process (Hamlet), data parallelism (Iago),
+    tensor parallelism (Rosalind) or pipeline parallelism (Macbeth).
     """
-    with _extras():
+    with _explain_missing_extras():
         from .shakespeare.demo import run
     run(rounds=rounds, keep=keep, json_file=json_file)
 
 
 @contextmanager
-def _extras() -> Iterator[None]:
+def _explain_missing_extras() -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:

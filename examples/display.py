@@ -1,4 +1,4 @@
-"""What a demonstration shows while its run is under way, and where it keeps its files."""
+"""Live progress display and working folder for the demos."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from ..server.operator import operations
 
 @dataclass(slots=True)
 class RunDisplay:
-    """What the display shows, fed with the run's events.
+    """Live display of a run, updated from its events.
 
     Attributes:
-        rounds: how many there will be.
-        names: each site's, as shown.
-        kind: what a site is called in the heading.
+        rounds: The total number of rounds.
+        names: The display name of each site.
+        kind: The heading of the site column, such as "hospital".
     """
 
     rounds: int
@@ -45,13 +45,13 @@ class RunDisplay:
         self.sites = dict.fromkeys(self.names, "starting")
 
     def update(self, event: operations_pb2.RunEvent) -> None:
-        """Note one event."""
+        """Apply one event."""
         self.round = max(self.round, event.round)
         match event.name:
             case "site_connected":
                 self.sites[event.site] = "connected"
             case "site_disconnected":
-                self.sites[event.site] = "away"
+                self.sites[event.site] = "disconnected"
             case "round_opened":
                 self.phase = "training"
                 self.sites = dict.fromkeys(self.sites, "training")
@@ -59,33 +59,29 @@ class RunDisplay:
                 self.sites[event.site] = "delivered"
                 self.losses[event.site] = event.metrics.get("loss", math.nan)
             case "round_closed":
-                self.phase = "combining"
+                self.phase = "aggregating"
             case "round_committed":
                 self.phase = "evaluating"
                 self.sites = dict.fromkeys(self.sites, "evaluating")
-            case "round_evaluated" if event.metrics:  # of some models of an asynchronous run nobody says anything
+            case "round_evaluated" if event.metrics:  # an asynchronous run does not evaluate every model
                 self.metrics = dict(event.metrics)
 
     def render(self) -> Group:
-        """The display."""
+        """Render the status line, progress bar and site table."""
         sites = Table(box=None, padding=(0, 2))
         for heading in (self.kind, "state", "training loss"):
             sites.add_column(heading)
         for site, state in self.sites.items():
             loss = self.losses.get(site)
             sites.add_row(self.names[site], state, "" if loss is None else f"{loss:.3f}")
-        head = Text(f"round {self.round}/{self.rounds}  {self.phase}  {_shown(self.metrics)}")
+        head = Text(f"round {self.round}/{self.rounds}  {self.phase}  {_format_metrics(self.metrics)}")
         bar = Table.grid()  # a bar alone would not end its line
         bar.add_row(ProgressBar(total=self.rounds, completed=self.round, width=60))
         return Group(head, bar, sites)
 
 
 async def watch(operator: Path, id: str, progress: RunDisplay, console: Console) -> operations_pb2.Run:
-    """Show a run until it is over; what became of it.
-
-    Raises:
-        RoundFailed: it did not finish.
-    """
+    """Display a run until it ends and return its final state. Raises ``RoundFailed`` unless it finished."""
     last = operations_pb2.Run()
     async with operations(OperatorHome(operator)) as stub:
         with Live(console=console, auto_refresh=False, transient=True) as live:
@@ -95,9 +91,9 @@ async def watch(operator: Path, id: str, progress: RunDisplay, console: Console)
                 if console.is_terminal:
                     live.update(progress.render(), refresh=True)
                 elif event.name == "round_evaluated" and event.metrics:
-                    console.print(f"round {event.round}/{progress.rounds}  {_shown(event.metrics)}")
-        shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=id))
-    finished = shown if shown.id else last
+                    console.print(f"round {event.round}/{progress.rounds}  {_format_metrics(event.metrics)}")
+        final: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=id))
+    finished = final if final.id else last
     if finished.state != "finished":
         raise RoundFailed(f"the run {finished.state}: {finished.reason}")
     return finished
@@ -105,19 +101,15 @@ async def watch(operator: Path, id: str, progress: RunDisplay, console: Console)
 
 @contextmanager
 def open_demo_folder(keep: Path | None, prefix: str) -> Iterator[Path]:
-    """The folder for all homes and logs: a new one that is kept, or one that is removed afterwards.
-
-    Raises:
-        ConfigError: ``keep`` exists already.
-    """
+    """Yield a folder for homes and logs: the new folder ``keep``, or else a temporary one."""
     if keep is None:
         with tempfile.TemporaryDirectory(prefix=prefix) as folder:
             yield Path(folder)
         return
     if keep.exists():
-        raise ConfigError(f"{keep} exists already", hint="name a folder that does not")
+        raise ConfigError(f"{keep} exists already", hint="pass a new folder to --keep")
     yield private_folder(keep)
 
 
-def _shown(metrics: Mapping[str, float]) -> str:
+def _format_metrics(metrics: Mapping[str, float]) -> str:
     return "  ".join(f"{name} {value:.3f}" for name, value in sorted(metrics.items()))

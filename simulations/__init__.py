@@ -1,1 +1,1 @@
-"""Federations for research, demonstrations and tests."""
+"""Simulated and local federations for research, demos and tests."""

@@ -1,4 +1,4 @@
-"""What a simulated run came to: one row a round."""
+"""Per-round history of a simulated run."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Round:
-    """One round.
+    """Results of one simulated round.
 
     Attributes:
-        number: from 1.
-        seconds: simulated time from the beginning of the run to the end of the round; 0 where no clock is simulated.
-        num_bytes: what all lines have carried until then, both ways; 0 likewise.
-        metrics: of its model on held-out examples; empty where it was not evaluated.
+        number: The round number, starting at 1.
+        seconds: Virtual time from the start of the run to the end of this round, or 0 without a virtual clock.
+        num_bytes: Cumulative bytes uploaded and downloaded by all sites, or 0 without a virtual clock.
+        metrics: Evaluation metrics on held-out examples. Empty if the round was not evaluated.
     """
 
     number: int
@@ -34,14 +34,14 @@ class Round:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
-    """All rounds, the model after the last, and notices such as the direction of the metric."""
+    """Results of a simulation: all rounds, the final model, and notices such as the direction of the metric."""
 
     rounds: tuple[Round, ...]
     model: Model
     notices: tuple[Notice, ...] = ()
 
     def curve(self, metric: str, over: Literal["round", "seconds"] = "round") -> list[tuple[float, float]]:
-        """(round or seconds, value) for every round in which the metric was measured."""
+        """Return a (round or seconds, value) pair for each round that reports the metric."""
         return [
             (round.number if over == "round" else round.seconds, round.metrics[metric])
             for round in self.rounds
@@ -49,11 +49,7 @@ class History:
         ]
 
     def frame(self) -> pd.DataFrame:
-        """The rounds as a pandas DataFrame: a row each, a column for each metric.
-
-        Raises:
-            ConfigError: pandas is not installed.
-        """
+        """Return a pandas DataFrame with a row per round and a column per metric. Requires pandas."""
         try:
             import pandas as pd
         except ModuleNotFoundError:
@@ -61,11 +57,6 @@ class History:
                 "a DataFrame needs the package pandas", hint="pip install pandas, or read history.rounds"
             ) from None
         return pd.DataFrame(
-            {
-                "round": round.number,
-                "seconds": round.seconds,
-                "num_bytes": round.num_bytes,
-                **round.metrics,
-            }
+            {"round": round.number, "seconds": round.seconds, "num_bytes": round.num_bytes, **round.metrics}
             for round in self.rounds
         )

@@ -1,7 +1,7 @@
-"""A real federation on this machine: a server and its sites as processes of their own.
+"""A real federation on one machine, with the server and each site in a separate process.
 
-Every process has its own home, key and certificate, and talks over loopback with mutual TLS; only
-the distances are missing. The demonstration, the fault tests and the benchmarks run on it.
+Every process has its own home, key and certificate, and connects over loopback with mutual TLS. The demos, fault tests
+and benchmarks use it.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ POLL_SECONDS = 0.05
 
 @dataclass(slots=True)
 class LocalFederation:
-    """A server and sites under one folder; leaving the ``with`` block ends every process.
+    """A context manager for a local server and its sites. All processes are stopped on exit.
 
     Args:
-        folder: an empty folder for all homes and logs.
-        name: the federation's name.
-        settings: further lines for ``server.toml``, such as {"heartbeat_seconds": 1}.
-        environment: additions to the environment of every process.
+        folder: An empty folder for all homes and logs.
+        name: The federation name.
+        settings: Additional keys for ``server.toml``, such as ``{"heartbeat_seconds": 1}``.
+        environment: Additional environment variables for every process.
     """
 
     folder: Path
@@ -71,7 +71,7 @@ class LocalFederation:
         make_roster_key(self.roster_key)
         settings = {"web": f"127.0.0.1:{self.web_port}", **self.settings}
         with home.config.open("a") as file:
-            file.write(_lines(settings))
+            file.write(_format_toml(settings))
         return self
 
     def __exit__(
@@ -98,17 +98,17 @@ class LocalFederation:
         return self.folder / "roster.key"
 
     def start_server(self, command: list[str] | None = None) -> None:
-        """Start the server and wait until it answers.
+        """Start the server and wait until it responds.
 
         Args:
-            command: instead of ``python -m foedus``, such as a test's launcher.
+            command: A launcher to use instead of ``python -m foedus``.
 
         Raises:
-            ConnectionFailed: it ended, or did not answer in time; its log is in the message.
+            ConnectionFailed: The server exited or timed out. The message includes its log.
         """
         self._spawn("server", [*(command or FOEDUS), "server", "up", str(self.folder / "server")])
         deadline = time.monotonic() + START_SECONDS
-        while not self._answers():
+        while not self._is_server_up():
             if self.processes["server"].poll() is not None or time.monotonic() > deadline:
                 raise ConnectionFailed(f"the server did not start: {self.log('server')[-2000:]}")
             time.sleep(POLL_SECONDS)
@@ -123,57 +123,58 @@ class LocalFederation:
         layout: ParallelLayout | None = None,
         cluster: Mapping[str, Any] | None = None,
     ) -> SiteHome:
-        """Invite and enrol a site whose home is ``folder/site``, with one task that its policy allows.
+        """Invite and enrol a site with its home in ``folder/site`` and one task that its policy allows.
 
         Args:
-            site: its name.
-            entry: of the task, with ``parameters``.
-            policy: further keys for the top of ``policy.toml``, such as {"secure": {"min_sites": 4}}.
-            layout: over which processes it spreads the task's training; None: it trains in its own.
-            cluster: how, as in the table of that name of ``site.toml``.
+            site: The site name.
+            entry: The task entry point, as ``module:function`` or ``file.py:function``.
+            parameters: Keyword arguments for the entry point.
+            policy: Additional top-level keys for ``policy.toml``, such as ``{"secure": {"min_sites": 4}}``.
+            layout: The parallel layout for cluster training. By default the site trains in its own process.
+            cluster: The ``[cluster]`` table of ``site.toml``.
         """
         request = operations_pb2.InviteRequest(name=site, role="site", lifetime_seconds=3600, approved=True)
         roster_key = read_roster_key(self.roster_key).public_key().public_bytes_raw()
         invitation, _ = ask(self.operator, lambda stub: invite(stub, request, roster_key))
         home = SiteHome(self.folder / site)
         task = TaskEntry(entry=entry, parameters=dict(parameters or {}), layout=layout)
-        name = self._task_name(task, home)
+        name = self._load_task_name(task, home)
         asyncio.run(join(invitation, home, clock=SystemClock(), tasks={name: task}))
-        home.policy.write_text(_lines(policy or {}) + home.policy.read_text())
+        home.policy.write_text(_format_toml(policy or {}) + home.policy.read_text())
         if cluster:
-            home.config.write_text(f"{home.config.read_text()}\n[cluster]\n{_lines(cluster)}")
+            home.config.write_text(f"{home.config.read_text()}\n[cluster]\n{_format_toml(cluster)}")
         return home
 
     def sign_roster(self) -> int:
-        """Sign the keys of the sites added so far, as an operator who has compared them all; the roster's version."""
+        """Sign a roster of all sites added so far, trusting their keys, and return its version."""
         key, home = read_roster_key(self.roster_key), OperatorHome(self.operator)
 
-        async def signing(stub: operations_pb2_grpc.OperationsStub) -> int:
-            drawn = await draft(stub, home, key.public_key().public_bytes_raw())
-            if not drawn.changes:
-                return drawn.version - 1
-            return (await publish(stub, drawn, key)).version
+        async def sign(stub: operations_pb2_grpc.OperationsStub) -> int:
+            roster = await draft(stub, home, key.public_key().public_bytes_raw())
+            if not roster.changes:
+                return roster.version - 1
+            return (await publish(stub, roster, key)).version
 
-        return ask(self.operator, signing)
+        return ask(self.operator, sign)
 
     def start_site(self, site: str) -> None:
         """Start a site that was added."""
         self._spawn(site, [*FOEDUS, "site", "up", "--home", str(self.folder / site)])
 
     def terminate(self, name: str) -> int:
-        """SIGTERM to the server or a site; its exit status."""
+        """Send SIGTERM to "server" or a site, and return its exit status."""
         self.processes[name].send_signal(signal.SIGTERM)
         return self.processes[name].wait(STOP_SECONDS)
 
     def kill(self, name: str) -> None:
-        """SIGKILL to the server or a site."""
+        """Send SIGKILL to "server" or a site."""
         process = self.processes[name]
         if process.poll() is None:
             process.kill()
         process.wait()
 
     def log(self, name: str) -> str:
-        """What the server or a site has logged."""
+        """Return the log of "server" or a site."""
         with suppress(FileNotFoundError):
             return (self.folder / f"{name}.log").read_text(errors="replace")
         return ""
@@ -181,32 +182,32 @@ class LocalFederation:
     # Runs
 
     def submit(self, plan: Plan, initial: Model) -> str:
-        """Start a run; its id."""
+        """Submit a run and return its id."""
         path = self.folder / "initial.safetensors"
         write_model(path, initial)
         return ask(self.operator, lambda stub: submit(stub, plan, path)).id
 
     def show(self, run: str) -> operations_pb2.Run:
-        """A run with its rounds as it stands."""
+        """Return the current state of a run and its rounds."""
         return ask(self.operator, lambda stub: show(stub, run))
 
     def wait(
         self, run: str, until: Callable[[operations_pb2.Run], bool] | None = None, seconds: float = 120.0
     ) -> operations_pb2.Run:
-        """Wait until a run has ended, or ``until`` holds.
+        """Wait until ``until(run)`` is true or, by default, until the run ends.
 
         Raises:
-            RoundFailed: it has not come so far in time; the server's log is in the message.
+            RoundFailed: The timeout of ``seconds`` expired. The message includes the server log.
         """
         deadline = time.monotonic() + seconds
-        shown: operations_pb2.Run | None = None
+        status: operations_pb2.Run | None = None
         while time.monotonic() < deadline:
             with suppress(ConnectionFailed):
-                shown = self.show(run)
-                if until(shown) if until else shown.state in ("finished", "failed", "stopped"):
-                    return shown
+                status = self.show(run)
+                if until(status) if until else status.state in ("finished", "failed", "stopped"):
+                    return status
             time.sleep(POLL_SECONDS)
-        raise RoundFailed(f"run {run} did not come so far in {seconds} s: {shown}\n{self.log('server')[-3000:]}")
+        raise RoundFailed(f"waiting for run {run} timed out after {seconds} s: {status}\n{self.log('server')[-3000:]}")
 
     def open_records(
         self,
@@ -217,39 +218,32 @@ class LocalFederation:
         person: str | None = None,
         policy: Mapping[str, Any],
     ) -> None:
-        """Let a site be asked about records, before it is started.
+        """Enable federated analytics at a site. Call this before starting the site.
 
         Args:
-            site: its name.
-            entry: of the function that returns its records, with ``parameters``; see ``RecordsEntry``.
-            person: the column that says whose record each is.
-            policy: ``[analytics]`` of its policy, such as {"columns": ["age"]}.
+            site: The site name.
+            entry: The entry point of the function that returns the records. See ``RecordsEntry``.
+            parameters: Keyword arguments for the entry point.
+            person: The column that identifies the person a record belongs to.
+            policy: The ``[analytics]`` table of the site's policy, such as ``{"columns": ["age"]}``.
         """
         home = SiteHome(self.folder / site)
         records = RecordsEntry(entry=entry, parameters=dict(parameters or {}), person=person)
         with home.config.open("a") as file:
             file.write(format_records_toml(records))
         with home.policy.open("a") as file:
-            file.write(f"\n[analytics]\n{_lines(policy)}")
+            file.write(f"\n[analytics]\n{_format_toml(policy)}")
 
     def ask(self, query: Query) -> Answers:
-        """Put a query to the sites that are in the roster; the answers.
-
-        Raises:
-            RoundFailed, PolicyRefused: there are none.
-        """
+        """Run an analytics query on the sites in the roster. Raises ``RoundFailed`` or ``PolicyRefused`` on failure."""
         return ask(self.operator, lambda stub: ask_query(stub, query))
 
     def fetch(self, run: str, which: str, path: Path) -> str:
-        """Download a model of a run; its digest."""
+        """Download a model of a run, such as "last", and return its SHA-256."""
         return ask(self.operator, lambda stub: fetch(stub, run, which, path))
 
     def own_model(self, site: str, run: str) -> Model:
-        """A site's own model of a gossip run.
-
-        Raises:
-            NotFound: it has none.
-        """
+        """Return a site's local model in a gossip run, or raise ``NotFound``."""
         return GossipStore(SiteHome(self.folder / site).gossip).load_model(run)
 
     def _spawn(self, name: str, command: list[str]) -> None:
@@ -259,13 +253,13 @@ class LocalFederation:
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
             )
 
-    def _answers(self) -> bool:
+    def _is_server_up(self) -> bool:
         with suppress(FoedusError):
             ask(self.operator, lambda stub: stub.Status(operations_pb2.StatusRequest()))
             return True
         return False
 
-    def _task_name(self, task: TaskEntry, home: SiteHome) -> str:
+    def _load_task_name(self, task: TaskEntry, home: SiteHome) -> str:
         from ..client_sdk.task_source import load_task
 
         return load_task(task.entry, task.parameters, home.path).name
@@ -275,12 +269,12 @@ FOEDUS = [sys.executable, "-m", "foedus"]
 
 
 def free_port() -> int:
-    """A port on loopback that nobody listens on right now."""
+    """Return a currently unused loopback port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
         return port
 
 
-def _lines(values: Mapping[str, Any]) -> str:
+def _format_toml(values: Mapping[str, Any]) -> str:
     return "".join(f"{key} = {format_toml_value(value)}\n" for key, value in values.items())

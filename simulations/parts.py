@@ -1,4 +1,4 @@
-"""One torch task as many: sites train on parts of the examples, and all are measured on the same held-out ones."""
+"""Splitting one torch task into per-site tasks with separate training data and a shared test set."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from .partitions.partitioners import Indices
 
 @dataclass(frozen=True, slots=True)
 class SiteTransform:
-    """How a site sees its examples, which are pairs of features and a label.
+    """A site-specific transform of (features, label) examples.
 
     Attributes:
-        variance: of the Gaussian noise that its instruments add to the features.
-        flipped: the number of classes C where a label y is told as C - 1 - y, as an attacker does; 0 where it is true.
-        seed: of the noise.
+        variance: The variance of Gaussian noise added to the features.
+        flipped: The number of classes C to flip each label y to C - 1 - y, or 0 to keep the labels.
+        seed: The seed of the noise.
     """
 
     variance: float = 0.0
@@ -39,16 +39,16 @@ class SiteTransform:
     seed: int = 0
 
     def of(self, examples: Examples) -> Examples:
-        """The examples as they are seen, the same every time."""
+        """Return the transformed examples. The result is deterministic."""
         if self == SiteTransform(seed=self.seed):
             return examples
-        draw = torch.Generator().manual_seed(self.seed)
-        seen = []
+        rng = torch.Generator().manual_seed(self.seed)
+        transformed = []
         for index in range(len(examples)):
             features, label = examples[index]
-            noise = self.variance**0.5 * torch.randn(features.shape, generator=draw)
-            seen.append((features + noise, self.flipped - 1 - label if self.flipped else label))
-        return seen
+            noise = self.variance**0.5 * torch.randn(features.shape, generator=rng)
+            transformed.append((features + noise, self.flipped - 1 - label if self.flipped else label))
+        return transformed
 
 
 IDENTITY = SiteTransform()
@@ -57,47 +57,38 @@ IDENTITY = SiteTransform()
 def split_task(
     task: TorchTask, sites: Mapping[str, Indices], views: Mapping[str, SiteTransform] | None = None
 ) -> dict[str, TorchTask]:
-    """The task of every site, which has the training examples with these indices.
+    """Create a task per site that trains on the examples at that site's indices.
 
-    A model is measured once on all held-out examples, and every site tells what came of it. Private
-    evaluation deals them out instead, so that each example counts once, as in a real federation.
-
-    Raises:
-        ConfigError: there is no example with such an index.
+    Each model is evaluated once on the whole test set, and all sites report that result. Private evaluation splits the
+    test set instead, so that each example counts once, as in a real federation.
     """
-    examples, measure = require_sized(task.train_data(), task.name), _Once(task)
+    examples, evaluator = require_sized(task.train_data(), task.name), _CachedEvaluator(task)
     views = views or {}
     return {
-        name: _part(
+        name: _make_site_task(
             task,
-            views.get(name, IDENTITY).of(_chosen(examples, name, indices)),
-            measure,
+            views.get(name, IDENTITY).of(_select(examples, name, indices)),
+            evaluator,
             slice(number, None, len(sites)),
         )
         for number, (name, indices) in enumerate(sites.items())
     }
 
 
-def _chosen(examples: Examples, site: str, indices: npt.ArrayLike) -> Examples:
-    wanted_N = np.asarray(indices)
-    if wanted_N.size and (wanted_N.dtype.kind not in "iu" or wanted_N.min() < 0 or wanted_N.max() >= len(examples)):
-        raise ConfigError(
-            f"site {site!r} is given examples that are not there, expected indices 0 to {len(examples) - 1}"
-        )
-    return Subset(examples, wanted_N.tolist())  # type: ignore[arg-type]
+def _select(examples: Examples, site: str, indices: npt.ArrayLike) -> Examples:
+    indices_N = np.asarray(indices)
+    if indices_N.size and (indices_N.dtype.kind not in "iu" or indices_N.min() < 0 or indices_N.max() >= len(examples)):
+        raise ConfigError(f"site {site!r} has invalid example indices, expected indices 0 to {len(examples) - 1}")
+    return Subset(examples, indices_N.tolist())  # type: ignore[arg-type]
 
 
 def count_examples(task: TorchTask) -> int:
-    """How many examples there are to share."""
+    """Return the number of training examples."""
     return len(require_sized(task.train_data(), task.name))
 
 
 def labels_of(task: TorchTask) -> npt.NDArray[Any]:
-    """The last of what each training example consists of.
-
-    Raises:
-        ConfigError: that is no number.
-    """
+    """Return the last element of each training example as its label. Raises ``ConfigError`` if it is not a number."""
     examples = require_sized(task.train_data(), task.name)
     if isinstance(examples, TensorDataset):
         return examples.tensors[-1].numpy()
@@ -105,13 +96,13 @@ def labels_of(task: TorchTask) -> npt.NDArray[Any]:
         return np.array([float(examples[index][-1]) for index in range(len(examples))])
     except (TypeError, ValueError, IndexError):
         raise ConfigError(
-            f"the examples of task {task.name!r} do not end with a label, which this partition goes by",
-            hint="share them by a partition of your own: simulate(task, sites=[indices, …])",
+            f"the examples of task {task.name!r} do not end with a label, which this partition needs",
+            hint="pass your own partition: simulate(task, sites=[indices, …])",
         ) from None
 
 
 def count_labels(tasks: Mapping[str, TorchTask]) -> Holdings | None:
-    """Who holds which labels where each site has a task of its own; None if their examples have no label."""
+    """Count the labels in each site's task, or return None if the examples have no labels."""
     try:
         labels = [labels_of(task) for task in tasks.values()]
     except ConfigError:
@@ -122,39 +113,41 @@ def count_labels(tasks: Mapping[str, TorchTask]) -> Holdings | None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Part(TorchTask):
-    measure: Callable[[Model], Measurement]
+class _SiteTask(TorchTask):
+    evaluator: Callable[[Model], Measurement]
     share: slice
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         examples = self.test_data()
-        own = None if examples is None else _chosen(examples, self.name, np.arange(len(examples))[self.share])
+        own = None if examples is None else _select(examples, self.name, np.arange(len(examples))[self.share])
         return TorchTask.evaluate_examples(replace(self, test_data=lambda: own), model)
 
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
         check()
-        return self.measure(model)
+        return self.evaluator(model)
 
 
-def _part(task: TorchTask, examples: Examples, measure: Callable[[Model], Measurement], share: slice) -> _Part:
+def _make_site_task(
+    task: TorchTask, examples: Examples, evaluator: Callable[[Model], Measurement], share: slice
+) -> _SiteTask:
     kept = {field.name: getattr(task, field.name) for field in fields(TorchTask)}
-    return _Part(**kept | {"train_data": lambda: examples, "measure": measure, "share": share})
+    return _SiteTask(**kept | {"train_data": lambda: examples, "evaluator": evaluator, "share": share})
 
 
-class _Once:
-    """Measures each model once, whoever asks, as long as no other comes between."""
+class _CachedEvaluator:
+    """Evaluates a task and caches the result for the most recent model."""
 
     def __init__(self, task: TorchTask) -> None:
         self._task = task
         self._last: tuple[Model, Measurement] | None = None
 
     def __call__(self, model: Model) -> Measurement:
-        if self._last is None or not _equal(self._last[0], model):
+        if self._last is None or not _is_same_model(self._last[0], model):
             self._last = model, self._task.evaluate(model)
         return self._last[1]
 
 
-def _equal(one: Model, other: Model) -> bool:
+def _is_same_model(one: Model, other: Model) -> bool:
     return (
         np.array_equal(one.trainable_D, other.trainable_D)
         and np.array_equal(one.buffers_B, other.buffers_B)

@@ -1,4 +1,4 @@
-"""A site's task that is trained in another way, and is the same otherwise."""
+"""Task wrapper that overrides training."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ from ..modelfile import Model
 
 @dataclass(frozen=True, slots=True)
 class TaskWrapper:
-    """``task``, but for ``train``, which is asked for private training too."""
+    """A task that uses ``train`` for both plain and private training, and delegates the rest to ``task``."""
 
     task: Task
     train: Callable[[Model, TrainingJob], LocalResult]
 
     @property
     def name(self) -> str:
-        """The task's."""
+        """The name of the wrapped task."""
         return self.task.name
 
     def layout(self) -> Layout:
-        """The tensors of its model."""
+        """Return the task's model layout."""
         return self.task.layout()
 
     def initial(self, seed: int) -> Model:
-        """Its fresh model."""
+        """Return the task's initial model."""
         return self.task.initial(seed)
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
-        """What its privacy comes to."""
+        """Return the task's DP-SGD parameters."""
         return as_private(self.task).private_terms(job)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
-        """As ``train``."""
+        """Call ``train``, which reads the privacy settings from the job."""
         return self.train(received, job)
 
     def evaluate(self, model: Model) -> Measurement:
-        """What it measures."""
+        """Evaluate a model on the task's held-out examples."""
         return self.task.evaluate(model)
 
     def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:

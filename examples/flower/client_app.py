@@ -1,4 +1,4 @@
-"""One hospital: the task of examples/heart as it is, under Flower."""
+"""Flower ClientApp that runs the unmodified heart task for one hospital."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ plan = heart_plan()  # heart_plan("private_plan") trains by DP-SGD, for ten roun
 
 
 def task(context: Context) -> TorchTask:
-    """What the hospital of this node trains."""
+    """Return the task of this node's hospital."""
     return task_for(hospital=HOSPITALS[int(context.node_config["partition-id"])])
 
 

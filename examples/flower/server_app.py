@@ -1,4 +1,4 @@
-"""The server: Flower's loop, with a rule and a server optimizer of foedus."""
+"""Flower ServerApp with a foedus aggregation rule and server optimizer."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Train, and write the model where the run's config says."""
+    """Train the model, and save it if the run config sets ``model``."""
     model = initial_model(expected_scaling(), seed=0)
     strategy = FoedusStrategy(
-        aggregator=rule("mean"),  # rule("median") withstands a hospital that lies
+        aggregator=rule("mean"),  # rule("median") tolerates one Byzantine hospital
         optimizer=FedAvgM(momentum=0.5),
         layout=model.layout,
         min_available_nodes=len(HOSPITALS),

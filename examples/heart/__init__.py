@@ -1,5 +1,5 @@
-"""Four hospitals learn to predict heart disease together, and no patient's record leaves its hospital.
+"""Heart disease prediction across four hospitals, without sharing patient records.
 
-``task.task_for(hospital=…)`` is what each site trains; ``plan.toml`` is the run; ``baseline`` holds
-what the result is compared with. The patients are real (UCI, 740 records): see ``DATA.md``.
+Each site trains ``task.task_for(hospital=...)``, ``plan.toml`` configures the run, and ``baseline`` trains the models
+for comparison. The data are 740 real UCI records; see ``DATA.md``.
 """

@@ -1,4 +1,4 @@
-"""The hospitals' privacy budgets in the demonstration: set in their policies, and read from their ledgers."""
+"""Privacy budgets of the heart demo, set in the hospitals' policies and read from their ledgers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ...privacy.guarantee import Guarantee
 
 
 def make_policy(privacy: ExamplePrivacy | None) -> dict[str, Any]:
-    """What a hospital's policy says of its patients' data: one such run may use them, and nothing else."""
+    """Return a site policy whose privacy budget covers exactly one run."""
     if privacy is None:
         return {}
     # The rows are split by index. VA Long Beach has two equal rows, which the default check would count as an overlap.

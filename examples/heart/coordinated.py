@@ -1,4 +1,4 @@
-"""The example's plan under another coordinator: `foedus demo heart --coordinator asynchronous`."""
+"""Asynchronous and gossip variants of the heart plan, for ``foedus demo heart --coordinator``."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from ...server.validation import validate_plan
 
 
 def switch_coordinator(plan: Plan, coordinator: str, num_sites: int) -> Plan:
-    """The plan, so that each site trains about as often as in its synchronous rounds.
+    """Adapt the plan to a coordinator, keeping the amount of training per site about the same.
 
     Raises:
-        ConfigError: there is no such coordinator, or the plan's rule needs more sites under it.
+        ConfigError: The coordinator is unknown, or the aggregation rule needs more sites with it.
     """
     if coordinator not in COORDINATORS:
         raise ConfigError(f"there is no coordinator {coordinator!r}", hint=nearest(coordinator, COORDINATORS))
@@ -30,13 +30,9 @@ def remove_masks(plan: Plan) -> Plan:
     return plan.model_copy(update={"protection": "none", "evaluation": evaluation})
 
 
-def _synchronous(plan: Plan, _num_sites: int) -> Plan:
-    return plan
-
-
-def _asynchronous(plan: Plan, num_sites: int) -> Plan:
-    """A model of every half as many updates as there are sites, or of as many as the rule needs."""
-    size = next((n for n in range(max(1, num_sites // 2), num_sites) if _covers(plan, n)), num_sites)
+def _to_asynchronous(plan: Plan, num_sites: int) -> Plan:
+    """Buffer updates from half the sites, or from more if the rule needs them."""
+    size = next((n for n in range(max(1, num_sites // 2), num_sites) if _is_enough_for_rule(plan, n)), num_sites)
     changes = {
         "coordinator": "asynchronous",
         "buffer": Buffer(size=size),
@@ -46,7 +42,7 @@ def _asynchronous(plan: Plan, num_sites: int) -> Plan:
     return remove_masks(plan).model_copy(update=changes)
 
 
-def _covers(plan: Plan, num_updates: int) -> bool:
+def _is_enough_for_rule(plan: Plan, num_updates: int) -> bool:
     try:
         aggregator_for(plan.aggregator).require(num_updates)
     except TooFewUpdates:
@@ -54,8 +50,8 @@ def _covers(plan: Plan, num_updates: int) -> bool:
     return True
 
 
-def _gossip(plan: Plan, _num_sites: int) -> Plan:
-    """Each site has two neighbours. A mean is what they make of their models anyway; no other rule is to be had."""
+def _to_gossip(plan: Plan, _num_sites: int) -> Plan:
+    """Use a ring topology. Gossip averages neighbours' models and supports no other rule here."""
     changes: dict[str, object] = {"coordinator": "gossip", "gossip": Gossip(topology="ring")}
     if plan.evaluation.privacy is not None:  # gossip has no private evaluation, and exact metrics must not leave
         changes["evaluation"] = Evaluation(every=0)
@@ -65,7 +61,7 @@ def _gossip(plan: Plan, _num_sites: int) -> Plan:
 
 
 COORDINATORS: Mapping[str, Callable[[Plan, int], Plan]] = {
-    "synchronous": _synchronous,
-    "asynchronous": _asynchronous,
-    "gossip": _gossip,
+    "synchronous": lambda plan, _num_sites: plan,
+    "asynchronous": _to_asynchronous,
+    "gossip": _to_gossip,
 }

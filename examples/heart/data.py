@@ -1,4 +1,4 @@
-"""The patients of one hospital as numbers, and their split into training and test patients.
+"""Loading and splitting of the heart disease data.
 
 Shape suffixes: N patients, F = 13 features.
 """
@@ -36,12 +36,7 @@ NUM_FEATURES = len(FEATURES)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Patients:
-    """Records of some patients.
-
-    Attributes:
-        features_NF: float32, as measured, not scaled.
-        disease_N: float32, 1 with heart disease, else 0.
-    """
+    """Patient records: unscaled features, and a label that is 1 for heart disease and 0 otherwise."""
 
     features_NF: npt.NDArray[np.float32]
     disease_N: npt.NDArray[np.float32]
@@ -50,17 +45,13 @@ class Patients:
         return len(self.disease_N)
 
     def of(self, rows: npt.NDArray[np.int64]) -> Patients:
-        """The patients in these rows."""
+        """Return the patients at the given row indices."""
         return Patients(self.features_NF[rows], self.disease_N[rows])
 
 
 def load_patients(hospital: str) -> Patients:
-    """All patients of one hospital.
-
-    Raises:
-        ConfigError: there is no such hospital.
-    """
-    rows = _rows(hospital)
+    """Load all patients of one of the ``HOSPITALS``."""
+    rows = _read_rows(hospital)
     features = [
         [float(row[name]) for name in PLAIN] + [float(int(row[name]) == level) for name, level in ONE_HOT]
         for row in rows
@@ -69,15 +60,12 @@ def load_patients(hospital: str) -> Patients:
 
 
 def split_patients(hospital: str, seed: int) -> tuple[Patients, Patients]:
-    """Training patients (66 %) and test patients of a hospital, each with its share of the diseased.
-
-    The same hospital and seed give the same split.
-    """
+    """Return a hospital's seeded, stratified split into training (66%) and test patients."""
     patients = load_patients(hospital)
-    draw = np.random.default_rng([seed, HOSPITALS.index(hospital)])
+    rng = np.random.default_rng([seed, HOSPITALS.index(hospital)])
     training, test = [], []
     for label in (0.0, 1.0):
-        rows = draw.permutation(np.flatnonzero(patients.disease_N == label))
+        rows = rng.permutation(np.flatnonzero(patients.disease_N == label))
         cut = round(TRAINING_SHARE * len(rows))
         training.append(rows[:cut])
         test.append(rows[cut:])
@@ -85,19 +73,19 @@ def split_patients(hospital: str, seed: int) -> tuple[Patients, Patients]:
 
 
 def flamby_split(hospital: str) -> tuple[Patients, Patients]:
-    """Training and test patients of a hospital as the benchmark FLamby has them."""
-    patients, tested_N = load_patients(hospital), np.array([row["flamby_test"] == "1" for row in _rows(hospital)])
+    """Return a hospital's training and test patients as split by the FLamby benchmark."""
+    patients, tested_N = load_patients(hospital), np.array([row["flamby_test"] == "1" for row in _read_rows(hospital)])
     return patients.of(np.flatnonzero(~tested_N)), patients.of(np.flatnonzero(tested_N))
 
 
 def pool_patients(groups: Sequence[Patients]) -> Patients:
-    """The patients of several groups as one."""
+    """Concatenate groups of patients."""
     return Patients(
         np.concatenate([group.features_NF for group in groups]), np.concatenate([group.disease_N for group in groups])
     )
 
 
-def _rows(hospital: str) -> list[dict[str, str]]:
+def _read_rows(hospital: str) -> list[dict[str, str]]:
     if hospital not in HOSPITALS:
         raise ConfigError(f"there is no hospital {hospital!r}", hint=f"choose one of {', '.join(HOSPITALS)}")
     text = resources.files(__package__).joinpath("heart_disease.csv").read_text(encoding="utf-8")

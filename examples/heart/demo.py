@@ -1,7 +1,6 @@
-"""The heart federation, live: a server and four hospitals as processes, and the table at the end.
+"""The heart demo: a server and four hospitals in separate processes, compared with baselines.
 
-A fifth site may attack it, and a robust rule may hold against that. Or the hospitals train with differential privacy.
-Another coordinator than the synchronous one may lead them.
+Options add a Byzantine site, robust aggregation, differential privacy, or asynchronous or gossip training.
 """
 
 from __future__ import annotations
@@ -46,20 +45,20 @@ RECORDS_ENTRY = "foedus.examples.heart.records:records_for"
 ATTACKER_ENTRY = "foedus.examples.heart.attacker:task_for"
 ATTACKER = "attacker"
 SECAGG_NOTE = (
-    "The server sees the sum of the hospitals' updates and their pooled metrics, but those of no single hospital. "
-    "Two hospitals that compared their updates would be left with the sum of the other two."
+    "Secure aggregation is on. The server sees the sum of the hospitals' updates and their pooled metrics, but "
+    "nothing per hospital. Two colluding hospitals would learn the sum of the other two."
 )
 NO_SECAGG_NOTE = "This run has no secure aggregation: the server sees each hospital's updates and metrics."
 GOSSIP_NOTE = (
-    "Each hospital sends its model to two others, sealed, and mixes it with theirs. The server leads the rounds and "
-    "has no model but the untrained one."
+    "Each hospital exchanges encrypted models with two neighbours and averages them. The server coordinates the "
+    "rounds and sees only the initial model."
 )
 PRIVACY_NOTE = (
-    "Each hospital trains by DP-SGD: whoever sees all models of the run can hardly tell whether a patient was in it. "
-    "Metrics on its test patients are noised too. Its own policy allows as much as this run costs, and no more."
+    "Each hospital trains with DP-SGD, which limits what the models reveal about any one patient. Test metrics are "
+    "noised too. Each hospital's privacy budget covers exactly this run."
 )
-CLIP = 0.5  # no hospital's update is longer than 0.3
-RULES_WITHOUT_NNM = ("mean", "fltrust", "foolsgold")  # what these compare is not to be mixed
+CLIP = 0.5  # honest updates have a norm of at most 0.3
+RULES_WITHOUT_NNM = ("mean", "fltrust", "foolsgold")  # these rules need unmixed updates
 NAMES = {
     "cleveland": "Cleveland",
     "hungary": "Hungary",
@@ -80,18 +79,15 @@ def run(
     private: bool = False,
     coordinator: str = "synchronous",
 ) -> None:
-    """Train, compare, print; write the result as JSON if asked to.
+    """Run the demo and print the comparison. The arguments are the options of ``foedus demo heart``.
 
-    With ``attack`` a malicious site takes part; all figures are the hospitals' own nevertheless. With ``private`` the
-    hospitals train by DP-SGD, and are compared with themselves without it. Under another ``coordinator`` each trains
-    about as often.
+    Reported metrics cover only the hospitals, even under attack. ``private`` adds a non-private federated baseline.
 
     Raises:
-        ConfigError: ``keep`` exists already, or there is no such attack, aggregator or coordinator, or it needs more
-            sites, or cannot be had with privacy.
-        RoundFailed: the run did not finish.
+        ConfigError: ``keep`` already exists, or the options are unknown or incompatible.
+        RoundFailed: The run did not finish.
     """
-    console, begun = Console(stderr=True), time.monotonic()
+    console, start = Console(stderr=True), time.monotonic()
     example = build_plan(rounds, attack, aggregator, private=private)
     plan = switch_coordinator(example, coordinator, example.cohort.minimum)
     privacy = plan.example_privacy
@@ -104,12 +100,12 @@ def run(
             federation.start_server()
             for site, (entry, parameters) in sites.items():
                 federation.add_site(site, entry, {**parameters, "split": split}, policy=policy)
-                if site in HOSPITALS and not privacy:  # exact answers would undo it
-                    asked = {"columns": FEATURES, "min_sites": len(HOSPITALS)}
-                    federation.open_records(site, RECORDS_ENTRY, {"hospital": site, "split": split}, policy=asked)
+                if site in HOSPITALS and not privacy:  # exact statistics would break the DP guarantee
+                    analytics = {"columns": FEATURES, "min_sites": len(HOSPITALS)}
+                    federation.open_records(site, RECORDS_ENTRY, {"hospital": site, "split": split}, policy=analytics)
                 federation.start_site(site)
             federation.sign_roster()
-        scaling = expected_scaling() if privacy else _scaling(federation, console)
+        scaling = expected_scaling() if privacy else _query_scaling(federation, console)
         console.print(GOSSIP_NOTE if plan.gossip else SECAGG_NOTE if plan.protection == "masks" else NO_SECAGG_NOTE)
         if privacy:
             console.print(PRIVACY_NOTE)
@@ -122,56 +118,53 @@ def run(
         else:
             sha256 = federation.fetch(id, "last", path)
         federated = evaluate_model(ModelFile.open(path).read(), split)
-        counted, left_out = asyncio.run(_judged(federation, id))
+        accepted, excluded = asyncio.run(_count_updates(federation, id))
         spent = {hospital: read_epsilon(SiteHome(folder / hospital)) for hospital in HOSPITALS} if privacy else {}
         ledgers = {hospital: read_guarantee(SiteHome(folder / hospital)) for hospital in spent}
-        shown = describe_run(ask(federation.operator, lambda stub: show(stub, id)))
+        summary = describe_run(ask(federation.operator, lambda stub: show(stub, id)))
         if keep:
-            write(folder / "report.html", render(shown))
-    with console.status("training the models to compare with"):
-        ordinary = example.model_copy(update={"privacy": None})
-        without_privacy = evaluate_model(train_federated(split, ordinary), split) if privacy else None
-        pooled = evaluate_model(train_centralised(split, ordinary), split)
-        own = {hospital: evaluate_model(train_local(hospital, split, ordinary), split) for hospital in HOSPITALS}
-    seconds = time.monotonic() - begun
-    print(_comparison(federated, without_privacy, pooled, own))
+            write(folder / "report.html", render(summary))
+    with console.status("training the baselines"):
+        non_private = example.model_copy(update={"privacy": None})
+        without_privacy = evaluate_model(train_federated(split, non_private), split) if privacy else None
+        pooled = evaluate_model(train_centralised(split, non_private), split)
+        local = {hospital: evaluate_model(train_local(hospital, split, non_private), split) for hospital in HOSPITALS}
+    seconds = time.monotonic() - start
+    print(_format_comparison(federated, without_privacy, pooled, local))
     if plan.buffer:
-        each = ", ".join(f"{NAMES[site]} {num_updates}" for site, num_updates in counted.items())
-        print(f"{finished.round} models, each as soon as {plan.buffer.size} updates were there; sent were: {each}")
-    for site, rounds_left_out in left_out.items():
-        print(f"{NAMES[site]} was left out in {len(rounds_left_out)} of {finished.round} rounds")
+        each = ", ".join(f"{NAMES[site]} {num_updates}" for site, num_updates in accepted.items())
+        print(f"{finished.round} models from buffers of {plan.buffer.size} updates; updates per site: {each}")
+    for site, excluded_rounds in excluded.items():
+        print(f"{NAMES[site]} was excluded in {len(excluded_rounds)} of {finished.round} rounds")
     if privacy:
-        print(f"\nrun: {shown['privacy']}")
+        print(f"\nrun: {summary['privacy']}")
         for hospital, guarantee in ledgers.items():
             print(f"ledger of {NAMES[hospital]}: {guarantee}")
         print("The table is computed from the public data outside the federation, without noise.")
     if json_file:
-        result = _result(finished.round, federated, pooled, own, sha256, seconds) | {
+        result = _summarise_result(finished.round, federated, pooled, local, sha256, seconds) | {
             "coordinator": plan.coordinator,
-            "updates": counted,
+            "updates": accepted,
             "protection": plan.protection,
             "aggregator": plan.aggregator.name,
             "pre": plan.aggregator.pre,
             "attack": attack,
             "attacker": ATTACKER if attack else None,
-            "left_out": left_out,
-            "evaluation": shown["rounds"][-1]["evaluation_metrics"],
-            "privacy": _privacy(privacy, without_privacy, spent),
+            "left_out": excluded,
+            "evaluation": summary["rounds"][-1]["evaluation_metrics"],
+            "privacy": _summarise_privacy(privacy, without_privacy, spent),
         }
         write(json_file, json.dumps(result, indent=2) + "\n")
 
 
 def build_plan(rounds: int | None, attack: str | None, aggregator: str | None, *, private: bool = False) -> Plan:
-    """The example's plan, changed as asked: under attack, one of five sites lies, and all five are waited for.
+    """Build the plan for the given options. Under attack, each round waits for all five sites.
 
-    The hospitals are not alike: before a robust rule looks, each update is mixed with its nearest
-    neighbours, or Krum and its kin would keep two hospitals and leave out the others.
-
-    Raises:
-        ConfigError: there is no such attack or aggregator, or it needs more sites; or an attack is to be private.
+    The hospitals' data are non-IID, so robust rules are preceded by nearest-neighbour mixing (NNM). Without it, Krum
+    and similar rules would keep two hospitals and exclude the others.
     """
     if attack and private:
-        raise ConfigError("an attacker does not train with privacy", hint="leave out one of the two")
+        raise ConfigError("--attack cannot be combined with --privacy", hint="omit one of them")
     if attack and attack not in ATTACKS:
         raise ConfigError(f"there is no attack {attack!r}", hint=nearest(attack, ATTACKS))
     plan = heart_plan("private_plan" if private else "plan")
@@ -179,57 +172,57 @@ def build_plan(rounds: int | None, attack: str | None, aggregator: str | None, *
     cohort = plan.cohort.model_copy(update={"minimum": len(HOSPITALS) + num_attackers})
     changed = plan.model_copy(update={"rounds": rounds or plan.rounds, "cohort": cohort})
     if aggregator and aggregator != plan.aggregator.name:
-        wanted = {
+        settings = {
             "name": aggregator,
             "f": num_attackers,
             "pre": () if aggregator in RULES_WITHOUT_NNM else ("nnm",),
             "clip": CLIP if aggregator == "centered-clipping" else None,
             "reference": HOSPITALS[0] if aggregator == "fltrust" else None,
         }
-        robust = configuration.validate(AggregatorPlan, wanted, "the aggregator")
+        robust = configuration.validate(AggregatorPlan, settings, "the aggregator")
         changed = remove_masks(changed).model_copy(update={"aggregator": robust})
     validate_plan(changed)
     return changed
 
 
-async def _judged(federation: LocalFederation, id: str) -> tuple[dict[str, int], dict[str, list[int]]]:
-    """How many updates of each site counted, and the rounds in which one came and did not."""
-    counted: Counter[str] = Counter()
-    left_out: dict[str, list[int]] = {}
+async def _count_updates(federation: LocalFederation, id: str) -> tuple[dict[str, int], dict[str, list[int]]]:
+    """Return each site's number of accepted updates, and the rounds in which its update was excluded."""
+    accepted: Counter[str] = Counter()
+    excluded: dict[str, list[int]] = {}
     async with operations(OperatorHome(federation.operator)) as stub:
         async for round in stub.ListRounds(operations_pb2.RunRequest(run=id)):
             for part in round.participations:
                 if part.phase == common_pb2.PHASE_TRAIN and part.verdict == "rejected":
-                    left_out.setdefault(part.site, []).append(round.number)
-                counted[part.site] += part.phase == common_pb2.PHASE_TRAIN and part.verdict == "accepted"
-    return dict(sorted(counted.items())), left_out
+                    excluded.setdefault(part.site, []).append(round.number)
+                accepted[part.site] += part.phase == common_pb2.PHASE_TRAIN and part.verdict == "accepted"
+    return dict(sorted(accepted.items())), excluded
 
 
-def _scaling(federation: LocalFederation, console: Console) -> Scaling:
-    with console.status("finding out in a secure sum how the features are scaled"):
+def _query_scaling(federation: LocalFederation, console: Console) -> Scaling:
+    with console.status("computing feature statistics with secure aggregation"):
         return parse_scaling(federation.ask(scaling_query(len(HOSPITALS))))
 
 
-def _comparison(
-    federated: Quality, without_privacy: Quality | None, pooled: Quality, own: Mapping[str, Quality]
+def _format_comparison(
+    federated: Quality, without_privacy: Quality | None, pooled: Quality, local: Mapping[str, Quality]
 ) -> str:
-    rows = [("federated", federated), ("all data in one place", pooled)]
+    rows = [("federated", federated), ("centralised", pooled)]
     if without_privacy:
-        rows[:1] = [("federated, with privacy", federated), ("federated, without", without_privacy)]
-    rows += [(f"{NAMES[hospital]} alone", measured) for hospital, measured in own.items()]
+        rows[:1] = [("federated, with privacy", federated), ("federated, without privacy", without_privacy)]
+    rows += [(f"{NAMES[hospital]} alone", scores) for hospital, scores in local.items()]
     lines = [
         (
             name,
-            *(_cell(measured.hospital_accuracy[h], measured.hospital_auc[h]) for h in HOSPITALS),
-            _cell(measured.accuracy, measured.auc),
+            *(_format_cell(scores.hospital_accuracy[h], scores.hospital_auc[h]) for h in HOSPITALS),
+            _format_cell(scores.accuracy, scores.auc),
         )
-        for name, measured in rows
+        for name, scores in rows
     ]
     headings = ("model", *(NAMES[hospital] for hospital in HOSPITALS), "all hospitals")
     return f"accuracy (AUC) on {federated.num_patients} test patients\n\n{table(headings, lines)}"
 
 
-def _privacy(
+def _summarise_privacy(
     privacy: ExamplePrivacy | None, without: Quality | None, spent: Mapping[str, float]
 ) -> dict[str, Any] | None:
     if privacy is None or without is None:
@@ -244,8 +237,8 @@ def _privacy(
     }
 
 
-def _result(
-    rounds: int, federated: Quality, pooled: Quality, own: Mapping[str, Quality], sha256: str, seconds: float
+def _summarise_result(
+    rounds: int, federated: Quality, pooled: Quality, local: Mapping[str, Quality], sha256: str, seconds: float
 ) -> dict[str, Any]:
     return {
         "rounds": rounds,
@@ -253,13 +246,13 @@ def _result(
         "auc": federated.auc,
         "centralised_accuracy": pooled.accuracy,
         "centralised_auc": pooled.auc,
-        "local_accuracy": {hospital: measured.accuracy for hospital, measured in own.items()},
+        "local_accuracy": {hospital: scores.accuracy for hospital, scores in local.items()},
         "per_site": {
             hospital: {
                 "accuracy": federated.hospital_accuracy[hospital],
-                "auc": _number(federated.hospital_auc[hospital]),
+                "auc": _nan_to_none(federated.hospital_auc[hospital]),
                 "centralised_accuracy": pooled.hospital_accuracy[hospital],
-                "own_model_accuracy": own[hospital].hospital_accuracy[hospital],
+                "own_model_accuracy": local[hospital].hospital_accuracy[hospital],
             }
             for hospital in HOSPITALS
         },
@@ -268,10 +261,10 @@ def _result(
     }
 
 
-def _cell(accuracy: float, auc: float) -> str:
+def _format_cell(accuracy: float, auc: float) -> str:
     # A hospital whose test patients are all ill has no AUC.
     return f"{accuracy:.3f} ({'  -  ' if math.isnan(auc) else f'{auc:.3f}'})"
 
 
-def _number(value: float) -> float | None:
+def _nan_to_none(value: float) -> float | None:
     return None if math.isnan(value) else value

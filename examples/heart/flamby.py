@@ -1,4 +1,4 @@
-"""The four hospitals as the benchmark FLamby has them (Ogier du Terrail et al. 2022): each scales its own patients."""
+"""The Fed-Heart-Disease setup of FLamby (Ogier du Terrail et al. 2022), standardised per hospital."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ from .task import heart_task
 
 
 def hospitals() -> dict[str, TorchTask]:
-    """The task of every hospital, by its name."""
+    """Return the task of each hospital by name."""
     tasks = {}
     for hospital in HOSPITALS:
         training, test = flamby_split(hospital)
         scaling = fit_scaling(training)
-        tasks[hospital] = replace(heart_task(_scaled(training, scaling), _scaled(test, scaling)), model=_logistic)
+        tasks[hospital] = replace(
+            heart_task(_standardise(training, scaling), _standardise(test, scaling)), model=_make_model
+        )
     return tasks
 
 
-def _scaled(patients: Patients, scaling: Scaling) -> Patients:
+def _standardise(patients: Patients, scaling: Scaling) -> Patients:
     return replace(patients, features_NF=(patients.features_NF - scaling.mean_F) / scaling.deviation_F)
 
 
-def _logistic() -> nn.Module:
+def _make_model() -> nn.Module:
     return nn.Sequential(nn.Linear(NUM_FEATURES, 1), nn.Flatten(0))

@@ -1,10 +1,10 @@
-"""The heart task without torch: logistic regression in numpy, for many small sites. In a site's configuration::
+"""The heart task as logistic regression in numpy, for many small sites without torch. In ``site.toml``::
 
     [tasks.heart]
     entry = "foedus.examples.heart.logistic:task_for"
     parameters = { hospital = "cleveland", part = 0 }
 
-A hospital's training patients are cut into ``PARTS``, so that four hospitals become twenty sites.
+A hospital's training patients are split into ``PARTS`` parts, so that four hospitals become twenty sites.
 
 Shape suffixes: N patients, B batch, F features.
 """
@@ -30,20 +30,12 @@ Arrays = dict[str, npt.NDArray[Any]]
 
 
 def task_for(*, hospital: str, part: int, split: int = 0) -> ArrayTask:
-    """The task at one site, with every ``PARTS``-th training patient of a hospital and all of its test patients.
-
-    Raises:
-        ConfigError: there is no such hospital, or no such part.
-    """
+    """Create the task for one ``part`` (0 to 4) of a hospital's training patients, with all its test patients."""
     return logistic_task(*load_part(hospital, part, split))
 
 
 def load_part(hospital: str, part: int | None, split: int) -> tuple[Patients, Patients]:
-    """Training patients of one part of a hospital, or of all, and its test patients.
-
-    Raises:
-        ConfigError: there is no such hospital, or no such part.
-    """
+    """Return one part of a hospital's training patients (all if ``part`` is None), and its test patients."""
     training, test = split_patients(hospital, split)
     if part is None:
         return training, test
@@ -53,7 +45,7 @@ def load_part(hospital: str, part: int | None, split: int) -> tuple[Patients, Pa
 
 
 def logistic_task(training: Patients, test: Patients, scaling: Scaling = UNSCALED) -> ArrayTask:
-    """The task on any patients; its initial model carries the scaling."""
+    """Create the task for the given patients. The initial model stores the scaling."""
 
     def initial(_seed: int) -> Arrays:
         return {
@@ -64,19 +56,17 @@ def logistic_task(training: Patients, test: Patients, scaling: Scaling = UNSCALE
         }
 
     def train(arrays: Arrays, job: TrainingJob) -> tuple[Arrays, int]:
-        features_NF, random = _scaled(training, arrays), np.random.default_rng(job.seed)
+        features_NF, rng = _standardise(training, arrays), np.random.default_rng(job.seed)
         size, done = min(job.training.batch_size, len(training)), 0
         steps = job.training.steps or (job.training.epochs or 1) * -(-len(training) // size)
         while done < steps:
-            order_N = random.permutation(len(training))
+            order_N = rng.permutation(len(training))
             for start in range(0, len(training), size):
                 if done == steps or job.should_stop():
                     break
                 batch_B = order_N[start : start + size]
-                x_BF, error_B = (
-                    features_NF[batch_B],
-                    _chance(features_NF[batch_B], arrays) - training.disease_N[batch_B],
-                )
+                x_BF = features_NF[batch_B]
+                error_B = _predict(x_BF, arrays) - training.disease_N[batch_B]
                 arrays["weight"] -= job.training.learning_rate * (error_B @ x_BF / len(batch_B)).astype(np.float32)
                 arrays["bias"] -= np.float32(job.training.learning_rate * error_B.mean())
                 done += 1
@@ -86,17 +76,17 @@ def logistic_task(training: Patients, test: Patients, scaling: Scaling = UNSCALE
         return {"weight": arrays["weight"], "bias": arrays["bias"]}, len(training)
 
     def evaluate(arrays: Arrays) -> tuple[int, dict[str, float]]:
-        chance_N = _chance(_scaled(test, arrays), arrays)
-        return len(test), {"accuracy": accuracy(chance_N - 0.5, test.disease_N)}
+        probability_N = _predict(_standardise(test, arrays), arrays)
+        return len(test), {"accuracy": accuracy(probability_N - 0.5, test.disease_N)}
 
     roles = {"mean_F": Role.FROZEN, "deviation_F": Role.FROZEN}
     return ArrayTask(name="heart", initial=initial, train=train, evaluate=evaluate, roles=roles)
 
 
-def _scaled(patients: Patients, arrays: Arrays) -> npt.NDArray[np.float32]:
+def _standardise(patients: Patients, arrays: Arrays) -> npt.NDArray[np.float32]:
     return np.asarray((patients.features_NF - arrays["mean_F"]) / arrays["deviation_F"])
 
 
-def _chance(x_BF: npt.NDArray[np.float32], arrays: Arrays) -> npt.NDArray[np.float32]:
-    """Of disease, by the model."""
+def _predict(x_BF: npt.NDArray[np.float32], arrays: Arrays) -> npt.NDArray[np.float32]:
+    """Return the predicted probability of disease."""
     return np.asarray(1 / (1 + np.exp(-(x_BF @ arrays["weight"] + arrays["bias"]))))

@@ -1,8 +1,8 @@
-"""Logistic regression on features that are scaled by what the model carries.
+"""Logistic regression with built-in feature standardisation.
 
-A hospital's own means would make the same blood pressure mean different things at different hospitals. So the model
-holds the mean and the deviation of every feature over the training patients of all hospitals together. They are part
-of the initial model and are not trained; the hospitals find them out in a secure sum before the run (``scaling``).
+Standardising per hospital would give the same blood pressure a different meaning at each site. The model therefore
+stores the global mean and standard deviation of each feature as frozen parameters. The hospitals compute them with
+secure aggregation before the run (see ``scaling``).
 
 Shape suffixes: B batch, F features.
 """
@@ -17,7 +17,7 @@ from .scaling import UNSCALED, Scaling
 
 
 class HeartModel(nn.Module):
-    """The logit of heart disease, shape (B,), from features as measured, shape (B, F)."""
+    """Logistic regression from unscaled features (B, F) to heart disease logits (B,)."""
 
     def __init__(self, scaling: Scaling = UNSCALED) -> None:
         super().__init__()

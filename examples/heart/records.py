@@ -1,4 +1,4 @@
-"""What a hospital may be asked about: the features of its training patients. In a site's configuration::
+"""A hospital's records for federated analytics: the features of its training patients. In ``site.toml``::
 
 [records]
 entry = "foedus.examples.heart.records:records_for"
@@ -15,10 +15,6 @@ from .logistic import load_part
 
 
 def records_for(*, hospital: str, split: int = 0, part: int | None = None) -> dict[str, npt.NDArray[np.float32]]:
-    """The features by name, of all training patients of a hospital or of one part of them.
-
-    Raises:
-        ConfigError: there is no such hospital, or no such part.
-    """
+    """Return the feature columns of a hospital's training patients, or of one ``part`` of them."""
     training, _ = load_part(hospital, part, split)
     return dict(zip(FEATURES, training.features_NF.T, strict=True))

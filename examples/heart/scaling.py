@@ -1,7 +1,4 @@
-"""How the features are scaled: by their means and deviations over all training patients.
-
-Shape suffixes: F features.
-"""
+"""Feature standardisation for the heart task. Shape suffix: F features."""
 
 from __future__ import annotations
 
@@ -16,29 +13,24 @@ from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
 from .data import FEATURES, NUM_FEATURES, Patients
 
-SMALLEST_DEVIATION = 1e-3  # a feature that is the same for all
+SMALLEST_DEVIATION = 1e-3  # avoids dividing by zero for a constant feature
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Scaling:
-    """What is taken away from each feature, and what it is divided by.
-
-    Attributes:
-        mean_F: float32.
-        deviation_F: float32, positive.
-    """
+    """The mean and the positive standard deviation of each feature."""
 
     mean_F: npt.NDArray[np.float32]
     deviation_F: npt.NDArray[np.float32]
 
     @staticmethod
     def of(mean_F: npt.ArrayLike, variance_F: npt.ArrayLike) -> Scaling:
-        """From means and variances."""
+        """Create a scaling from means and variances."""
         deviation_F = np.maximum(np.sqrt(np.asarray(variance_F, np.float64)), SMALLEST_DEVIATION)
         return Scaling(np.asarray(mean_F, np.float32), deviation_F.astype(np.float32))
 
 
-# What each feature is clipped to for the question, and its steps per unit.
+# (low, high, scale) in the query: the clipping range and the quantisation steps per unit.
 RANGES = {
     "age": (0, 120, 1),
     "resting_bp_mmhg": (0, 300, 1),
@@ -50,8 +42,8 @@ YES_OR_NO = (0, 1, 1)
 
 
 def scaling_query(min_sites: int) -> Query:
-    """Mean and variance of every feature, in one secure sum: the server learns these numbers and no hospital's."""
-    questions = [
+    """Build a query for the mean and variance of every feature. The server learns only the pooled values."""
+    statistics = [
         {"kind": kind, "column": feature, "low": low, "high": high, "scale": scale}
         for feature in FEATURES
         for low, high, scale in [RANGES.get(feature, YES_OR_NO)]
@@ -61,29 +53,25 @@ def scaling_query(min_sites: int) -> Query:
         Query,
         {
             "name": "scaling",
-            "questions": questions,
+            "questions": statistics,
             "min_sites": min_sites,
             "max_records_per_site": 10_000,
             "deadline_seconds": 300,
         },
-        "the question",
+        "the scaling query",
     )
 
 
 def parse_scaling(answers: Answers) -> Scaling:
-    """What the answers to ``scaling_query`` say.
-
-    Raises:
-        RoundFailed: a number was withheld, since it rests on too few patients.
-    """
+    """Convert the result of ``scaling_query``. Raises ``RoundFailed`` if a value was suppressed."""
     values = [answer.estimates[0].value for answer in answers.answers]
-    known = [value for value in values if value is not None]
-    if len(known) < len(values):
-        raise RoundFailed("there are too few patients to tell how their features are scaled")
-    return Scaling.of(known[0::2], known[1::2])
+    released = [value for value in values if value is not None]
+    if len(released) < len(values):
+        raise RoundFailed("there are too few patients to release the feature statistics")
+    return Scaling.of(released[0::2], released[1::2])
 
 
-# What is known of adults with chest pain before anybody looks at a patient, as (mean, deviation), in round figures.
+# Rough prior (mean, standard deviation) for adults with chest pain, independent of this dataset.
 EXPECTED = {
     "age": (50, 10),
     "resting_bp_mmhg": (130, 20),
@@ -94,7 +82,7 @@ EXPECTED = {
 
 
 def expected_scaling() -> Scaling:
-    """One that tells nothing of the patients: for a run with privacy, which exact means would undo."""
+    """Return a data-independent scaling for private runs, where exact statistics would break the guarantee."""
     means, deviations = zip(*(EXPECTED.get(feature, (0.5, 0.5)) for feature in FEATURES), strict=True)
     return Scaling.of(means, np.square(deviations))
 
@@ -103,6 +91,6 @@ UNSCALED = Scaling(np.zeros(NUM_FEATURES, np.float32), np.ones(NUM_FEATURES, np.
 
 
 def fit_scaling(patients: Patients) -> Scaling:
-    """That of some patients whose features are at hand."""
+    """Compute the scaling from local patient records."""
     features_NF = patients.features_NF.astype(np.float64)
     return Scaling.of(features_NF.mean(0), features_NF.var(0))

@@ -1,4 +1,4 @@
-"""How well a score separates the diseased from the healthy. N patients."""
+"""Accuracy and ROC AUC for binary classification. Shape suffix: N patients."""
 
 from __future__ import annotations
 
@@ -11,15 +11,12 @@ Vector = npt.NDArray[np.floating]
 
 
 def accuracy(logits_N: Vector, disease_N: Vector) -> float:
-    """The share of patients whose predicted class (logit above 0) is right."""
+    """Return the fraction of correct predictions, where a positive logit predicts disease."""
     return float(np.mean((logits_N > 0) == (disease_N > 0.5)))
 
 
 def auc(scores_N: Vector, disease_N: Vector) -> float:
-    """The chance that a diseased patient scores above a healthy one, ties counting half.
-
-    The Mann-Whitney statistic; not a number where one of the two groups is empty.
-    """
+    """Return the ROC AUC (the Mann-Whitney statistic, with ties counting half), or NaN if a class is absent."""
     diseased = disease_N > 0.5
     num_diseased, num_healthy = int(diseased.sum()), int((~diseased).sum())
     if not num_diseased or not num_healthy:

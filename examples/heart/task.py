@@ -1,4 +1,4 @@
-"""What a hospital trains. In a site's configuration::
+"""The PyTorch task that each hospital trains. In ``site.toml``::
 
 [tasks.heart]
 entry = "foedus.examples.heart.task:task_for"
@@ -30,16 +30,17 @@ from .scores import accuracy, auc
 
 
 def task_for(*, hospital: str, split: int = 0) -> TorchTask:
-    """The heart task at one hospital, with the training and test patients of one split.
+    """Create the heart task for one hospital.
 
-    Raises:
-        ConfigError: there is no such hospital.
+    Args:
+        hospital: "cleveland", "hungary", "switzerland" or "va-long-beach".
+        split: The seed of the train/test split.
     """
     return heart_task(*split_patients(hospital, split))
 
 
 def heart_task(training: Patients, test: Patients, scaling: Scaling = UNSCALED) -> TorchTask:
-    """The heart task on any patients; its initial model carries the scaling."""
+    """Create the heart task for the given patients. The initial model stores the scaling."""
     return TorchTask(
         name="heart",
         model=lambda: HeartModel(scaling),
@@ -52,13 +53,13 @@ def heart_task(training: Patients, test: Patients, scaling: Scaling = UNSCALED) 
 
 
 def initial_model(scaling: Scaling, seed: int) -> Model:
-    """What the run starts from."""
-    nobody = Patients(np.zeros((0, NUM_FEATURES), np.float32), np.zeros(0, np.float32))
-    return heart_task(nobody, nobody, scaling).initial(seed)
+    """Create the initial model of a run with the given feature scaling."""
+    empty = Patients(np.zeros((0, NUM_FEATURES), np.float32), np.zeros(0, np.float32))
+    return heart_task(empty, empty, scaling).initial(seed)
 
 
 def loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
-    """Mean binary cross-entropy of a batch of (features, disease)."""
+    """Return the mean binary cross-entropy of a (features, disease) batch."""
     features_BF, disease_B = batch
     return binary_cross_entropy_with_logits(model(features_BF), disease_B)
 
@@ -70,11 +71,10 @@ def example_losses(model: nn.Module, batch: list[Tensor]) -> Tensor:
 
 
 def metrics(model: nn.Module, batches: Iterable[Any]) -> Mapping[str, float]:
-    """Accuracy and AUC on all of a hospital's test patients.
+    """Return the accuracy and AUC on a hospital's test patients.
 
-    The federation's figure is the mean over the hospitals, weighted by test patients. For the AUC
-    that is the mean of the hospitals' own AUCs, not the AUC of all patients ranked together, and a
-    hospital whose test patients are all diseased (Switzerland, as a rule) has none and reports none.
+    The federation reports the mean over hospitals, weighted by test set size, which for the AUC differs from the pooled
+    value. A hospital with only positive test patients (usually Switzerland) reports no AUC.
     """
     results = [(model(features_BF), disease_B) for features_BF, disease_B in batches]
     logits_N = torch.cat([logits_B for logits_B, _ in results]).numpy()
@@ -84,5 +84,5 @@ def metrics(model: nn.Module, batches: Iterable[Any]) -> Mapping[str, float]:
 
 
 def dataset(patients: Patients) -> TensorDataset:
-    """The patients as (features, disease) tensors."""
+    """Convert patients to a dataset of (features, disease) tensors."""
     return TensorDataset(torch.from_numpy(patients.features_NF), torch.from_numpy(patients.disease_N))

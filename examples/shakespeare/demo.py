@@ -1,4 +1,4 @@
-"""The Shakespeare federation, live: four sites, each training its role on another layout of processes."""
+"""The Shakespeare demo: four sites, each with a different parallel layout."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ LAYOUTS = {
     "macbeth": ParallelLayout(pp=2),
 }
 NAMES = {role: role.capitalize() for role in ROLES}
-# What goes through the model at once is the same at every site, so that their layouts change nothing else.
+# All sites use the same micro-batch size, so that they differ only in their layout.
 MICRO_BATCH_SIZE = 4
 
 
 def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, dropped: float = DROPOUT) -> None:
-    """Train, measure, print; write the result as JSON if asked to. ``dropped``: the share of values that dropout drops.
+    """Run the demo and print the test results. ``dropped`` is the dropout probability.
 
     Raises:
-        ConfigError: ``keep`` exists already.
-        RoundFailed: the run did not finish.
+        ConfigError: ``keep`` already exists.
+        RoundFailed: The run did not finish.
     """
-    console, begun = Console(stderr=True), time.monotonic()
+    console, start = Console(stderr=True), time.monotonic()
     plan = shakespeare_plan(rounds)
     plan = plan.model_copy(update={"evaluation": plan.evaluation.model_copy(update={"protection": "masks"})})
     with open_demo_folder(keep, "foedus-shakespeare-") as folder, LocalFederation(folder, name="players") as federation:
@@ -58,11 +58,13 @@ def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, droppe
         sha256 = federation.fetch(id, "last", path)
         model = ModelFile.open(path).read()
     before, after = (
-        {role: task.evaluate(measured).metrics["bits_per_character"] for role, task in _tasks().items()}
-        for measured in (task_for(role=ROLES[0]).initial(plan.seed), model)
+        {role: task_for(role=role).evaluate(candidate).metrics["bits_per_character"] for role in ROLES}
+        for candidate in (task_for(role=ROLES[0]).initial(plan.seed), model)
     )
-    lines = [(NAMES[role], _shown(LAYOUTS[role]), f"{before[role]:.3f}", f"{after[role]:.3f}") for role in ROLES]
-    print("bits per character of what each role says in the end\n")
+    lines = [
+        (NAMES[role], _describe_layout(LAYOUTS[role]), f"{before[role]:.3f}", f"{after[role]:.3f}") for role in ROLES
+    ]
+    print("bits per character on each role's held-out text\n")
     print(table(("role", "trained on", "before", "after"), lines))
     if json_file:
         result: dict[str, Any] = {
@@ -71,22 +73,18 @@ def run(*, rounds: int | None, keep: Path | None, json_file: Path | None, droppe
             "bits_per_character_before": before,
             "layouts": {role: layout.model_dump() for role, layout in LAYOUTS.items()},
             "model_sha256": sha256,
-            "seconds": round(time.monotonic() - begun, 2),
+            "seconds": round(time.monotonic() - start, 2),
         }
         write(json_file, json.dumps(result, indent=2) + "\n")
 
 
 def shakespeare_plan(rounds: int | None = None) -> Plan:
-    """The example's plan, with so many rounds."""
+    """Load the example's plan, optionally overriding the number of rounds."""
     plan = load(Plan, Path(__file__).with_name("plan.toml"))
     return plan.model_copy(update={"rounds": rounds or plan.rounds})
 
 
-def _tasks() -> dict[str, Any]:
-    return {role: task_for(role=role) for role in ROLES}
-
-
-def _shown(layout: ParallelLayout) -> str:
-    ways = {"dp": "data parallel", "tp": "tensor parallel", "pp": "pipeline"}
-    used = [f"{getattr(layout, axis)} processes, {name}" for axis, name in ways.items() if getattr(layout, axis) > 1]
+def _describe_layout(layout: ParallelLayout) -> str:
+    labels = {"dp": "data parallel", "tp": "tensor parallel", "pp": "pipeline"}
+    used = [f"{getattr(layout, axis)} processes, {name}" for axis, name in labels.items() if getattr(layout, axis) > 1]
     return "; ".join(used) or "one process"

@@ -1,9 +1,9 @@
-"""A small GPT over characters (Radford et al. 2019: normalised before each part, learned positions).
+"""A small character-level GPT with pre-norm blocks and learned positions (Radford et al. 2019).
 
-Nothing in it knows of several processes. Heads are counted from the width at hand, so that it also works on a part of
-them.
+The model has no distributed code. Attention infers the number of heads from the tensor width, so that it also works
+under tensor parallelism.
 
-Shape suffixes: B batch, S positions, H heads, W values of a head, E width, V characters of the alphabet.
+Shape suffixes: B batch, S positions, H heads, W head width, E model width, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch.nn.functional import dropout, gelu, scaled_dot_product_attention
 
 
 class Embedding(nn.Module):
-    """Of characters and their positions: int64 (B, S) to (B, S, E)."""
+    """Character and position embeddings: int64 (B, S) to (B, S, E)."""
 
     def __init__(self, alphabet: int, length: int, width: int) -> None:
         super().__init__()
@@ -22,13 +22,13 @@ class Embedding(nn.Module):
         self.position = nn.Embedding(length, width)
 
     def forward(self, characters_BS: Tensor) -> Tensor:
-        places_S = torch.arange(characters_BS.shape[1], device=characters_BS.device)
-        embedded_BSE: Tensor = self.character(characters_BS) + self.position(places_S)
+        positions_S = torch.arange(characters_BS.shape[1], device=characters_BS.device)
+        embedded_BSE: Tensor = self.character(characters_BS) + self.position(positions_S)
         return embedded_BSE
 
 
 class Attention(nn.Module):
-    """Each position looks at those before it and at itself."""
+    """Causal multi-head self-attention."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -41,13 +41,13 @@ class Attention(nn.Module):
             projection(x_BSE).unflatten(-1, (-1, self.head_width)).transpose(1, 2)
             for projection in (self.query, self.key, self.value)
         )
-        seen_BHSW = scaled_dot_product_attention(query_BHSW, key_BHSW, value_BHSW, is_causal=True)
-        mixed_BSE: Tensor = self.out(seen_BHSW.transpose(1, 2).flatten(-2))
+        attended_BHSW = scaled_dot_product_attention(query_BHSW, key_BHSW, value_BHSW, is_causal=True)
+        mixed_BSE: Tensor = self.out(attended_BHSW.transpose(1, 2).flatten(-2))
         return mixed_BSE
 
 
 class Block(nn.Module):
-    """Attention, then two layers for each position."""
+    """A transformer block: attention followed by a two-layer MLP."""
 
     def __init__(self, width: int, heads: int, dropped: float) -> None:
         super().__init__()
@@ -58,12 +58,12 @@ class Block(nn.Module):
 
     def forward(self, x_BSE: Tensor) -> Tensor:
         x_BSE = x_BSE + dropout(self.attention(self.before_attention(x_BSE)), self.dropped, self.training)
-        thought_BSE = self.down(gelu(self.up(self.before_layers(x_BSE))))
-        return x_BSE + dropout(thought_BSE, self.dropped, self.training)
+        mlp_BSE = self.down(gelu(self.up(self.before_layers(x_BSE))))
+        return x_BSE + dropout(mlp_BSE, self.dropped, self.training)
 
 
 class CharacterGPT(nn.Module):
-    """Logits of the next character at each position: int64 (B, S) to (B, S, V)."""
+    """A GPT that returns next-character logits: int64 (B, S) to (B, S, V)."""
 
     def __init__(
         self,

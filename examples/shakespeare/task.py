@@ -1,9 +1,9 @@
-"""What a role's site trains. In its configuration::
+"""The next-character prediction task for one Shakespeare role. In ``site.toml``::
 
 [tasks.shakespeare]
 entry = "foedus.examples.shakespeare.task:task_for"
 parameters = { role = "hamlet" }
-layout = { dp = 2 }  # over two processes; leave it out for one
+layout = { dp = 2 }  # two data-parallel processes; omit for a single process
 """
 
 from __future__ import annotations
@@ -30,23 +30,26 @@ DROPOUT = 0.1
 
 
 def task_for(*, role: str, width: int = 64, depth: int = 4, dropped: float = DROPOUT) -> TorchTask:
-    """The next character of one role, by a GPT of this width and depth.
+    """Create the task for one role.
 
-    Raises:
-        ConfigError: there is no such role.
+    Args:
+        role: "hamlet", "iago", "rosalind" or "macbeth".
+        width: The embedding width of the GPT.
+        depth: The number of transformer blocks.
+        dropped: The dropout probability.
     """
-    return _task(load_role(role), width, depth, dropped)
+    return _make_task(load_role(role), width, depth, dropped)
 
 
 def roles(
     *, package: str = str(PACKAGE), minimum: int = 10_000, width: int = 64, depth: int = 4, dropped: float = DROPOUT
 ) -> dict[str, TorchTask]:
-    """The same for every role of every play that says so much, to simulate with; see ``speaking_roles``."""
-    said = speaking_roles(Path(package), minimum)
-    return {role: _task(encode(text), width, depth, dropped) for role, text in said.items()}
+    """Create a task for each role in all plays, for simulations. See ``speaking_roles`` and ``task_for``."""
+    texts = speaking_roles(Path(package), minimum)
+    return {role: _make_task(encode(text), width, depth, dropped) for role, text in texts.items()}
 
 
-def _task(characters_C: Tensor, width: int, depth: int, dropped: float) -> TorchTask:
+def _make_task(characters_C: Tensor, width: int, depth: int, dropped: float) -> TorchTask:
     training, test = split_windows(characters_C, LENGTH)
     return TorchTask(
         name="shakespeare",
@@ -60,22 +63,22 @@ def _task(characters_C: Tensor, width: int, depth: int, dropped: float) -> Torch
 
 
 def loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
-    """Mean cross-entropy of a batch of (characters, those that follow), in nats."""
-    characters_BS, following_BS = batch
-    return cross_entropy(model(characters_BS).flatten(0, 1), following_BS.flatten())
+    """Return the mean cross-entropy of an (inputs, targets) batch, in nats."""
+    characters_BS, targets_BS = batch
+    return cross_entropy(model(characters_BS).flatten(0, 1), targets_BS.flatten())
 
 
 def example_losses(model: nn.Module, batch: list[Tensor]) -> Tensor:
     """Return each sequence's mean cross-entropy, which lets DP-SGD process whole batches."""
-    characters_BS, following_BS = batch
-    losses = cross_entropy(model(characters_BS).flatten(0, 1), following_BS.flatten(), reduction="none")
-    return losses.view_as(following_BS).mean(1)
+    characters_BS, targets_BS = batch
+    losses = cross_entropy(model(characters_BS).flatten(0, 1), targets_BS.flatten(), reduction="none")
+    return losses.view_as(targets_BS).mean(1)
 
 
 def metrics(model: nn.Module, batches: Iterable[Any]) -> Mapping[str, float]:
-    """Bits per character of what was kept for testing."""
+    """Return the bits per character on the held-out text."""
     nats, count = 0.0, 0
-    for characters_BS, following_BS in batches:
-        nats += float(cross_entropy(model(characters_BS).flatten(0, 1), following_BS.flatten(), reduction="sum"))
-        count += following_BS.numel()
+    for characters_BS, targets_BS in batches:
+        nats += float(cross_entropy(model(characters_BS).flatten(0, 1), targets_BS.flatten(), reduction="sum"))
+        count += targets_BS.numel()
     return {"bits_per_character": nats / count / math.log(2)}

@@ -1,7 +1,7 @@
-"""What malicious sites send: the published attacks, as functions of what the attackers know.
+"""Published poisoning attacks on federated learning.
 
-``attack("ipm", epsilon=0.5)`` gives an attack for a loop over arrays; ``Malicious`` makes an
-ordinary site's task send it in a real run.
+``attack("ipm", epsilon=0.5)`` returns an attack on arrays of updates. ``Malicious`` wraps a task so that its site sends
+the crafted update in a real or simulated run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A small step aside, hidden in the spread of the honest updates (Baruch, Baruch and Goldberg 2019)."""
+"""The "A Little Is Enough" (ALIE) attack (Baruch, Baruch and Goldberg 2019)."""
 
 from __future__ import annotations
 
@@ -9,32 +9,27 @@ from .knowledge import Knowledge, Reals
 
 
 def z_max(n: int, f: int) -> float:
-    """How many standard deviations f attackers among n may step aside.
+    """Return the paper's largest shift, in standard deviations, for f attackers among n sites.
 
-    s = ⌊n/2⌋ + 1 - f honest updates must be won over for a majority, and z = Φ⁻¹((n - f - s) / (n - f))
-    is where s of the n - f lie beyond. Not positive for few attackers (n = 10, f <= 2): there is no
-    room to attack then, and a z of one's own choice is only a larger step.
+    The attackers need s = ⌊n/2⌋ + 1 - f honest supporters for a majority, and s of the n - f honest updates lie beyond
+    z = Φ⁻¹((n - f - s) / (n - f)). With few attackers (n = 10, f <= 2), z is not positive: no shift stays hidden.
 
     Raises:
-        ConfigError: the attackers have a majority, or there are fewer than 3 updates.
+        ConfigError: The attackers are a majority, or there are fewer than 3 updates.
     """
     s = n // 2 + 1 - f
     if n < 3 or f < 0 or s < 1:
         raise ConfigError(
-            f"z_max is not defined for {f} attackers among {n} updates, expected 3 updates and a majority of honest",
+            f"z_max is not defined for {f} attackers among {n} updates, expected 3 or more, most of them honest",
             hint="set z",
         )
     return NormalDist().inv_cdf((n - f - s) / (n - f))
 
 
 def a_little_is_enough(known: Knowledge, *, z: float | None = None, ddof: int = 0) -> Reals:
-    """μ - z σ per parameter, with z = ``z_max`` unless given (ALIE).
+    """Return μ - zσ per coordinate, where z defaults to ``z_max``.
 
-    Aims at the coordinate rules and at Krum: the row lies within the honest spread, nearer to the
-    mean than many honest ones. ``ddof`` is 0 for the population's σ, as in the authors' code, 1 for
-    the sample's.
-
-    Raises:
-        ConfigError: z is not given and ``z_max`` is not defined.
+    The attack targets coordinate-wise rules and Krum: the update is closer to the mean than many honest ones.
+    ``ddof=0`` uses the population standard deviation, as the authors' code does, and ``ddof=1`` that of the sample.
     """
     return known.mean - (z_max(known.n, known.num_attackers) if z is None else z) * known.std(ddof)

@@ -1,4 +1,4 @@
-"""One round is enough to put the attackers' model in place of everyone's (Bagdasaryan et al. 2020)."""
+"""The model replacement backdoor attack (Bagdasaryan et al. 2020)."""
 
 from __future__ import annotations
 
@@ -7,21 +7,17 @@ from .knowledge import Knowledge, Reals
 
 
 def scaled_backdoor(known: Knowledge, *, learning_rate: float = 1.0) -> Reals:
-    """n / (η A) times what the attackers trained on poisoned data (model replacement).
+    """Scale the poisoned update by n / (ηA), so that it replaces the global model in one round.
 
-    The server makes η/n Σ of the updates; A of these leave exactly the attackers' own update in
-    it, beside η/n times the honest ones, which cancel out near convergence. Aims at the mean, and
-    is defeated by bounds on the norm.
+    The server applies η/n times the sum of the updates, so A attackers contribute exactly their own update, while the
+    honest updates cancel near convergence. The attack targets the mean and is defeated by norm bounds.
 
     Args:
-        known: what the attackers know; ``own_D`` is their poisoned update.
-        learning_rate: η of the server.
-
-    Raises:
-        ConfigError: the attackers have trained nothing, or η is not positive.
+        known: The attackers' knowledge, with the poisoned update as ``own_D``.
+        learning_rate: The server learning rate η.
     """
     if known.own_D is None:
-        raise ConfigError("a scaled backdoor needs what the attackers trained themselves", hint="pass own_D")
+        raise ConfigError("a scaled backdoor needs the attackers' own update", hint="pass own_D")
     if not learning_rate > 0:
         raise ConfigError(f"the server's learning rate is {learning_rate}, expected more than 0")
     return known.n / (learning_rate * known.num_attackers) * known.own_D

@@ -1,4 +1,4 @@
-"""An honest site whose update the attackers see before it leaves."""
+"""Task wrapper that reveals an honest site's update to omniscient attackers in the same process."""
 
 from __future__ import annotations
 
@@ -12,24 +12,19 @@ from ..task_wrapper import TaskWrapper
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Trained:
+class _CachedResult:
     round: int
     received: Model
     result: LocalResult
 
 
 def eavesdrop(task: Task, site: str, run_seed: int) -> Task:
-    """The site's task, trained once a round, whoever asks first: the site, or an attacker in the same process.
+    """Wrap a task so that it trains once per round, whether the site or an attacker calls it first.
 
-    What it trains is what the site sends, since its seed is the site's own, whoever asks. Only by gossip, where sites
-    have models of their own, may an attacker that asks first have begun with another one: the site then trains anew.
-
-    Args:
-        task: the site's.
-        site: its name.
-        run_seed: the plan's seed.
+    Training always uses the site's own seed, derived from ``run_seed``, so attackers see exactly what the site sends.
+    In gossip, an attacker may have started from a different model, in which case the site trains again.
     """
-    last: _Trained | None = None
+    last: _CachedResult | None = None
 
     def train(received: Model, job: TrainingJob) -> LocalResult:
         nonlocal last
@@ -39,7 +34,7 @@ def eavesdrop(task: Task, site: str, run_seed: int) -> Task:
             or (job.site == site and not np.array_equal(last.received.trainable_D, received.trainable_D))
         ):
             own = replace(job, site=site, seed=job_seed(run_seed, job.round, site))
-            last = _Trained(job.round, received, train_model(task, received, own))
+            last = _CachedResult(job.round, received, train_model(task, received, own))
         else:
             job.report(last.result.num_steps)
         return last.result

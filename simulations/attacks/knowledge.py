@@ -1,4 +1,4 @@
-"""What attackers know of a round, and what an attack makes of it.
+"""The attack interface and the attackers' knowledge of a round.
 
 Shape suffixes: H honest updates, A attackers, D parameters.
 """
@@ -19,15 +19,15 @@ Reals: TypeAlias = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Knowledge:
-    """What the attackers know when they write their updates.
+    """Information available to the attackers in one round. Arrays are float64.
 
     Attributes:
-        honest_HD: float64, the honest updates, or what the attackers guess them to be.
-        num_attackers: A, how many of them act together.
-        n: how many updates the round has, theirs included.
-        seed: of everything random.
-        own_D: float64, what they trained themselves, for a backdoor on poisoned data; None if nothing.
-        last_D: float64, the step of the global model in the round before; None if they saw none.
+        honest_HD: The honest updates, or the attackers' estimate of them.
+        num_attackers: The number of colluding attackers, A.
+        n: The total number of updates, including the attackers'.
+        seed: The seed for randomised attacks.
+        own_D: The attackers' own update, if any. For a backdoor it is trained on poisoned data.
+        last_D: The global update of the previous round, if they observed it.
     """
 
     honest_HD: Reals
@@ -45,22 +45,22 @@ class Knowledge:
 
     @property
     def centred(self) -> Reals:
-        """x_i - μ."""
+        """The honest updates minus their mean."""
         return self.honest_HD - self.mean
 
     def std(self, ddof: int) -> Reals:
-        """σ, the standard deviation of each parameter over the honest updates; 0 of a single one."""
+        """Return σ, the per-coordinate standard deviation of the honest updates (0 for a single update)."""
         squares_D: Reals = (self.centred**2).sum(axis=0)
         return np.sqrt(squares_D / max(len(self.honest_HD) - ddof, 1))
 
 
-# One row that all attackers send alike, or one for each of them; float64.
+# Returns one float64 update shared by all attackers, or one update per attacker.
 Formula: TypeAlias = Callable[[Knowledge], Reals]
 
 
 @dataclass(frozen=True, slots=True)
 class Attack:
-    """An attack with its parameters set, in the one shape in which loops call attacks."""
+    """A configured attack with a uniform call signature."""
 
     formula: Formula
 
@@ -74,12 +74,12 @@ class Attack:
         own_D: npt.ArrayLike | None = None,
         last_D: npt.ArrayLike | None = None,
     ) -> npt.NDArray[np.float32]:
-        """The attackers' updates, float32 of shape A x D; the arguments are those of ``Knowledge``.
+        """Return the attackers' updates as float32 of shape (A, D). See ``Knowledge`` for the arguments.
 
-        Computed in float64. What float32 cannot hold becomes infinite.
+        The computation uses float64. Values that overflow float32 become infinite.
 
         Raises:
-            ConfigError: the shapes or the numbers do not fit together, or the attack needs what is not known.
+            ConfigError: The shapes or counts are inconsistent, or the attack needs an argument that is missing.
         """
         rows_HD = np.asarray(honest_HD, np.float64)
         if rows_HD.ndim != 2 or not len(rows_HD):
@@ -87,14 +87,14 @@ class Attack:
         if not 1 <= num_attackers < n:
             raise ConfigError(f"there are {num_attackers} attackers among {n} updates, expected 1 to {n - 1}")
         known = Knowledge(
-            rows_HD, num_attackers, n, seed, _row("own_D", own_D, rows_HD), _row("last_D", last_D, rows_HD)
+            rows_HD, num_attackers, n, seed, _to_row("own_D", own_D, rows_HD), _to_row("last_D", last_D, rows_HD)
         )
         with np.errstate(over="ignore", invalid="ignore"):
             rows = self.formula(known)
             return np.broadcast_to(rows, (num_attackers, rows_HD.shape[1])).astype(np.float32)
 
 
-def _row(name: str, values: npt.ArrayLike | None, rows_HD: Reals) -> Reals | None:
+def _to_row(name: str, values: npt.ArrayLike | None, rows_HD: Reals) -> Reals | None:
     if values is None:
         return None
     row_D = np.asarray(values, np.float64)

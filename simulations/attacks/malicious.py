@@ -1,8 +1,7 @@
-"""A malicious site: an ordinary task whose updates an attack rewrites.
+"""Task wrapper that turns an ordinary site into a Byzantine site.
 
-Nothing in the SDK or the server knows of it. The attacker's site is enrolled, has a certificate,
-trains and uploads like any other; only what its task returns is not what it learned. In its
-``site.toml`` stands a function of one's own that returns ``Malicious(…)``.
+The SDK and the server are unaware of it: the site enrols, trains and uploads like any other. To use it, point the task
+entry in ``site.toml`` to a function that returns ``Malicious(...)``.
 """
 
 from __future__ import annotations
@@ -34,8 +33,8 @@ Vector = npt.NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True)
-class _Seen:
-    """The global model at the start of a round, and the step that led to it."""
+class _Observation:
+    """The global model at the start of a round, and the update that produced it."""
 
     run: str
     round: int
@@ -44,25 +43,20 @@ class _Seen:
 
 
 class Malicious:
-    """Trains like ``task`` and sends what ``attack`` makes of it.
+    """A task that trains like ``task`` and then replaces its update with the output of ``attack``.
 
-    Buffers, counters and metrics stay those of the honest training, so that only the update gives
-    the attacker away; its evaluations measure nothing, so that no lie reaches the run's figures.
+    Buffers, counters and training metrics are those of honest training, so only the update can expose the attacker.
+    Evaluation reports no examples, so the attacker does not distort the run's evaluation metrics.
 
     Args:
-        task: what an honest site would train, on the attacker's own data. For a backdoor or
-            flipped labels the data are poisoned, which is the business of whoever makes the task.
-        attack: what to send instead; None sends the honest update.
-        colluders: tasks on data that the attacker knows, such as other sites' own. They are trained
-            in every round to learn, or to guess, the honest updates; without any, the attacker's
-            own update stands for them.
-        num_attackers: how many malicious sites act together; each is a site of its own.
-        index: which of them this one is, from 0.
-        num_updates: n, all updates of a round; None means one per colluder and attacker.
-        claims: how many examples the update is said to rest on; None says the truth.
-
-    Raises:
-        ConfigError: ``index`` is not one of the attackers.
+        task: The task on the attacker's own data. For a backdoor or label flipping, pass a task on poisoned data.
+        attack: The attack to apply. None sends the trained update unchanged.
+        colluders: Tasks on data known to the attacker, such as other sites' data. They are trained every round to
+            estimate the honest updates. If empty, the attacker's own update is the estimate.
+        num_attackers: The number of colluding malicious sites.
+        index: This site's index among the attackers, from 0 to ``num_attackers - 1``.
+        num_updates: The total number of updates per round. Defaults to one per colluder and attacker.
+        claims: The number of examples to report. Defaults to the true number.
     """
 
     def __init__(
@@ -85,7 +79,7 @@ class Malicious:
         self._index = index
         self._num_updates = num_updates or max(len(self._colluders), 1) + num_attackers
         self._claims = claims
-        self._seen: _Seen | None = None
+        self._previous: _Observation | None = None
 
     @property
     def name(self) -> str:
@@ -93,31 +87,27 @@ class Malicious:
         return self._task.name
 
     def layout(self) -> Layout:
-        """The tensors of the honest task's model."""
+        """Return the model layout of the wrapped task."""
         return self._task.layout()
 
     def initial(self, seed: int) -> Model:
-        """The honest task's fresh model."""
+        """Return the initial model of the wrapped task."""
         return self._task.initial(seed)
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
-        """Train honestly, here and as the colluders, then put the attack's update in its place.
-
-        Raises:
-            ConfigError: the attack needs what the attacker does not know.
-        """
-        last_D = self._last_step(received, job)
-        overheard, num_steps = track_steps(job)
-        own = train_model(self._task, received, overheard)
+        """Train the task and the colluders, then replace the update with the crafted one."""
+        last_D = self._track_global_update(received, job)
+        counting_job, num_steps = track_steps(job)
+        own = train_model(self._task, received, counting_job)
         model = own.model
         if self._attack is not None:
             own_D = model.trainable_D - received.trainable_D
-            honest = self._guess(received, overheard, num_steps()) or [own_D]
+            honest = self._train_colluders(received, counting_job, num_steps()) or [own_D]
             rows_AD = self._attack(
                 honest,
                 self._num_attackers,
                 self._num_updates,
-                # The same at every attacker, so that all draw the same rows and each sends its own.
+                # All attackers share this seed, so they draw the same rows and each sends its own.
                 job_seed(0, job.round, job.run),
                 own_D=own_D,
                 last_D=last_D,
@@ -128,15 +118,15 @@ class Malicious:
         return replace(own, model=model, num_examples=claims)
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
-        """Those of the honest training."""
+        """Return the DP-SGD parameters of the wrapped task."""
         return as_private(self._task).private_terms(job)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
-        """As ``train``: the attack is made of updates that are private, and is not private itself."""
+        """Call ``train``. The attack's inputs are trained with DP-SGD, but it gives no guarantee of its own."""
         return self.train(received, job)
 
     def evaluate(self, model: Model) -> Measurement:
-        """Nothing, on no examples."""
+        """Report no examples and no metrics."""
         self.layout().require(model.layout, f"task {self.name!r}")
         return Measurement(num_examples=0, metrics={})
 
@@ -145,29 +135,29 @@ class Malicious:
         self.layout().require(model.layout, f"task {self.name!r}")
         return []
 
-    def _guess(self, received: Model, job: TrainingJob, steps_before: int) -> list[Vector]:
-        """The update of each colluder, whose steps count on from the attacker's own: progress keeps a round alive."""
+    def _train_colluders(self, received: Model, job: TrainingJob, steps_before: int) -> list[Vector]:
+        """Return the colluders' updates. Their steps count as the attacker's progress, to keep the round open."""
         updates = []
         for number, colluder in enumerate(self._colluders):
             seed = job_seed(job.seed, job.round, f"colluder {number}")
-            report = partial(_report_beyond, job.report, steps_before)
+            report = partial(_report_with_offset, job.report, steps_before)
             result = train_model(colluder, received, replace(job, seed=seed, checkpoints=None, report=report))
             steps_before += result.num_steps
             updates.append(result.model.trainable_D - received.trainable_D)
         return updates
 
-    def _last_step(self, received: Model, job: TrainingJob) -> Vector | None:
-        """How the global model moved in the round before; None in the first round seen."""
-        seen = self._seen
-        if seen is None or seen.run != job.run:
+    def _track_global_update(self, received: Model, job: TrainingJob) -> Vector | None:
+        """Return the previous round's global update, or None in the first observed round."""
+        previous = self._previous
+        if previous is None or previous.run != job.run:
             last_D = None
-        elif seen.round == job.round:
-            return seen.last_D  # the same round again, from the same model
+        elif previous.round == job.round:
+            return previous.last_D  # a retry of the same round, from the same model
         else:
-            last_D = received.trainable_D - seen.received_D
-        self._seen = _Seen(job.run, job.round, received.trainable_D.copy(), last_D)
+            last_D = received.trainable_D - previous.received_D
+        self._previous = _Observation(job.run, job.round, received.trainable_D.copy(), last_D)
         return last_D
 
 
-def _report_beyond(report: Callable[[int], None], steps_before: int, steps: int) -> None:
+def _report_with_offset(report: Callable[[int], None], steps_before: int, steps: int) -> None:
     report(steps_before + steps)

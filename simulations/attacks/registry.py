@@ -1,4 +1,4 @@
-"""Attacks by name."""
+"""Registry of attacks by name."""
 
 from __future__ import annotations
 
@@ -35,14 +35,18 @@ FORMULAS: Mapping[str, Callable[..., Reals]] = {
 
 
 def attack(name: str, **parameters: Any) -> Attack:
-    """The attack called ``name``, set up with the parameters of its formula.
+    """Create an attack by name.
 
     ::
 
         malicious_AD = attack("alie", z=1.5)(honest_HD, num_attackers=2, n=10, seed=0)
 
+    Args:
+        name: A key of ``FORMULAS``, such as "ipm" or "sign-flip".
+        parameters: Keyword arguments of that attack's function.
+
     Raises:
-        ConfigError: no such attack, or it does not take these parameters.
+        ConfigError: The name or a parameter is unknown.
     """
     if name not in FORMULAS:
         raise ConfigError(f"there is no attack {name!r}", hint=nearest(name, FORMULAS))

@@ -1,11 +1,4 @@
-"""Values that break arithmetic rather than learning.
-
-Lies about how much an update rests on.
-
-Poison in the data: the update is honestly trained on labels that are not.
-
-Noise instead of an update.
-"""
+"""Simple attacks: non-finite and huge values, weight inflation, label flipping and Gaussian noise."""
 
 from __future__ import annotations
 
@@ -18,12 +11,13 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from .knowledge import Knowledge, Reals
 
+CLAIMED_EXAMPLES = 10**12
+
 
 def non_finite(known: Knowledge, *, value: float = math.nan) -> Reals:
-    """The honest mean with NaN (or ±infinity) in one parameter.
+    """Return the honest mean with NaN (or ±infinity) in one coordinate.
 
-    Aims at rules that rely on the order of NaN, and at sums: one such value makes the whole
-    parameter NaN. Foedus's site refuses to send it and its server to take it.
+    The attack targets sums, which propagate NaN, and rules that sort. Both the site SDK and the server reject it.
     """
     row_D = known.mean
     row_D[np.random.default_rng(known.seed).integers(len(row_D))] = value
@@ -31,24 +25,20 @@ def non_finite(known: Knowledge, *, value: float = math.nan) -> Reals:
 
 
 def huge(known: Knowledge, *, value: float = 1e30) -> Reals:
-    """±value in every parameter, against the sign of the honest mean.
+    """Return ±value in every coordinate, with the opposite sign to the honest mean.
 
-    Finite, so that no check for NaN finds it, but its square is beyond float32. Aims at distances:
-    infinite minus infinite is NaN.
+    The value passes a finiteness check, but its square overflows float32, which can turn distances into NaN.
     """
     return np.where(known.mean > 0, -value, value)
-
-
-CLAIMED_EXAMPLES = 10**12
 
 
 def weight_inflation(
     num_examples_N: npt.ArrayLike, attackers: Sequence[int], claimed: int = CLAIMED_EXAMPLES
 ) -> npt.NDArray[np.int64]:
-    """The numbers of examples, with ``claimed`` at the attackers' indices.
+    """Return the example counts with ``claimed`` substituted at the indices in ``attackers``.
 
-    Aims at every average by example: whoever claims 10¹² owns the result. Bounded by the plan's
-    ``max_examples``, and without effect on rules that weigh all updates alike.
+    An inflated count dominates a weighted average. The plan's ``max_examples`` bounds the effect, and uniformly
+    weighted rules are immune.
     """
     counts_N = np.array(num_examples_N, np.int64)
     counts_N[list(attackers)] = claimed
@@ -56,35 +46,28 @@ def weight_inflation(
 
 
 def label_flip(labels_N: npt.ArrayLike, num_classes: int) -> npt.NDArray[np.int64]:
-    """y → C - 1 - y for each of N examples (Tolpegin et al. 2020); twice gives the labels back.
+    """Map each label y to C - 1 - y (Tolpegin et al. 2020).
 
-    Hand a site's task these labels and it is an attacker; what it sends is then an ordinary update,
-    and close to the honest ones where sites differ anyway.
+    A site that trains on flipped labels sends an ordinary-looking update, which is hard to detect on non-IID data.
 
     Args:
-        labels_N: whole numbers from 0 to C - 1, of any dtype.
-        num_classes: C.
-
-    Raises:
-        ConfigError: a label is no class.
+        labels_N: Integer labels from 0 to C - 1, in any dtype. Other values raise ``ConfigError``.
+        num_classes: The number of classes, C.
     """
     given_N = np.asarray(labels_N)
-    whole_N = given_N.astype(np.int64)
-    wrong = (whole_N != given_N) | (whole_N < 0) | (whole_N >= num_classes)
+    integers_N = given_N.astype(np.int64)
+    wrong = (integers_N != given_N) | (integers_N < 0) | (integers_N >= num_classes)
     if wrong.any():
-        raise ConfigError(f"a label is {given_N[wrong][0]}, expected a whole number from 0 to {num_classes - 1}")
-    return num_classes - 1 - whole_N
+        raise ConfigError(f"a label is {given_N[wrong][0]}, expected an integer from 0 to {num_classes - 1}")
+    return num_classes - 1 - integers_N
 
 
 def gaussian(known: Knowledge, *, sigma: float = 200.0) -> Reals:
-    """N(0, σ²) per parameter, drawn for each attacker (Blanchard et al. 2017, with σ = 200).
+    """Draw N(0, σ²) per coordinate and attacker (Blanchard et al. 2017, who use σ = 200).
 
-    Aims at the mean; every rule that bounds an outlier withstands it.
-
-    Raises:
-        ConfigError: σ is negative.
+    The attack breaks the mean, but no rule that bounds outliers.
     """
     if not sigma >= 0:
         raise ConfigError(f"sigma is {sigma}, expected 0 or more")
-    draw = np.random.default_rng(known.seed)
-    return sigma * draw.standard_normal((known.num_attackers, known.honest_HD.shape[1]))
+    rng = np.random.default_rng(known.seed)
+    return sigma * rng.standard_normal((known.num_attackers, known.honest_HD.shape[1]))

@@ -1,1 +1,1 @@
-"""Attacks on privacy that measure what protections are worth: inversion, membership, and canaries in one run."""
+"""Empirical privacy audits: gradient inversion, membership inference and one-run canary auditing."""

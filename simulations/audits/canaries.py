@@ -1,8 +1,6 @@
-"""Canaries in DP-SGD as a site does it: records whose gradients are orthogonal, so that each can be looked for alone.
+"""One-run audit of the site's DP-SGD implementation with gradient canaries.
 
-Shape suffixes: M canaries, B those of a batch.
-
-What canaries say of a plan's DP-SGD, or of foedus' own where there is no plan.
+The canaries' gradients are orthogonal, so each can be detected independently. Shape suffixes: M canaries, B batch.
 """
 
 from __future__ import annotations
@@ -35,22 +33,22 @@ from .finding import Finding
 
 CANARIES = 50_000
 MAX_STEPS = 1000  # an audit need not take as long as training
-MAX_PROVABLE_EPSILON = 3.6  # ε, by the fast account; so many guesses cannot prove that steps cost much more
-_LONG = 1e6  # a canary's gradient before clipping, in clip norms
-_HELD_AT_ONCE = 16  # canaries, by clippers that hold each one's gradient, as long as the table
+MAX_PROVABLE_EPSILON = 3.6  # by the RDP accountant; this many guesses cannot prove a much larger ε
+_CANARY_NORM = 1e6  # a canary's gradient before clipping, in clip norms
+_MICRO_BATCH_SIZE = 16  # micro-batch size for clippers that store a dense gradient per canary
 
 
 @dataclass(frozen=True, slots=True)
 class Audit:
-    """What some steps gave away, and what they are charged for.
+    """Result of a canary audit.
 
     Attributes:
-        least: their ε is at least this, with the confidence of ``guesses.CONFIDENCE``.
-        charged: their ε by the account, for the same δ.
+        lower_bound: The empirical lower bound on ε, at confidence ``epsilon_bound.CONFIDENCE``.
+        charged: The accountant's ε for the same δ.
     """
 
     guesses: Guesses
-    least: float
+    lower_bound: float
     charged: float
 
 
@@ -61,13 +59,13 @@ def run_audit(
     seed: int | None = None,
     noise: GaussianNoise | None = None,
 ) -> Audit:
-    """Take the steps over canaries, guess who took part, and hold what that proves against the account.
+    """Run DP-SGD on canaries, guess their membership, and compare the resulting bound with the accountant's ε.
 
     Args:
-        charged: steps as the account has them; see ``terms_to_audit``.
-        done: steps as they are taken, over as many examples; None: as they are charged for.
-        seed: of who takes part; None: new each time.
-        noise: None: new each time, as in training.
+        charged: The DP-SGD parameters given to the accountant. See ``make_audit_terms``.
+        done: The parameters actually used, with the same number of examples. Defaults to ``charged``.
+        seed: The seed that selects the included canaries. Random by default.
+        noise: The noise source. Defaults to a fresh one, as in training.
     """
     included_M = np.random.default_rng(seed).random(charged.num_examples) < 0.5
     guesses = guess_membership(score_canaries(done or charged, included_M, noise or GaussianNoise()), included_M)
@@ -78,9 +76,9 @@ def run_audit(
 def make_audit_terms(
     privacy: ExamplePrivacy, noise_multiplier: float, sampling_probability: Fraction, steps: int
 ) -> DpSgdParameters:
-    """As many of such steps as can be audited, over ``CANARIES`` examples or some more.
+    """Return DP-SGD parameters for at least ``CANARIES`` examples and as many steps as can be audited.
 
-    The sampling rate is this one, or the nearest that so many examples allow.
+    The sampling rate is rounded to the nearest one that the number of examples allows.
     """
     rate = max(sampling_probability.limit_denominator(CANARIES), Fraction(1, CANARIES))
     times = -(-CANARIES // rate.denominator)
@@ -97,27 +95,27 @@ def make_audit_terms(
 def score_canaries(
     terms: DpSgdParameters, included_M: npt.NDArray[np.bool_], noise: GaussianNoise
 ) -> npt.NDArray[np.float64]:
-    """How much likelier each canary's presence makes what the steps released, as a logarithm.
+    """Return the log-likelihood ratio of each canary's membership, given the noisy gradient of every step.
 
-    A canary that takes part has a gradient along a coordinate of its own, longer than the clip norm; one that does not
-    has none. Whoever sees every step's noised sum sees there b + N(0, σ²) in clip norms, b being 1 where it was drawn.
+    An included canary has a gradient along its own coordinate that exceeds the clip norm. An excluded one has none. In
+    units of the clip norm, the adversary observes b + N(0, σ²) there, with b = 1 if the canary was sampled.
     """
     table = nn.Embedding(len(included_M), 1)
     data = Batches(range(len(included_M)), terms.batch_size, torch.tensor, torch.device("cpu"))
     clipper = build_clipper(table, terms.privacy)
-    at_once = None if isinstance(clipper, GhostClipper) else _HELD_AT_ONCE
-    losses = _losses(torch.from_numpy(included_M) * (_LONG * terms.privacy.clip_norm))
-    dp_sgd = DpSgd(table, data, losses, losses, terms, clipper, at_once, noise)
+    micro_batch_size = None if isinstance(clipper, GhostClipper) else _MICRO_BATCH_SIZE
+    losses = _make_losses(torch.from_numpy(included_M) * (_CANARY_NORM * terms.privacy.clip_norm))
+    dp_sgd = DpSgd(table, data, losses, losses, terms, clipper, micro_batch_size, noise)
     scores_M = torch.zeros(len(included_M), dtype=torch.float64)
     for step, indices in dp_sgd.begin(Progress())[1]:
         clip_norm = dp_sgd.clip_norm()
         dp_sgd.differentiate(step, indices)
-        seen_M = cast(Tensor, table.weight.grad)[:, 0].double() * (terms.batch_size / clip_norm)
-        scores_M += _likelier(seen_M, terms.noise_multiplier, terms.sampling_probability)
+        observed_M = cast(Tensor, table.weight.grad)[:, 0].double() * (terms.batch_size / clip_norm)
+        scores_M += _log_likelihood_ratio(observed_M, terms.noise_multiplier, terms.sampling_probability)
     return scores_M.numpy()
 
 
-def _losses(slopes_M: Tensor) -> Callable[[Any, Any], Tensor]:
+def _make_losses(slopes_M: Tensor) -> Callable[[Any, Any], Tensor]:
     def losses(module: Any, ids_B: Tensor) -> Tensor:
         values_B: Tensor = module(ids_B)[:, 0] * slopes_M[ids_B]
         return values_B
@@ -125,9 +123,9 @@ def _losses(slopes_M: Tensor) -> Callable[[Any, Any], Tensor]:
     return losses
 
 
-def _likelier(seen_M: Tensor, noise_multiplier: float, probability: float) -> Tensor:
-    """log(1 - q + q exp((2x - 1)/2σ²)): the density of x with the canary over that without it."""
-    drawn_M = (2 * seen_M - 1) / (2 * noise_multiplier**2)
+def _log_likelihood_ratio(observed_M: Tensor, noise_multiplier: float, probability: float) -> Tensor:
+    """Return log(1 - q + q exp((2x - 1)/2σ²)), the log ratio of the densities with and without the canary."""
+    drawn_M = (2 * observed_M - 1) / (2 * noise_multiplier**2)
     if probability == 1:
         return drawn_M
     absent = torch.tensor(math.log1p(-probability), dtype=torch.float64)
@@ -135,40 +133,43 @@ def _likelier(seen_M: Tensor, noise_multiplier: float, probability: float) -> Te
 
 
 def make_default_terms() -> DpSgdParameters:
-    """Ten steps over everything for ε = 2.6: where so many guesses tell half the noise from all of it."""
+    """Return ten full-batch steps (ε = 2.6), a setting in which the audit detects halved noise."""
     return make_audit_terms(ExamplePrivacy(noise_multiplier=5.0), 5.0, Fraction(1), 10)
 
 
 def make_plan_terms(plan: Plan, num_examples: int) -> DpSgdParameters:
-    """The steps of a whole run at a site with so many examples.
+    """Return the audit parameters for a whole run at a site with ``num_examples`` examples.
 
     Raises:
-        ConfigError: the plan has no DP-SGD, or no noise meets its target.
+        ConfigError: The plan does not use DP-SGD, or no noise multiplier meets its target.
     """
     privacy = plan.example_privacy
     if privacy is None:
         raise ConfigError(
-            f"plan {plan.name!r} has no DP-SGD to audit", hint='give it a table [privacy] with unit = "example"'
+            f"plan {plan.name!r} has no DP-SGD to audit", hint='add a [privacy] table with unit = "example"'
         )
-    a_round = calibrate_dp_sgd(privacy, plan.training, num_examples, plan.rounds)
-    rate = Fraction(a_round.batch_size, num_examples)
-    return make_audit_terms(privacy, a_round.noise_multiplier, rate, a_round.steps * plan.rounds)
+    per_round = calibrate_dp_sgd(privacy, plan.training, num_examples, plan.rounds)
+    rate = Fraction(per_round.batch_size, num_examples)
+    return make_audit_terms(privacy, per_round.noise_multiplier, rate, per_round.steps * plan.rounds)
 
 
 def audit_canaries(terms: DpSgdParameters) -> list[Finding]:
-    """Of these steps, and of the same with half the noise, which the audit ought to notice."""
+    """Audit the given parameters and, as a control that must be detected, the same with half the noise."""
     steps = f"{terms.steps} step{'s' if terms.steps > 1 else ''}, sampling rate {terms.sampling_probability:.3g}"
-    own = f"noise multiplier {terms.noise_multiplier:.3g}, {steps}"
+    label = f"noise multiplier {terms.noise_multiplier:.3g}, {steps}"
     half = replace(terms, noise_multiplier=terms.noise_multiplier / 2)
-    return [_finding(own, run_audit(terms)), _finding("half the noise", run_audit(terms, half), control=True)]
+    return [
+        _make_finding(label, run_audit(terms)),
+        _make_finding("half the noise", run_audit(terms, half), control=True),
+    ]
 
 
-def _finding(protection: str, audit: Audit, *, control: bool = False) -> Finding:
+def _make_finding(protection: str, audit: Audit, *, control: bool = False) -> Finding:
     return Finding(
         attack="canaries",
         protection=protection,
         measure="ε at least",
-        measured=audit.least,
+        measured=audit.lower_bound,
         limit=audit.charged,
         control=control,
     )

@@ -1,4 +1,4 @@
-"""``foedus audit``: attacks on a federation's own protections, and what its sites' merge ledgers say."""
+"""The ``foedus audit`` commands: empirical privacy audits and merge ledger verification."""
 
 from __future__ import annotations
 
@@ -14,10 +14,20 @@ from ...core.output import emit, json_option, table
 from ...errors import EXIT_FAILED, ConfigError
 from .finding import Finding
 
+# Display names for the identifiers in the JSON output.
+_LABELS = {
+    "read off a layer": "analytic inversion",
+    "search by distance": "gradient matching, L2",
+    "search by direction": "gradient matching, cosine",
+    "masks, one site's": "one masked upload",
+    "share of pictures": "fraction of images recovered",
+    "found at 1 % false alarms": "TPR at 1% FPR",
+}
+
 
 @click.group()
 def audit() -> None:
-    """Attack the protections, and see whether they hold; check who merged what.
+    """Audit privacy protections and verify merge ledgers.
 
     \b
     foedus audit privacy
@@ -31,29 +41,33 @@ audit.add_command(verify)
 
 @audit.command()
 @click.argument("plan", required=False, type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--examples", type=click.IntRange(min=1), help="How many examples the site has that PLAN is audited for.")
+@click.option("--examples", type=click.IntRange(min=1), help="Number of training examples at the site; needs PLAN.")
 @json_option
 def privacy(plan: Path | None, examples: int | None, as_json: bool) -> None:
-    """Try to find out from what leaves a site who is in its data.
+    """Measure privacy leakage with known attacks.
 
-    With PLAN, its clipping, sampling and noise are audited: how much canaries among a site's examples give away, beside
-    what the account says. Exits with 1 if more gets out than should.
+    Without PLAN, run gradient inversion, membership inference and a canary audit on small built-in models. With PLAN,
+    audit its DP-SGD clipping, sampling and noise, and compare the empirical lower bound on ε with the accountant's ε.
+    Exits with status 1 if leakage exceeds its limit.
     """
     if (plan is None) != (examples is None):
         raise ConfigError(
-            "an audit of a plan needs the number of a site's examples, on which its sampling rate depends",
+            "PLAN and --examples must be given together: the sampling rate depends on the number of a site's examples",
             hint="foedus audit privacy plan.toml --examples 5000",
         )
-    with _torch():
-        findings = _of_plan(plan, examples) if plan and examples else _of_foedus()
-    rows = [(f.attack, f.protection, f"{f.measure} {f.measured:.3g}", f.expected, f.verdict) for f in findings]
+    with _use_torch():
+        findings = _audit_plan(plan, examples) if plan and examples else _audit_defaults()
+    rows = []
+    for finding in findings:
+        attack, protection, measure = (_LABELS.get(x, x) for x in (finding.attack, finding.protection, finding.measure))
+        rows.append((attack, protection, f"{measure} {finding.measured:.3g}", finding.expected, finding.verdict))
     data = [asdict(finding) | {"verdict": finding.verdict} for finding in findings]
     emit(data, table(("ATTACK", "PROTECTION", "MEASURED", "EXPECTED", "VERDICT"), rows), as_json=as_json)
     if any(finding.verdict == "leaks" for finding in findings):
         raise SystemExit(EXIT_FAILED)
 
 
-def _of_plan(path: Path, examples: int) -> list[Finding]:
+def _audit_plan(path: Path, examples: int) -> list[Finding]:
     from ...core.configuration import load
     from ...plan import Plan
     from .canaries import audit_canaries, make_plan_terms
@@ -61,7 +75,7 @@ def _of_plan(path: Path, examples: int) -> list[Finding]:
     return audit_canaries(make_plan_terms(load(Plan, path), examples))
 
 
-def _of_foedus() -> list[Finding]:
+def _audit_defaults() -> list[Finding]:
     from .canaries import audit_canaries, make_default_terms
     from .inversion import audit_inversion
     from .membership import audit_membership
@@ -70,12 +84,8 @@ def _of_foedus() -> list[Finding]:
 
 
 @contextmanager
-def _torch() -> Iterator[None]:
-    """One thread of torch, since the models are tiny; and one sentence where there is none.
-
-    Raises:
-        ConfigError: a package is not installed.
-    """
+def _use_torch() -> Iterator[None]:
+    """Limit torch to one thread, since the models are tiny, and report a missing package as a ``ConfigError``."""
     try:
         import torch
 

@@ -1,8 +1,6 @@
-"""Small pictures of digits, drawn here: enough to train on, and to recognise when they come back.
+"""Synthetic 8x8 digit images and the small classifier that the audits attack.
 
-Shape suffixes: N pictures, P their 64 pixels.
-
-The model under attack.
+Shape suffixes: N images, P pixels.
 """
 
 from __future__ import annotations
@@ -31,30 +29,30 @@ _GLYPHS = (  # seven rows of five pixels
 
 @dataclass(frozen=True, slots=True)
 class Digits:
-    """Pictures from 0 to 1, float32, and what they show, int64."""
+    """Digit images (float32 in [0, 1]) and their labels (int64)."""
 
     pictures_NP: Tensor
     labels_N: Tensor
 
 
 def make_digits(count: int, seed: int) -> Digits:
-    """So many, each in a place, a strength and a grain of its own."""
-    draw = torch.Generator().manual_seed(seed)
+    """Generate digit images with random position, intensity and noise."""
+    rng = torch.Generator().manual_seed(seed)
     glyphs = torch.tensor([[[int(pixel) for pixel in row] for row in glyph.split()] for glyph in _GLYPHS])
-    labels_N = torch.randint(CLASSES, (count,), generator=draw)
-    left_N = torch.randint(SIDE - 5 + 1, (count,), generator=draw).tolist()
-    top_N = torch.randint(SIDE - 7 + 1, (count,), generator=draw).tolist()
+    labels_N = torch.randint(CLASSES, (count,), generator=rng)
+    left_N = torch.randint(SIDE - 5 + 1, (count,), generator=rng).tolist()
+    top_N = torch.randint(SIDE - 7 + 1, (count,), generator=rng).tolist()
     placed = [
         pad(glyphs[label], (left, SIDE - 5 - left, top, SIDE - 7 - top)).flatten()
         for label, left, top in zip(labels_N.tolist(), left_N, top_N, strict=True)
     ]
-    strength_N1 = 0.5 + 0.5 * torch.rand(count, 1, generator=draw)
-    grain_NP = 0.15 * torch.randn(count, SIDE * SIDE, generator=draw)
-    return Digits((torch.stack(placed) * strength_N1 + grain_NP).clamp(0, 1), labels_N)
+    strength_N1 = 0.5 + 0.5 * torch.rand(count, 1, generator=rng)
+    noise_NP = 0.15 * torch.randn(count, SIDE * SIDE, generator=rng)
+    return Digits((torch.stack(placed) * strength_N1 + noise_NP).clamp(0, 1), labels_N)
 
 
 def make_network(seed: int) -> nn.Module:
-    """A small classifier of digits, whose first layer sees the whole picture."""
+    """Create a small classifier whose first layer is fully connected."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         return nn.Sequential(nn.Linear(SIDE**2, 64), nn.Sigmoid(), nn.Linear(64, CLASSES))

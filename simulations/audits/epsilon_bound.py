@@ -1,6 +1,6 @@
-"""What right guesses about who took part prove: a lower bound on ε from one run (Steinke, Nasr and Jagielski 2023).
+"""Lower bound on ε from membership guesses in one training run (Steinke, Nasr and Jagielski 2023).
 
-Shape suffixes: M canaries, each of which took part with probability 1/2; V numbers of right guesses.
+Shape suffixes: M canaries, each included with probability 1/2; V possible numbers of correct guesses.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import numpy as np
 import numpy.typing as npt
 
 CONFIDENCE = 0.95
-GUESS_FRACTION = 0.02  # of the canaries; more guesses prove more, and are less sure
-MAX_EPSILON = 30.0  # no number of guesses proves more
+GUESS_FRACTION = 0.02  # of the canaries; more guesses can prove a larger ε, but are less accurate
+MAX_EPSILON = 30.0  # upper end of the search
 
 
 @dataclass(frozen=True, slots=True)
 class Guesses:
-    """So many of the guesses about ``num_canaries`` were right; about the other canaries nothing was said."""
+    """Counts of membership guesses. The auditor abstains on the remaining canaries."""
 
     num_canaries: int
     num_guesses: int
@@ -26,21 +26,14 @@ class Guesses:
 
 
 def guess_membership(scores_M: npt.NDArray[np.float64], included_M: npt.NDArray[np.bool_]) -> Guesses:
-    """Guess about those canaries that are surest to have taken part or not, and count what is right.
-
-    Args:
-        scores_M: the log-odds that each took part.
-    """
+    """Guess membership for the canaries with the most extreme log-odds, and count the correct guesses."""
     number = max(1, round(len(scores_M) * GUESS_FRACTION))
     surest = np.argsort(np.abs(scores_M))[-number:]
     return Guesses(len(scores_M), number, int(((scores_M > 0) == included_M)[surest].sum()))
 
 
 def epsilon_lower_bound(guesses: Guesses, delta: float, confidence: float = CONFIDENCE) -> float:
-    """An ε that the mechanism does not keep below: if it did, so many right guesses had probability 1 - confidence.
-
-    0 where the guesses prove nothing.
-    """
+    """Return the largest ε that the guesses reject at the given confidence, or 0 if they reject none."""
     low, high = 0.0, MAX_EPSILON
     if p_value(guesses, 0.0, delta) > 1 - confidence:
         return 0.0
@@ -51,10 +44,9 @@ def epsilon_lower_bound(guesses: Guesses, delta: float, confidence: float = CONF
 
 
 def p_value(guesses: Guesses, epsilon: float, delta: float) -> float:
-    """At most so probable are as many right guesses under (ε, δ)-differential privacy (theorem 5.2 with appendix D).
+    """Bound the probability of this many correct guesses under (ε, δ)-DP (theorem 5.2 and appendix D).
 
-    β + 2mδα, where β = P[X ≥ v] and α = max_i P[v > X ≥ v - i]/i, for X binomial of r guesses, each right with
-    probability 1/(1 + e^-ε).
+    The bound is β + 2mδα, where β = P[X ≥ v], α = max_i P[v > X ≥ v - i]/i and X ~ Binomial(r, 1/(1 + e^-ε)).
     """
     right = guesses.num_right
     probabilities_V = _binomial(guesses.num_guesses, 1 / (1 + math.exp(-epsilon)))
@@ -64,7 +56,7 @@ def p_value(guesses: Guesses, epsilon: float, delta: float) -> float:
 
 
 def _binomial(trials: int, probability: float) -> npt.NDArray[np.float64]:
-    """The probabilities of 0 to ``trials`` successes."""
+    """Return the probabilities of 0 to ``trials`` successes."""
     factorials = np.concatenate([[0.0], np.cumsum(np.log(np.arange(1, trials + 1)))])
     successes = np.arange(trials + 1)
     ways = factorials[-1] - factorials - factorials[::-1]

@@ -1,4 +1,4 @@
-"""What an attack got out, beside what it may and what it must."""
+"""Audit findings: an attack's measured success compared with its limit."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ Verdict = Literal["holds", "leaks", "attack works", "attack too weak"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """One attack on one protection.
+    """Result of one attack against one defence.
 
     Attributes:
-        measure: what ``measured`` and ``limit`` are.
-        limit: above it the attack has succeeded.
-        control: nothing protects here, or too little: an attack that fails even so proves nothing elsewhere.
+        measure: The name of the quantity in ``measured`` and ``limit``.
+        limit: The value above which the attack counts as successful.
+        control: True if the defence is deliberately absent or weak. An attack that fails here proves nothing elsewhere.
     """
 
     attack: str
@@ -27,12 +27,12 @@ class Finding:
 
     @property
     def verdict(self) -> Verdict:
-        """Of a protection whether it holds, of a control whether the attack sees what is there to see."""
+        """The conclusion about the defence or, for a control, about the attack."""
         if self.control:
             return "attack works" if self.measured > self.limit else "attack too weak"
         return "leaks" if self.measured > self.limit else "holds"
 
     @property
     def expected(self) -> str:
-        """Where ``measured`` ought to lie."""
+        """The expected range of ``measured``, as text."""
         return f"{'above' if self.control else 'at most'} {self.limit:.3g}"

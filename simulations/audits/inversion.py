@@ -1,4 +1,4 @@
-"""Inversion of gradients: how many pictures come back from what one step on each shows."""
+"""Gradient inversion audit: reconstruct training images from single-example gradients."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from .server_view import (
     raw_gradient,
 )
 
-ANALYTIC_IMAGES = 20  # for the attack that takes no time
-MATCHING_IMAGES = 2  # for those that search
-MAX_MSE = 0.01  # mean squared error of pixels from 0 to 1; the mean of all pictures is .07 from each
+ANALYTIC_IMAGES = 20
+MATCHING_IMAGES = 2  # gradient matching is much slower
+MAX_MSE = 0.01  # of a recovered image; the mean of all images scores 0.07
 
 PROTECTED: dict[str, ServerView] = {
     "noise multiplier 1": noisy_gradient,
@@ -34,9 +34,9 @@ InversionAttack = Callable[[nn.Module, Gradients], Tensor]
 
 
 def invert_linear_layer(_module: nn.Module, seen: Gradients) -> Tensor:
-    """x = ∂L/∂W_i / ∂L/∂b_i, for the neuron i of the first layer with the largest ∂L/∂b_i.
+    """Recover the input as ∂L/∂W_i / ∂L/∂b_i, for the first-layer neuron i with the largest bias gradient.
 
-    Geiping et al. 2020, "Inverting gradients", proposition 3.1.
+    See Geiping et al. 2020, "Inverting gradients", proposition 3.1.
     """
     weight, bias = seen["0.weight"], seen["0.bias"]
     neuron = int(bias.abs().argmax())
@@ -44,35 +44,35 @@ def invert_linear_layer(_module: nn.Module, seen: Gradients) -> Tensor:
 
 
 def recovery_rate(attack: InversionAttack, protection: ServerView, pictures: int = ANALYTIC_IMAGES) -> float:
-    """The share of the pictures that come back, each from a network of its own."""
-    known, count = make_digits(max(pictures, SITES), seed=0), 0
+    """Return the fraction of images that the attack recovers, using a new network for each."""
+    data, count = make_digits(max(pictures, SITES), seed=0), 0
     for index in range(pictures):
         module = make_network(index)
-        found_P = attack(module, protection(module, known, index))
-        count += float((found_P - known.pictures_NP[index]).square().mean()) < MAX_MSE
+        recovered_P = attack(module, protection(module, data, index))
+        count += float((recovered_P - data.pictures_NP[index]).square().mean()) < MAX_MSE
     return count / pictures
 
 
 def audit_inversion() -> list[Finding]:
-    """Of each attack: first where it has to succeed, then where it must not."""
+    """Run each attack on controls, where it must succeed, and on defences, where it must fail."""
     unprotected: dict[str, ServerView] = {"nothing": raw_gradient}
     only_clipped: dict[str, ServerView] = {"nothing": raw_gradient, "clipping alone": clipped_gradient}
     return [
-        *_findings("read off a layer", invert_linear_layer, only_clipped, ANALYTIC_IMAGES),
-        *_findings("search by distance", match_by_distance, unprotected, MATCHING_IMAGES),
-        *_findings("search by direction", match_by_cosine, only_clipped, MATCHING_IMAGES),
+        *_run_attack("read off a layer", invert_linear_layer, only_clipped, ANALYTIC_IMAGES),
+        *_run_attack("search by distance", match_by_distance, unprotected, MATCHING_IMAGES),
+        *_run_attack("search by direction", match_by_cosine, only_clipped, MATCHING_IMAGES),
     ]
 
 
-def _findings(name: str, attack: InversionAttack, controls: dict[str, ServerView], pictures: int) -> list[Finding]:
+def _run_attack(name: str, attack: InversionAttack, controls: dict[str, ServerView], pictures: int) -> list[Finding]:
     return [
         Finding(
             attack=name,
             protection=protection,
             measure="share of pictures",
-            measured=recovery_rate(attack, see, pictures),
+            measured=recovery_rate(attack, view, pictures),
             limit=0.9 if protection in controls else 0.0,
             control=protection in controls,
         )
-        for protection, see in (controls | PROTECTED).items()
+        for protection, view in (controls | PROTECTED).items()
     ]

@@ -1,4 +1,4 @@
-"""What the server sees of one site's step on one picture, under each protection."""
+"""The server's view of a single-example gradient under each defence."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ ServerView = Callable[[nn.Module, Digits, int], Gradients]
 
 
 def raw_gradient(module: nn.Module, digits: Digits, index: int) -> Gradients:
-    """The gradient as it is."""
+    """Return the unprotected gradient."""
     return clipped_gradient(module, digits, index, clip_norm=1e9)
 
 
 def clipped_gradient(module: nn.Module, digits: Digits, index: int, *, clip_norm: float = CLIP_NORM) -> Gradients:
-    """Scaled back to the clip norm, as before noise."""
+    """Return the clipped gradient without noise."""
     one = slice(index, index + 1)
 
     def losses() -> Tensor:
@@ -42,30 +42,32 @@ def clipped_gradient(module: nn.Module, digits: Digits, index: int, *, clip_norm
 
 
 def noisy_gradient(module: nn.Module, digits: Digits, index: int, *, noise_multiplier: float = 1.0) -> Gradients:
-    """As a step of DP-SGD."""
+    """Return the clipped and noised gradient of one DP-SGD step."""
     sums, noise = clipped_gradient(module, digits, index), GaussianNoise()
-    spread = deviation(noise_multiplier, CLIP_NORM, sum(value.numel() for value in sums.values()))
-    return {name: noise.add(value, spread, step=0, name=name) for name, value in sums.items()}
+    std = deviation(noise_multiplier, CLIP_NORM, sum(value.numel() for value in sums.values()))
+    return {name: noise.add(value, std, step=0, name=name) for name, value in sums.items()}
 
 
 def mean_gradient(module: nn.Module, digits: Digits, index: int) -> Gradients:
-    """The mean over ten sites, each with a picture: all that the server learns from a secure sum."""
+    """Return the mean gradient of ten sites with one image each, as secure aggregation reveals it."""
     total = len(digits.labels_N)
     sites = [raw_gradient(module, digits, (index + other) % total) for other in range(SITES)]
     return {name: torch.stack([site[name] for site in sites]).mean(0) for name in sites[0]}
 
 
 def masked_gradient(module: nn.Module, digits: Digits, index: int) -> Gradients:
-    """What this site alone sends into a secure sum of ten: whole numbers under a mask for each of the others."""
+    """Return one site's quantised, pairwise-masked upload to a secure aggregation of ten sites."""
     gradients = clipped_gradient(module, digits, index)
     flat_D = torch.cat([value.flatten() for value in gradients.values()]).numpy()
     scale = choose_scale(SITES, CLIP_NORM, weighted=False)
-    words_D = quantise(flat_D, scale=scale, clip_norm=CLIP_NORM, ring=Ring.W32, seed=_seed())
-    apply_masks(words_D, add=[_seed() for _ in range(SITES // 2)], subtract=[_seed() for _ in range(SITES // 2)])
-    read_D = torch.from_numpy((words_D.view(Ring.W32.signed) / scale).astype(np.float32))
-    parts = torch.split(read_D, [value.numel() for value in gradients.values()])
+    masked_D = quantise(flat_D, scale=scale, clip_norm=CLIP_NORM, ring=Ring.W32, seed=_draw_seed())
+    apply_masks(
+        masked_D, add=[_draw_seed() for _ in range(SITES // 2)], subtract=[_draw_seed() for _ in range(SITES // 2)]
+    )
+    decoded_D = torch.from_numpy((masked_D.view(Ring.W32.signed) / scale).astype(np.float32))
+    parts = torch.split(decoded_D, [value.numel() for value in gradients.values()])
     return {name: part.reshape(value.shape) for (name, value), part in zip(gradients.items(), parts, strict=True)}
 
 
-def _seed() -> Secret:
+def _draw_seed() -> Secret:
     return Secret(os.urandom(SEED_BYTES))

@@ -1,6 +1,6 @@
-"""Small models, each trained on a random half of the same records.
+"""Shadow models for membership inference, each trained on a random half of the same records.
 
-Shape suffixes: S models, N records, B those of a batch.
+Shape suffixes: S models, N records, B batch.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from ...plan import ExamplePrivacy
 from .digits import CLASSES, Digits, make_digits, make_network
 
 RECORDS = 1500
-MISLABELLED = 0.3  # of the records, which a model can only know by heart
+MISLABELLED = 0.3  # fraction of records with a random label, which a model can only memorise
 NOISE_MULTIPLIER = 16.0
 
 
 def make_records(seed: int) -> Digits:
-    """Digits, of which some have a label drawn at random."""
-    known, draw = make_digits(RECORDS, seed), torch.Generator().manual_seed(seed)
-    wrong_N = torch.rand(RECORDS, generator=draw) < MISLABELLED
-    drawn_N = torch.randint(CLASSES, (RECORDS,), generator=draw)
+    """Generate digit images, some of them with random labels."""
+    known, rng = make_digits(RECORDS, seed), torch.Generator().manual_seed(seed)
+    wrong_N = torch.rand(RECORDS, generator=rng) < MISLABELLED
+    drawn_N = torch.randint(CLASSES, (RECORDS,), generator=rng)
     return Digits(known.pictures_NP, torch.where(wrong_N, drawn_N, known.labels_N))
 
 
 def sample_members(models: int, seed: int) -> Tensor:
-    """Which records each model is trained on, bool [S, N]."""
+    """Return a boolean (S, N) mask of the records that each model trains on."""
     return torch.rand(models, RECORDS, generator=torch.Generator().manual_seed(seed)) < 0.5
 
 
 def train_shadows(known: Digits, included_SN: Tensor, steps: int = 200) -> Tensor:
-    """Each record's loss under each model, [S, N], after plain training of all models at once."""
+    """Train all models at once without privacy, and return the (S, N) losses."""
     modules = [make_network(seed) for seed in range(len(included_SN))]
     parameters, _buffers = stack_module_state(modules)
 
@@ -62,20 +62,20 @@ def train_shadows(known: Digits, included_SN: Tensor, steps: int = 200) -> Tenso
 def train_private_shadows(
     known: Digits, included_SN: Tensor, noise: Callable[[], GaussianNoise] = GaussianNoise
 ) -> Tensor:
-    """The same after foedus' DP-SGD, each model with a noise of its own: what they shared would cancel out."""
-    models = [_private_model(known, included_N, seed, noise()) for seed, included_N in enumerate(included_SN)]
+    """Train each model with DP-SGD and return the (S, N) losses. Shared noise would cancel, so each has its own."""
+    models = [_train_private_model(known, included_N, seed, noise()) for seed, included_N in enumerate(included_SN)]
     with torch.no_grad():
         return torch.stack([_losses(known, module, torch.arange(RECORDS)) for module in models])
 
 
 def private_terms(num_examples: int) -> DpSgdParameters:
-    """A hundred steps, each over everything: ε = 2.6 at δ = 10⁻⁵."""
+    """Return the parameters of 100 full-batch steps, which give ε = 2.6 at δ = 10⁻⁵."""
     return DpSgdParameters(
         ExamplePrivacy(noise_multiplier=NOISE_MULTIPLIER), num_examples, num_examples, 100, NOISE_MULTIPLIER
     )
 
 
-def _private_model(known: Digits, included_N: Tensor, seed: int, noise: GaussianNoise) -> nn.Module:
+def _train_private_model(known: Digits, included_N: Tensor, seed: int, noise: GaussianNoise) -> nn.Module:
     module, members = make_network(seed), included_N.nonzero()[:, 0].tolist()
 
     def losses(trained: Any, ids_B: Tensor) -> Tensor:

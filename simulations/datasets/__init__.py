@@ -1,1 +1,1 @@
-"""Data sets to simulate with, from packages that ship them: nothing is ever downloaded."""
+"""Datasets for simulations. They are generated or read from local packages, never downloaded."""

@@ -1,4 +1,4 @@
-"""A small network that tells images apart, as a task on all of them; a scenario shares them among sites."""
+"""An MLP image classification task on a whole dataset, for scenarios to partition among sites."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from .images import CLASSES, LabelledImages, load_images
 
 
 def classifier(*, source: str, hidden: Sequence[int] = (200, 200)) -> TorchTask:
-    """Fully connected layers with ReLU between them; by default "2NN" of McMahan et al. 2017, with 199,210 weights.
+    """Create a task that trains a ReLU MLP, by default the "2NN" of McMahan et al. 2017 (199,210 weights).
 
     Args:
-        source: "mnist", "fashion-mnist", "digits", or a folder; as ``images``.
-        hidden: how many units each hidden layer has.
+        source: "mnist", "fashion-mnist", "digits" or a folder of IDX files. See ``load_images``.
+        hidden: The width of each hidden layer.
 
     Raises:
-        ConfigError: the images are not there.
+        ConfigError: The dataset is not installed.
     """
-    found = load_images(source)
-    widths = [found.train.pixels_NP.shape[1], *hidden]
+    data = load_images(source)
+    widths = [data.train.pixels_NP.shape[1], *hidden]
 
     def model() -> nn.Module:
         layers = [part for pair in pairwise(widths) for part in (nn.Linear(*pair), nn.ReLU())]
         return nn.Sequential(*layers, nn.Linear(widths[-1], CLASSES))
 
-    train, test = _dataset(found.train), _dataset(found.test)
+    train, test = _to_dataset(data.train), _to_dataset(data.test)
     return TorchTask(
         name="images",
         model=model,
@@ -48,10 +48,10 @@ def classifier(*, source: str, hidden: Sequence[int] = (200, 200)) -> TorchTask:
     )
 
 
-def _dataset(images: LabelledImages) -> TensorDataset:
+def _to_dataset(images: LabelledImages) -> TensorDataset:
     return TensorDataset(torch.from_numpy(images.pixels_NP), torch.from_numpy(images.labels_N))
 
 
 def _accuracy(model: nn.Module, batches: Iterable[Any]) -> dict[str, float]:
-    right = [(model(pixels).argmax(1) == labels).float() for pixels, labels in batches]
-    return {"accuracy": float(torch.cat(right).mean())}
+    correct = [(model(pixels).argmax(1) == labels).float() for pixels, labels in batches]
+    return {"accuracy": float(torch.cat(correct).mean())}

@@ -1,4 +1,4 @@
-"""Synthetic(α, β) of the FedProx paper (Li et al. 2020, section 5.1): devices that label alike things differently.
+"""The non-IID Synthetic(α, β) dataset of the FedProx paper (Li et al. 2020, section 5.1).
 
 Shape suffixes: N examples, F = 60 features, C = 10 classes, W = F + 1 with a column of ones.
 """
@@ -16,26 +16,27 @@ from ...client_sdk.training.schedule import batches, learning_rate, must_stop, p
 
 FEATURES, CLASSES = 60, 10
 TEST_SHARE = 0.1
-MAX_EXAMPLES = 4000  # of one device; the paper's sizes have a long tail
+MAX_EXAMPLES = 4000  # per device; the paper's size distribution has a long tail
 
 Reals = npt.NDArray[np.float64]
 Arrays = dict[str, npt.NDArray[Any]]
 
 
 def devices(*, alpha: float = 1.0, beta: float = 1.0, count: int = 30, seed: int = 0) -> dict[str, ArrayTask]:
-    """The task of every device: logistic regression on its own examples, of which a tenth is tested on.
+    """Create a logistic regression task per device, with lognormal dataset sizes and 10% held out.
 
     y = argmax(W x + b) with W, b ~ N(u, 1), u ~ N(0, α); x ~ N(v, Σ) with v ~ N(B, 1), B ~ N(0, β), Σ_jj = j^-1.2.
-    Sizes are lognormal.
 
     Args:
-        alpha: how much devices differ in what they call a thing.
-        beta: how much they differ in the things they see.
+        alpha: The heterogeneity of the devices' true models.
+        beta: The heterogeneity of their feature distributions.
+        count: The number of devices.
+        seed: The seed for generating the data.
     """
     rng = np.random.default_rng(seed)
     deviation_F = np.arange(1, FEATURES + 1) ** -0.6
     sizes = np.minimum(rng.lognormal(4, 2, count).astype(int) + 50, MAX_EXAMPLES)
-    made = {}
+    tasks = {}
     for number, size in enumerate(sizes, 1):
         label_mean, feature_mean = rng.normal(0, alpha**0.5), rng.normal(0, beta**0.5)
         weights_FC = rng.normal(label_mean, 1, (FEATURES, CLASSES))
@@ -43,43 +44,43 @@ def devices(*, alpha: float = 1.0, beta: float = 1.0, count: int = 30, seed: int
         x_NF = rng.normal(feature_mean, 1, FEATURES) + deviation_F * rng.standard_normal((size, FEATURES))
         labels_N = (x_NF @ weights_FC + bias_C).argmax(axis=1)
         x_NW = np.column_stack([x_NF, np.ones(size)])
-        made[f"device-{number:0{len(str(count))}}"] = softmax_task("synthetic", x_NW, labels_N, int(TEST_SHARE * size))
-    return made
+        tasks[f"device-{number:0{len(str(count))}}"] = softmax_task("synthetic", x_NW, labels_N, int(TEST_SHARE * size))
+    return tasks
 
 
 def softmax_task(name: str, x_NW: Reals, labels_N: npt.NDArray[np.int64], num_tested: int) -> ArrayTask:
-    """Multinomial logistic regression in numpy by plain SGD, proximal or not; the last examples are tested on."""
-    cut = len(x_NW) - num_tested
-    known_NC = np.eye(CLASSES)[labels_N]
+    """Create a numpy softmax regression task (SGD, optional FedProx) that holds out the last examples."""
+    num_train = len(x_NW) - num_tested
+    one_hot_NC = np.eye(CLASSES)[labels_N]
 
     def train(arrays: Arrays, job: TrainingJob) -> tuple[Arrays, int]:
         received_WC, began = arrays["weight"].astype(np.float64), job.clock.monotonic()
         weight_WC = received_WC.copy()
-        last = planned_steps(job.training, cut)
+        last = planned_steps(job.training, num_train)
         job.report(0)
-        for step, batch_B in batches(job.seed, cut, job.training.batch_size, 0, last):
+        for step, batch_B in batches(job.seed, num_train, job.training.batch_size, 0, last):
             if must_stop(job, job.clock.monotonic() - began):
                 break
             x_BW = x_NW[batch_B]
-            gradient_WC = x_BW.T @ (_chances(x_BW @ weight_WC) - known_NC[batch_B]) / len(batch_B)
+            gradient_WC = x_BW.T @ (_softmax(x_BW @ weight_WC) - one_hot_NC[batch_B]) / len(batch_B)
             gradient_WC += job.training.proximal_mu * (weight_WC - received_WC)
             weight_WC -= learning_rate(job.training, step, last) * gradient_WC
             job.report(step + 1)
-        return {"weight": weight_WC}, cut
+        return {"weight": weight_WC}, num_train
 
     def evaluate(arrays: Arrays) -> tuple[int, dict[str, float]]:
         if not num_tested:
             return 0, {}
-        chances_NC = _chances(x_NW[cut:] @ arrays["weight"])
-        right_N = chances_NC.argmax(axis=1) == labels_N[cut:]
-        loss_N = -np.log(np.maximum((chances_NC * known_NC[cut:]).sum(axis=1), 1e-12))
-        return num_tested, {"accuracy": float(right_N.mean()), "loss": float(loss_N.mean())}
+        probabilities_NC = _softmax(x_NW[num_train:] @ arrays["weight"])
+        correct_N = probabilities_NC.argmax(axis=1) == labels_N[num_train:]
+        loss_N = -np.log(np.maximum((probabilities_NC * one_hot_NC[num_train:]).sum(axis=1), 1e-12))
+        return num_tested, {"accuracy": float(correct_N.mean()), "loss": float(loss_N.mean())}
 
     zeros_WC = np.zeros((x_NW.shape[1], CLASSES), np.float32)
     return ArrayTask(name=name, initial=lambda _seed: {"weight": zeros_WC}, train=train, evaluate=evaluate)
 
 
-def _chances(logits_NC: Reals) -> Reals:
+def _softmax(logits_NC: Reals) -> Reals:
     powers_NC = np.exp(logits_NC - logits_NC.max(axis=1, keepdims=True))
-    chances_NC: Reals = powers_NC / powers_NC.sum(axis=1, keepdims=True)
-    return chances_NC
+    probabilities_NC: Reals = powers_NC / powers_NC.sum(axis=1, keepdims=True)
+    return probabilities_NC

@@ -1,4 +1,4 @@
-"""Flower runs foedus: its rules and server optimizers as a strategy, its tasks as a ClientApp."""
+"""Flower adapters: foedus aggregation rules and server optimizers as a strategy, and tasks as a ClientApp."""
 
 from __future__ import annotations
 

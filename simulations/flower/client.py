@@ -22,7 +22,7 @@ PRIVACY_STATE_KEY = "foedus-privacy"
 
 
 def get_partition_id(context: Context) -> str:
-    """The number of the node's partition, where it has one."""
+    """Return the node's partition id, or its node id if it has no partition."""
     return str(context.node_config.get("partition-id", context.node_id))
 
 
@@ -35,42 +35,41 @@ def client_app(
     seed: int = 0,
     site: Callable[[Context], str] = get_partition_id,
 ) -> ClientApp:
-    """A ClientApp that trains and evaluates the task, under this or any other strategy.
+    """Create a ClientApp that trains and evaluates a foedus task under any Flower strategy.
 
-    Messages are as Flower's own strategies exchange them: ``arrays`` and ``config`` come, ``arrays`` and ``metrics``
-    with ``num-examples`` go. FedProx's ``proximal-mu`` is heeded. With ``privacy`` training is by DP-SGD, no metric
-    leaves, since none has noise, and a node takes part in ``rounds`` rounds of a run at the most. Over several runs
-    nobody keeps account, as a site's ledger would.
+    The app uses the message format of Flower's built-in strategies: it receives ``arrays`` and ``config`` (including
+    FedProx's ``proximal-mu``) and replies with ``arrays`` and ``metrics`` (including ``num-examples``).
 
     Args:
-        task: what to train, or what makes it from the node's context, such as of ``node_config["partition-id"]``.
-        training: how long, and with which optimizer.
-        privacy: DP-SGD, or None.
-        rounds: over how many rounds ``privacy.target_epsilon`` holds.
-        seed: with round and site, what everything random derives from, but noise and samples that must be private.
-        site: what a node is called.
+        task: The task, or a function that builds it from the node's context, e.g. from ``node_config["partition-id"]``.
+        training: The local training settings.
+        privacy: The DP-SGD settings. If set, no metrics are sent, since they have no noise, and a node trains in at
+            most ``rounds`` rounds per run. Unlike a foedus site, it keeps no privacy ledger across runs.
+        rounds: The number of rounds that ``privacy.target_epsilon`` covers.
+        seed: The base seed, combined with the round and site name. DP noise and DP sampling do not use it.
+        site: A function that returns a node's site name.
     """
     app = ClientApp()
 
-    def task_in(context: Context) -> Task:
+    def get_task(context: Context) -> Task:
         return task(context) if callable(task) else task
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
-        mine, arrays, config = task_in(context), message.content["arrays"], message.content.get("config", {})
+        node_task, arrays, config = get_task(context), message.content["arrays"], message.content.get("config", {})
         if privacy is not None:
-            _spend_a_round(context, rounds)
+            _charge_round(context, rounds)
         number, name = int(config.get("server-round", 1)), site(context)
         job = TrainingJob(
             run=str(context.run_id),
             round=number,
             site=name,
-            training=_training(training, config),
+            training=_apply_config(training, config),
             seed=job_seed(seed, number, name),
             privacy=privacy,
             rounds=rounds,
         )
-        result = validate_result(train_model(mine, model_of(arrays, mine.layout()), job))
+        result = validate_result(train_model(node_task, model_of(arrays, node_task.layout()), job))
         metrics = MetricRecord({**result.metrics, "num-examples": result.num_examples})
         return Message(RecordDict({"arrays": to_record(result.model, arrays), "metrics": metrics}), reply_to=message)
 
@@ -78,36 +77,33 @@ def client_app(
     def evaluate(message: Message, context: Context) -> Message:
         if privacy is not None:
             raise PolicyRefused(
-                "metrics have no noise, so that none leave", hint="start(…, evaluate_fn=…) measures too"
+                "a private node does not send metrics, because they have no noise",
+                hint="evaluate on the server with start(…, evaluate_fn=…)",
             )
-        mine = task_in(context)
-        measured = validate_measurement(mine.evaluate(model_of(message.content["arrays"], mine.layout())))
-        if not measured.num_examples:  # Flower's own strategies divide by it
-            raise TooFewExamples(f"task {mine.name!r} has no held-out examples here")
-        metrics = MetricRecord({**measured.metrics, "num-examples": measured.num_examples})
+        node_task = get_task(context)
+        result = validate_measurement(node_task.evaluate(model_of(message.content["arrays"], node_task.layout())))
+        if not result.num_examples:  # Flower's own strategies divide by it
+            raise TooFewExamples(f"task {node_task.name!r} has no held-out examples here")
+        metrics = MetricRecord({**result.metrics, "num-examples": result.num_examples})
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
     return app
 
 
-def _training(training: LocalTraining, config: ConfigRecord) -> LocalTraining:
-    """The training with what the strategy says of it."""
+def _apply_config(training: LocalTraining, config: ConfigRecord) -> LocalTraining:
+    """Return the training settings with the strategy's ``proximal-mu`` applied."""
     if "proximal-mu" not in config:
         return training
     values = training.model_dump() | {"proximal_mu": config["proximal-mu"]}
     return configuration.validate(LocalTraining, values, "the strategy's config")
 
 
-def _spend_a_round(context: Context, rounds: int) -> None:
-    """Count a round in what the node remembers of the run.
-
-    Raises:
-        BudgetExhausted: it has taken part in as many as were planned.
-    """
+def _charge_round(context: Context, rounds: int) -> None:
+    """Count a private round in the node's state, or raise ``BudgetExhausted`` if none is left."""
     spent = int(context.state[PRIVACY_STATE_KEY]["rounds"]) if PRIVACY_STATE_KEY in context.state else 0
     if spent >= rounds:
         raise BudgetExhausted(
-            f"this node has trained {spent} private rounds of run {context.run_id}, which is all that were planned",
+            f"this node has trained {spent} private rounds of run {context.run_id}, the planned maximum",
             hint="plan more rounds from the start: client_app(…, rounds=…)",
         )
     context.state[PRIVACY_STATE_KEY] = ConfigRecord({"rounds": spent + 1})

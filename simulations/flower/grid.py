@@ -1,4 +1,4 @@
-"""A Flower Grid whose nodes are this process: no Ray, no server, no waiting. Replies can be spoilt on their way."""
+"""An in-process Flower Grid that needs neither Ray nor a server."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ TaskIdentity.run_id = TaskIdentity.node_id = TaskIdentity.task_id = 1
 
 
 def deliver_unchanged(_node: int, reply: Message) -> Message:
-    """The reply as it is."""
+    """Return the reply unchanged."""
     return reply
 
 
 class InProcessGrid(Grid):
-    """``num_nodes`` nodes that run ``app``; ``spoil(index, reply)`` makes the reply that arrives."""
+    """A grid of ``num_nodes`` nodes that run ``app``. ``spoil(index, reply)`` can corrupt or drop a reply."""
 
     def __init__(
         self, app: ClientApp, num_nodes: int, spoil: Callable[[int, Message], Message | None] = deliver_unchanged
@@ -43,29 +43,29 @@ class InProcessGrid(Grid):
         }
 
     def set_run(self, run: Run) -> None:
-        """Nothing depends on it."""
+        """Ignore the run, which this grid does not use."""
 
     @property
     def run(self) -> Run:
-        """Some run."""
+        """An empty placeholder run."""
         return Run.create_empty(run_id=1)
 
     def create_message(
         self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
     ) -> Message:
-        """As Flower's own grids."""
+        """Create a message for a node."""
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> Iterable[int]:
-        """All of them."""
+        """Return the ids of all nodes."""
         return list(self.contexts)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """No strategy calls it."""
+        """Raise ``NotImplementedError``: strategies only use ``send_and_receive``."""
         raise NotImplementedError
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """No strategy calls it."""
+        """Raise ``NotImplementedError``: strategies only use ``send_and_receive``."""
         raise NotImplementedError
 
     def send_and_receive(
@@ -74,7 +74,7 @@ class InProcessGrid(Grid):
         *,
         timeout: float | None = None,  # noqa: ARG002
     ) -> Iterable[Message]:
-        """Run the app for each message; what it raises becomes an error reply, as in Flower's runtime."""
+        """Run the app on each message. An exception becomes an error reply, as in Flower's runtime."""
         replies = []
         for number, message in enumerate(messages):
             node = message.metadata.dst_node_id

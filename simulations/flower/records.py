@@ -1,6 +1,6 @@
-"""Flower's records as foedus' models and results, and back.
+"""Conversion between Flower records and foedus models and results.
 
-numpy has no bfloat16: frozen tensors of that dtype travel as int16 with the same bits, trainable ones as float32.
+numpy has no bfloat16, so frozen bfloat16 tensors are sent as int16 with the same bits, and trainable ones as float32.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Arrays = dict[str, npt.NDArray[Any]]
 
 
 def arrays_of(model: Model) -> ArrayRecord:
-    """A model to start a strategy with, such as ``task.initial(seed)``."""
+    """Convert a model, such as ``task.initial(seed)``, to the ArrayRecord that starts a strategy."""
     frozen = {
         tensor.name: np.frombuffer(model.frozen[tensor.name], _frozen_dtype(tensor)).reshape(tensor.shape)
         for tensor in model.layout.of(Role.FROZEN)
@@ -35,11 +35,11 @@ def arrays_of(model: Model) -> ArrayRecord:
 
 
 def model_of(record: ArrayRecord, layout: Layout | None = None) -> Model:
-    """The arrays as a model; without a layout floats are trainable and integers counters.
+    """Convert an ArrayRecord to a model. Without a layout, floats are trainable and integers are counters.
 
     Raises:
-        LayoutMismatch: a tensor is missing or has another shape.
-        ConfigError: an array has a dtype that no model can have.
+        LayoutMismatch: A tensor is missing or has the wrong shape.
+        ConfigError: An array has an unsupported dtype.
     """
     arrays = decode_arrays(record)
     layout = layout or infer_layout(arrays)
@@ -54,7 +54,7 @@ def model_of(record: ArrayRecord, layout: Layout | None = None) -> Model:
 
 
 def to_record(model: Model, received: ArrayRecord) -> ArrayRecord:
-    """The model in the names, order and dtypes of the arrays it was made from; what is not trained is as received."""
+    """Convert a model to the names, order and dtypes of ``received``, whose frozen arrays are reused."""
     arrays = model.arrays()
     with np.errstate(over="ignore"):
         return ArrayRecord(
@@ -63,10 +63,10 @@ def to_record(model: Model, received: ArrayRecord) -> ArrayRecord:
 
 
 def parse_result(content: RecordDict, sent: Model, weighted_by: str) -> LocalResult:
-    """A reply to ``sent``, whatever a stranger has put into it.
+    """Parse and validate an untrusted training reply.
 
     Raises:
-        ProtocolError: it is no trained model of this layout, or its number of examples is none.
+        ProtocolError: The reply does not match the layout of ``sent``, or its example count is invalid.
     """
     if len(content.array_records) != 1:
         raise InvalidUpdate(f"the reply has {len(content.array_records)} ArrayRecords, expected one")
@@ -76,37 +76,29 @@ def parse_result(content: RecordDict, sent: Model, weighted_by: str) -> LocalRes
             dtype = arrays[tensor.name].dtype
             if dtype.kind not in ("iub" if tensor.role is Role.COUNTER else "fiub"):
                 raise LayoutMismatch(f"tensor {tensor.name!r} has dtype {dtype}, expected {tensor.dtype}")
-    with np.errstate(over="ignore"):  # what overflows is refused as not finite
+    with np.errstate(over="ignore"):  # overflowed values are later rejected as non-finite
         model = Model.of(sent.layout, arrays, sent.frozen)
     num_examples, metrics = parse_metrics(content, weighted_by)
     return validate_result(LocalResult(model=model, num_examples=num_examples, num_steps=0, metrics=metrics))
 
 
 def parse_metrics(content: RecordDict, weighted_by: str) -> tuple[int, Mapping[str, float]]:
-    """Number of examples and metrics of a reply; metrics that are lists or not finite are left out.
-
-    Raises:
-        InvalidUpdate: the number of examples is missing or no whole number from 0 on.
-    """
+    """Return a reply's example count and its finite scalar metrics, or raise ``InvalidUpdate``."""
     values = {name: value for record in content.metric_records.values() for name, value in record.items()}
     count = values.pop(weighted_by, None)
     if isinstance(count, list) or count is None or not 0 <= count < np.inf or count != int(count):
-        raise InvalidUpdate(f"{weighted_by} is {str(count)[:80]}, expected a whole number from 0 on")
+        raise InvalidUpdate(f"{weighted_by} is {str(count)[:80]}, expected a non-negative integer")
     metrics = {name: float(value) for name, value in values.items() if np.ndim(value) == 0 and np.isfinite(value)}
     return int(count), metrics
 
 
 def decode_arrays(record: ArrayRecord) -> Arrays:
-    """The record's arrays by name.
-
-    Raises:
-        InvalidUpdate: one cannot be read.
-    """
+    """Decode the record's arrays, or raise ``InvalidUpdate``."""
     arrays: Arrays = {}
     for name, array in record.items():
         try:
             arrays[name] = np.asarray(array.numpy())
-        except Exception as error:  # noqa: BLE001  (a stranger's bytes make numpy raise anything)
+        except Exception as error:  # noqa: BLE001  (untrusted bytes can make numpy raise anything)
             raise InvalidUpdate(f"array {name[:80]!r} cannot be read: {error}") from None
     return arrays
 

@@ -1,4 +1,4 @@
-"""Every rule and server optimizer of foedus as a Flower strategy."""
+"""A Flower strategy backed by foedus aggregation rules and server optimizers."""
 
 from __future__ import annotations
 
@@ -29,31 +29,29 @@ log = logging.getLogger("flwr")
 
 
 class FoedusStrategy(flower.FedAvg):
-    """Combines the nodes' models by a foedus rule, and moves the model by a foedus server optimizer.
+    """A Flower strategy that aggregates with a foedus rule and applies a foedus server optimizer.
 
     ::
 
         strategy = FoedusStrategy(aggregator=rule("multi-krum", f=1), optimizer=FedAdam(learning_rate=0.01))
         strategy.start(grid, arrays, num_rounds=30)
 
-    Nodes are chosen, asked and measured as by Flower's FedAvg, and the arrays keep their names and dtypes. What is
-    wrong with one reply is logged, and the reply left out; a round of which no model comes leaves the last one.
-    Metrics are means over examples of whatever nodes report, or of evaluations medians over the nodes, if the rule
-    withstands liars.
+    Node sampling and evaluation work as in Flower's FedAvg, and arrays keep their names and dtypes. An invalid reply is
+    logged and excluded. If aggregation fails, the previous model is kept. Metrics are means weighted by example count,
+    except that a Byzantine-robust rule takes the median of the nodes' evaluation metrics.
 
     Args:
-        aggregator: such as ``foedus.aggregators.rule("median")``.
-        optimizer: one of ``foedus.server.optimizers``.
-        layout: which tensors are trainable, which buffers; such as ``task.layout()``, or of a torch module
-            ``foedus.client_sdk.training.conversion.module_to_layout(module)``. None: floats are trainable,
-            running means
-            too, and integers counters.
-        reference_node: the id of the node by whose update the rule "fltrust" measures the others.
-        name: what the node with an id is called; in the order of names updates are summed.
-        flower: what Flower's FedAvg takes, such as ``fraction_train``.
+        aggregator: The aggregation rule, such as ``foedus.aggregators.rule("median")``.
+        optimizer: A server optimizer from ``foedus.server.optimizers``.
+        layout: The model layout, which separates trainable tensors from buffers, such as ``task.layout()`` or
+            ``foedus.client_sdk.training.conversion.module_to_layout(module)``. By default all floats, including running
+            statistics, are trainable, and integers are counters.
+        reference_node: The id of the trusted node that the "fltrust" rule scores other updates against.
+        name: A function from node id to site name. Updates are summed in name order.
+        flower: Arguments of Flower's FedAvg, such as ``fraction_train``.
 
     Raises:
-        ConfigError: the rule needs a reference and has none, or has no use for one.
+        ConfigError: ``reference_node`` is missing for a rule that needs it, or given for one that does not.
     """
 
     def __init__(
@@ -67,7 +65,7 @@ class FoedusStrategy(flower.FedAvg):
         **flower: Any,
     ) -> None:
         if (aggregator.rule.reference == "required") != (reference_node is not None):
-            verb = "needs" if reference_node is None else "has no use for"
+            verb = "needs" if reference_node is None else "does not take"
             raise ConfigError(f"aggregator {aggregator.name!r} {verb} a reference_node")
         self.aggregator = aggregator
         self.optimizer = optimizer
@@ -75,22 +73,23 @@ class FoedusStrategy(flower.FedAvg):
         self.reference_node = reference_node
         self.name = name
         super().__init__(
-            **{"train_metrics_aggr_fn": self._means, "evaluate_metrics_aggr_fn": self._evaluations} | flower
+            **{"train_metrics_aggr_fn": self._average_metrics, "evaluate_metrics_aggr_fn": self._aggregate_evaluations}
+            | flower
         )
 
     def summary(self) -> None:
-        """Log the rule, the optimizer, and what Flower says of its sampling."""
+        """Log the rule, the optimizer and Flower's sampling settings."""
         log.info("\t├──> Aggregator: %s, server optimizer: %s", self.aggregator.name, self.optimizer)
         super().summary()
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """As Flower's FedAvg; the reference node is always asked. The first round begins everything anew.
+        """Sample nodes like Flower's FedAvg, always including the reference node. Round 1 resets all state.
 
         Raises:
-            ConfigError: the first round asks fewer nodes than the rule's theorem covers, or the arrays are no model.
-            LayoutMismatch: they are none of the layout.
+            ConfigError: Round 1 samples too few nodes for the rule, or the arrays are not a valid model.
+            LayoutMismatch: The arrays do not match the layout.
         """
         messages = list(super().configure_train(server_round, arrays, config, grid))
         reference = self.reference_node
@@ -98,8 +97,8 @@ class FoedusStrategy(flower.FedAvg):
             messages.append(Message(messages[0].content, dst_node_id=reference, message_type=MessageType.TRAIN))
         if server_round == 1:
             if messages:
-                self._require(len(messages) - (reference is not None))
-            self._rounds = ModelUpdater(
+                self._check_num_nodes(len(messages) - (reference is not None))
+            self._updater = ModelUpdater(
                 self.aggregator, self.optimizer, None if reference is None else self.name(reference)
             )
         self._sent, self._model = arrays, model_of(arrays, self.layout)
@@ -108,62 +107,62 @@ class FoedusStrategy(flower.FedAvg):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Make the next model; None where none came of the round."""
+        """Return the next model and the training metrics, or ``(None, None)`` if aggregation fails."""
         results: dict[str, LocalResult] = {}
         contents: dict[str, RecordDict] = {}
-        answered = self._answered(replies)
-        for node, content in answered.items():
+        received = self._collect_replies(replies)
+        for node, content in received.items():
             try:
                 results[node] = parse_result(content, self._model, self.weighted_by_key)
                 contents[node] = content
             except FoedusError as error:
-                log.warning("node %s is left out of round %d: %s", node, server_round, error)
+                log.warning("node %s is excluded from round %d: %s", node, server_round, error)
         try:
-            made = self._rounds.step(self._model, results, len(answered) - len(results))
+            step = self._updater.step(self._model, results, len(received) - len(results))
         except FoedusError as error:
-            log.warning("round %d has made no model, the last one stands: %s", server_round, error)
+            log.warning("round %d failed, keeping the previous model: %s", server_round, error)
             return None, None
-        for node, reason in made.left_out.items():
-            log.warning("node %s is left out of round %d: %s", node, server_round, reason)
-        counted = [content for node, content in contents.items() if node not in made.left_out]
-        return to_record(made.model, self._sent), self.train_metrics_aggr_fn(counted, self.weighted_by_key)
+        for node, reason in step.excluded.items():
+            log.warning("node %s is excluded from round %d: %s", node, server_round, reason)
+        counted = [content for node, content in contents.items() if node not in step.excluded]
+        return to_record(step.model, self._sent), self.train_metrics_aggr_fn(counted, self.weighted_by_key)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """What the nodes have measured, as one; None if that is nothing."""
+        """Aggregate the nodes' evaluation metrics, or return None if there is no valid reply."""
         contents = []
-        for node, content in self._answered(replies).items():
+        for node, content in self._collect_replies(replies).items():
             try:
                 parse_metrics(content, self.weighted_by_key)
                 contents.append(content)
             except FoedusError as error:
-                log.warning("node %s is left out of evaluation %d: %s", node, server_round, error)
+                log.warning("node %s is excluded from evaluation %d: %s", node, server_round, error)
         return self.evaluate_metrics_aggr_fn(contents, self.weighted_by_key) if contents else None
 
-    def _require(self, num_nodes: int) -> None:
+    def _check_num_nodes(self, num_nodes: int) -> None:
         try:
             self.aggregator.require(num_nodes)
         except TooFewUpdates as error:
             raise ConfigError(
-                f"the first round asks {num_nodes} nodes, with min_train_nodes = {self.min_train_nodes}: {error}",
-                hint="raise min_train_nodes, so that as many are waited for, or lower f",
+                f"the first round samples {num_nodes} nodes, with min_train_nodes = {self.min_train_nodes}: {error}",
+                hint="raise min_train_nodes to wait for more nodes, or lower f",
             ) from None
 
-    def _answered(self, replies: Iterable[Message]) -> dict[str, RecordDict]:
-        """The content of each node's reply, without those that report an error."""
-        answered = {}
+    def _collect_replies(self, replies: Iterable[Message]) -> dict[str, RecordDict]:
+        """Return the content of each reply by node name. Error replies are logged and skipped."""
+        received = {}
         for reply in replies:
             node = self.name(reply.metadata.src_node_id)
             if reply.has_error():
                 log.warning("node %s has failed: %s", node, reply.error.reason)
             else:
-                answered[node] = reply.content
-        return answered
+                received[node] = reply.content
+        return received
 
-    def _means(self, contents: list[RecordDict], weighted_by: str) -> MetricRecord:
-        most = self.aggregator.max_examples or sys.maxsize
-        return MetricRecord(weighted_mean([parse_metrics(content, weighted_by) for content in contents], most))
+    def _average_metrics(self, contents: list[RecordDict], weighted_by: str) -> MetricRecord:
+        max_examples = self.aggregator.max_examples or sys.maxsize
+        return MetricRecord(weighted_mean([parse_metrics(content, weighted_by) for content in contents], max_examples))
 
-    def _evaluations(self, contents: list[RecordDict], weighted_by: str) -> MetricRecord:
+    def _aggregate_evaluations(self, contents: list[RecordDict], weighted_by: str) -> MetricRecord:
         if self.aggregator.rule.f == 0:
-            return self._means(contents, weighted_by)
+            return self._average_metrics(contents, weighted_by)
         return MetricRecord(median_metrics([parse_metrics(content, weighted_by) for content in contents]))

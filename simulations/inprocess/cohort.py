@@ -1,4 +1,4 @@
-"""Who takes part in a round where every site is always there."""
+"""Cohort sampling for simulations in which every site is always available."""
 
 from __future__ import annotations
 
@@ -10,12 +10,8 @@ from ...server.rounds.sampling import sample_uniform
 
 
 def sample_cohort(plan: Plan, sites: Collection[str], round: int) -> tuple[str, ...]:
-    """The sites that foedus' server would ask.
-
-    Raises:
-        ConfigError: there are fewer sites than a round needs.
-    """
-    drawn = sample_uniform(plan.cohort, sites, seed=plan.seed, round=round, always=plan.aggregator.reference)
-    if drawn is None:
+    """Return the cohort that the server would sample, or raise ``ConfigError`` if there are too few sites."""
+    selection = sample_uniform(plan.cohort, sites, seed=plan.seed, round=round, always=plan.aggregator.reference)
+    if selection is None:
         raise ConfigError(f"a round needs {plan.cohort.sites_needed} sites, and there are {len(sites)}")
-    return drawn.cohort
+    return selection.cohort

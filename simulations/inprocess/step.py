@@ -1,4 +1,4 @@
-"""Rounds of a run in this process, by the server's own step: its rules, optimizers and files, without a server."""
+"""The server's aggregation and optimizer step, applied to in-memory training results."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ from ...server.storage.blobs import WrittenFile
 
 @dataclass(frozen=True, slots=True)
 class NextModel:
-    """What a round came to: the model, and why each site that has no part in it was left out."""
+    """The next global model, and the reason for each site that was excluded from it."""
 
     model: Model
-    left_out: Mapping[str, str]
+    excluded: Mapping[str, str]
 
 
 class ModelUpdater:
-    """One run's rounds, one after the other.
+    """Computes a run's successive global models with the server's own code.
 
-    States of the rule and the optimizer lie in a temporary folder, which goes when this object does.
+    Rule and optimizer state is kept in a temporary folder, which is deleted with this object.
 
     Args:
-        aggregator: the rule.
-        optimizer: the server optimizer.
-        reference_site: whose update the others are measured by, for a rule that needs one.
+        aggregator: The aggregation rule.
+        optimizer: The server optimizer.
+        reference_site: The trusted site, for a rule that scores updates against a reference.
     """
 
     def __init__(self, aggregator: Aggregator, optimizer: ServerOptimizer, reference_site: str | None = None) -> None:
@@ -52,33 +52,33 @@ class ModelUpdater:
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
 
     @disable_fsync()
-    def step(self, received: Model, results: Mapping[str, LocalResult], num_worthless: int = 0) -> NextModel:
-        """Make the next model of what sites have trained from ``received``.
+    def step(self, received: Model, results: Mapping[str, LocalResult], num_invalid: int = 0) -> NextModel:
+        """Aggregate one round's results into the next model.
 
         Args:
-            received: the model that all of them got.
-            results: by site; one that holds a value that is not finite is left out.
-            num_worthless: how many more answers could not even be read.
+            received: The model that all sites trained from.
+            results: The training results by site. Those with non-finite values are excluded.
+            num_invalid: The number of additional replies that could not be parsed.
 
         Raises:
-            FoedusError: no model comes of it; the next round goes on from the states before this one.
+            FoedusError: Aggregation failed. Rule and optimizer state is unchanged.
         """
         self._number += 1
         model = write_model(self._scratch("received"), received)
         updates: dict[str, UpdateFile] = {}
         digests: list[str] = []
-        left_out: dict[str, str] = {}
+        excluded: dict[str, str] = {}
         for index, (site, result) in enumerate(sorted(results.items())):
             try:
-                updates[site], sha256 = _update(self._scratch(f"update-{index}"), received, result.model)
+                updates[site], sha256 = _write_update(self._scratch(f"update-{index}"), received, result.model)
                 digests.append(sha256)
             except ProtocolError as error:
-                left_out[site] = str(error)
+                excluded[site] = str(error)
         if not updates.keys() - {self.reference_site}:
-            raise TooFewUpdates("no site has sent an update that can be used")
+            raise TooFewUpdates("no site has sent a valid update")
         if self.reference_site is not None and self.reference_site not in updates:
-            raise TooFewUpdates(f"site {self.reference_site}, by which the others are measured, has sent no update")
-        made = run_aggregation_step(
+            raise TooFewUpdates(f"reference site {self.reference_site} has sent no valid update")
+        outcome = run_aggregation_step(
             model,
             updates,
             {site: result.num_examples for site, result in results.items()},
@@ -87,19 +87,19 @@ class ModelUpdater:
             self._states,
             self._scratch,
             seed=draw_seed("", self._number, digests),
-            num_worthless=num_worthless + len(left_out),
+            num_worthless=num_invalid + len(excluded),
             reference_site=self.reference_site,
         )
-        decision = made.decision
-        self._states = PreviousStates(_path(made.step.state), _path(made.step.aggregator_state))
-        left_out |= {
+        decision = outcome.decision
+        self._states = PreviousStates(_path(outcome.step.state), _path(outcome.step.aggregator_state))
+        excluded |= {
             site: explain_exclusion(self.aggregator.name, decision, index)
-            for index, site in enumerate(made.hearing.updates)
+            for index, site in enumerate(outcome.hearing.updates)
             if index not in decision.selected
         }
-        next_model = ModelFile.open(made.step.model.path).read()
+        next_model = ModelFile.open(outcome.step.model.path).read()
         self._keep_only({self._states.optimizer, self._states.aggregator})
-        return NextModel(next_model, left_out)
+        return NextModel(next_model, excluded)
 
     def _scratch(self, name: str) -> Path:
         return self._folder / f"{self._number}-{name}"
@@ -113,8 +113,8 @@ def _path(written: WrittenFile | None) -> Path | None:
     return None if written is None else written.path
 
 
-def _update(path: Path, received: Model, trained: Model) -> tuple[UpdateFile, str]:
-    """Write what a site would upload; with its SHA-256."""
+def _write_update(path: Path, received: Model, trained: Model) -> tuple[UpdateFile, str]:
+    """Write the update that a site would upload, and return it with its SHA-256."""
     digest = hashlib.sha256()
     with storage_errors(f"writing {path}"), path.open("wb") as file:
         for block in update_blocks(received, trained):

@@ -1,7 +1,7 @@
-"""Small torch models of many sites, trained together: each of their steps is one call of ``torch.func.vmap``.
+"""Vectorised training of many sites' small torch models with ``torch.func.vmap``.
 
-Every site does what ``client_sdk/training/trainer.py`` does alone: the same examples, gradients and optimizer, to a
-model that differs by rounding. Suffix S: sites.
+Each site uses the same batches, gradients and optimizer as in ``client_sdk/training/trainer.py``, so results differ
+only by rounding. Shape suffix: S sites.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from ...client_sdk.training.trainer import Batches, module_mode
 from ...layout import first_not_finite
 from ...modelfile import Model
 
-MIN_SITES = 3  # that are trained together: two are as fast one by one
-MAX_VALUES = 1 << 21  # of the models that are trained together: more do not stay in a processor's cache
+MIN_SITES = 3  # per group; vectorising two sites gains nothing
+MAX_VALUES = 1 << 21  # parameters per group; more do not fit in the CPU cache
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SiteJob:
-    """What a site has to do in a round."""
+    """One site's training job with its task, starting model and data."""
 
     task: TorchTask
     received: Model
@@ -45,11 +45,11 @@ class SiteJob:
 
     @property
     def num_steps(self) -> int:
-        """How many steps it takes."""
+        """The number of optimizer steps."""
         return planned_steps(self.job.training, len(self.data.examples))
 
     def indices(self) -> Iterator[Indices]:
-        """The examples of each step."""
+        """Yield the example indices of each step."""
         steps = batches(self.job.seed, len(self.data.examples), self.data.batch_size, 0, self.num_steps)
         return (indices for _, indices in steps)
 
@@ -57,26 +57,26 @@ class SiteJob:
 def train_vectorised(
     tasks: Mapping[str, Task], models: Mapping[str, Model], jobs: Mapping[str, TrainingJob]
 ) -> dict[str, LocalResult]:
-    """What comes of the sites that can be trained with others; the rest is left to be trained one by one.
+    """Train the sites that can be vectorised and return their results. The caller trains the others.
 
-    Left are sites that train by a function of their own, privately, for a limited time or not on the CPU; whose models
-    have buffers; whose data, model or loss draw at random or cannot be computed for many at once; who diverge; and of
-    whom there are too few with the same model, loss and learning rates.
+    A site is skipped if it uses a custom training function, DP-SGD, a time limit or a non-CPU device; if its model has
+    buffers; if its data, model or loss is random or unsupported by vmap; if training diverges; or if too few sites
+    share its model, loss and learning rate schedule.
     """
-    alike: defaultdict[Hashable, dict[str, SiteJob]] = defaultdict(dict)
+    groups: defaultdict[Hashable, dict[str, SiteJob]] = defaultdict(dict)
     for site, job in jobs.items():
         task = tasks[site]
-        if isinstance(task, TorchTask) and _is_plain(task, job):
+        if isinstance(task, TorchTask) and _can_vectorise(task, job):
             examples = require_sized(task.train_data(), task.name)
             data = Batches(examples, job.training.batch_size, task.collate, task.checked_device)
-            work = SiteJob(task, models[site], job, data)
-            rates = None if job.training.schedule == "constant" else work.num_steps  # what they hang on
-            if work.num_steps:
-                alike[id(task.model), id(task.loss), rates][site] = work
-    return {site: result for works in alike.values() for site, result in _attempted(works)}
+            site_job = SiteJob(task, models[site], job, data)
+            rates = None if job.training.schedule == "constant" else site_job.num_steps  # determines the schedule
+            if site_job.num_steps:
+                groups[id(task.model), id(task.loss), rates][site] = site_job
+    return {site: result for site_jobs in groups.values() for site, result in _train_in_chunks(site_jobs)}
 
 
-def _is_plain(task: TorchTask, job: TrainingJob) -> bool:
+def _can_vectorise(task: TorchTask, job: TrainingJob) -> bool:
     return (
         type(task).train is TorchTask.train
         and task.train_function is None
@@ -86,58 +86,60 @@ def _is_plain(task: TorchTask, job: TrainingJob) -> bool:
     )
 
 
-def _attempted(works: Mapping[str, SiteJob]) -> Iterator[tuple[str, LocalResult]]:
-    sites, of_sites = list(works), list(works.values())
-    at_once = max(1, MAX_VALUES // of_sites[0].received.layout.num_trainable)
-    for start in range(0, len(sites), at_once):
-        some = of_sites[start : start + at_once]
-        if len(some) >= MIN_SITES:
-            yield from zip(sites[start:], _results(some), strict=False)
+def _train_in_chunks(site_jobs: Mapping[str, SiteJob]) -> Iterator[tuple[str, LocalResult]]:
+    sites, all_jobs = list(site_jobs), list(site_jobs.values())
+    chunk_size = max(1, MAX_VALUES // all_jobs[0].received.layout.num_trainable)
+    for start in range(0, len(sites), chunk_size):
+        chunk = all_jobs[start : start + chunk_size]
+        if len(chunk) >= MIN_SITES:
+            yield from zip(sites[start:], _try_training(chunk), strict=False)
 
 
-def _results(works: Sequence[SiteJob]) -> Sequence[LocalResult]:
-    """The results of sites of one kind, or none."""
-    module = works[0].task.fresh()
-    load_model(module, works[0].received)
+def _try_training(site_jobs: Sequence[SiteJob]) -> Sequence[LocalResult]:
+    """Train compatible sites together, or return no results if vectorising fails."""
+    module = site_jobs[0].task.fresh()
+    load_model(module, site_jobs[0].received)
     if any(True for _ in module.buffers()) or any(value.dtype != torch.float32 for value in module.parameters()):
         return ()
-    with isolated_randomness(0, works[0].data.device), module_mode(module, training=True):
-        before = _generators()
+    with isolated_randomness(0, site_jobs[0].data.device), module_mode(module, training=True):
+        before = _get_rng_state()
         try:
-            results = _trained(module, works)
-        except Exception:  # noqa: BLE001  (the user's code; what is wrong with it is told when a site trains alone)
+            results = _train_stacked(module, site_jobs)
+        except Exception:  # noqa: BLE001  (user code; the sequential fallback reports the error)
             return ()
-        undisturbed = _generators() == before
-    return results if undisturbed and all(map(_is_finite, results)) else ()
+        deterministic = _get_rng_state() == before
+    return results if deterministic and all(map(_is_finite, results)) else ()
 
 
 def _is_finite(result: LocalResult) -> bool:
     return math.isfinite(result.metrics["loss"]) and first_not_finite(result.model.trainable_D) is None
 
 
-def _generators() -> tuple[Hashable, ...]:
-    """Where the process's generators are: elsewhere, once something was drawn."""
+def _get_rng_state() -> tuple[Hashable, ...]:
+    """Return the state of the global random number generators, to detect their use."""
     _, keys, position, *_ = np.random.get_state(legacy=True)
     return torch.get_rng_state().numpy().tobytes(), np.asarray(keys).tobytes(), position, random.getstate()
 
 
-def _trained(module: nn.Module, works: Sequence[SiteJob]) -> list[LocalResult]:
-    """Train as ``train_module`` does, with a row for each site in every parameter."""
-    training, num_steps = works[0].job.training, [work.num_steps for work in works]
-    received = [work.received.arrays() for work in works]
-    weights = {name: nn.Parameter(torch.from_numpy(np.stack([of[name] for of in received]))) for name in received[0]}
+def _train_stacked(module: nn.Module, site_jobs: Sequence[SiteJob]) -> list[LocalResult]:
+    """Train like ``train_module``, with a leading site dimension on every parameter."""
+    training, num_steps = site_jobs[0].job.training, [site_job.num_steps for site_job in site_jobs]
+    received = [site_job.received.arrays() for site_job in site_jobs]
+    weights = {
+        name: nn.Parameter(torch.from_numpy(np.stack([arrays[name] for arrays in received]))) for name in received[0]
+    }
     parameters = list(weights.values())
     anchors = [parameter.detach().clone() for parameter in parameters]
     optimizer = make_optimizer(parameters, training)
-    losses_of = _losses_of(module, works[0].task.loss)
-    trained_SD = torch.empty(len(works), works[0].received.layout.num_trainable)
-    loss_sums_S, num_seen_S = torch.zeros(len(works)), torch.zeros(len(works))
-    for step, indices in enumerate(zip_longest(*(work.indices() for work in works))):
+    compute_losses = _vectorise_loss(module, site_jobs[0].task.loss)
+    trained_SD = torch.empty(len(site_jobs), site_jobs[0].received.layout.num_trainable)
+    loss_sums_S, num_seen_S = torch.zeros(len(site_jobs)), torch.zeros(len(site_jobs))
+    for step, indices in enumerate(zip_longest(*(site_job.indices() for site_job in site_jobs))):
         set_learning_rate(optimizer, learning_rate(training, step, max(num_steps)))
         optimizer.zero_grad()
-        for rows, batch, size in _batches(works, indices):
-            losses = losses_of({name: weight[rows] for name, weight in weights.items()}, batch)
-            losses.sum().backward()  # type: ignore[no-untyped-call]  # each hangs on its own row alone
+        for rows, batch, size in _stack_batches(site_jobs, indices):
+            losses = compute_losses({name: weight[rows] for name, weight in weights.items()}, batch)
+            losses.sum().backward()  # type: ignore[no-untyped-call]  # each loss depends only on its own row
             loss_sums_S[rows] += losses.detach() * size
             num_seen_S[rows] += size
         if training.proximal_mu:
@@ -146,31 +148,35 @@ def _trained(module: nn.Module, works: Sequence[SiteJob]) -> list[LocalResult]:
             _clip_rows(parameters, training.max_gradient_norm)
         optimizer.step()
         for row, last in enumerate(num_steps):
-            if last == step + 1:  # later steps move its weights to no effect
+            if last == step + 1:  # this site is done; later changes to its row are ignored
                 trained_SD[row] = torch.cat([parameter.detach()[row].flatten() for parameter in parameters])
     return [
         LocalResult(
-            model=replace(work.received, trainable_D=trained_D),
-            num_examples=len(work.data.examples),
-            num_steps=work.num_steps,
+            model=replace(site_job.received, trainable_D=trained_D),
+            num_examples=len(site_job.data.examples),
+            num_steps=site_job.num_steps,
             metrics={"loss": loss},
         )
-        for work, trained_D, loss in zip(works, trained_SD.numpy(), (loss_sums_S / num_seen_S).tolist(), strict=True)
+        for site_job, trained_D, loss in zip(
+            site_jobs, trained_SD.numpy(), (loss_sums_S / num_seen_S).tolist(), strict=True
+        )
     ]
 
 
-def _batches(works: Sequence[SiteJob], indices: Sequence[Indices | None]) -> Iterator[tuple[list[int], Any, int]]:
-    """The places of sites whose batches have the same size, those batches as one, and that size."""
+def _stack_batches(
+    site_jobs: Sequence[SiteJob], indices: Sequence[Indices | None]
+) -> Iterator[tuple[list[int], Any, int]]:
+    """Group sites by batch size, and yield each group's rows, stacked batch and batch size."""
     by_size: defaultdict[int, dict[int, Any]] = defaultdict(dict)
-    for row, (work, of_site) in enumerate(zip(works, indices, strict=True)):
-        if of_site is not None:
-            by_size[len(of_site)][row] = work.data.batch(of_site.tolist())
-    for size, of_rows in by_size.items():
-        yield list(of_rows), tree_map(lambda *parts: torch.stack(parts), *of_rows.values()), size
+    for row, (site_job, site_indices) in enumerate(zip(site_jobs, indices, strict=True)):
+        if site_indices is not None:
+            by_size[len(site_indices)][row] = site_job.data.batch(site_indices.tolist())
+    for size, by_row in by_size.items():
+        yield list(by_row), tree_map(lambda *parts: torch.stack(parts), *by_row.values()), size
 
 
-class _Measured(nn.Module):
-    """A loss as a module, so that whatever it asks of the model is computed with the weights that are given."""
+class _LossModule(nn.Module):
+    """A loss wrapped as a module, so that ``functional_call`` covers every use it makes of the model."""
 
     def __init__(self, module: nn.Module, loss: Callable[[Any, Any], Tensor]) -> None:
         super().__init__()
@@ -180,19 +186,21 @@ class _Measured(nn.Module):
         return self.loss(self.module, batch)
 
 
-def _losses_of(module: nn.Module, loss: Callable[[Any, Any], Tensor]) -> Callable[[Mapping[str, Tensor], Any], Tensor]:
-    measured = _Measured(module, loss)
+def _vectorise_loss(
+    module: nn.Module, loss: Callable[[Any, Any], Tensor]
+) -> Callable[[Mapping[str, Tensor], Any], Tensor]:
+    loss_module = _LossModule(module, loss)
 
-    def loss_of(weights: Mapping[str, Tensor], batch: Any) -> Tensor:
+    def compute_loss(weights: Mapping[str, Tensor], batch: Any) -> Tensor:
         named = {f"module.{name}": weight for name, weight in weights.items()}
-        value: Tensor = functional_call(measured, named, (batch,))
+        value: Tensor = functional_call(loss_module, named, (batch,))
         return value
 
-    return vmap(loss_of)
+    return vmap(compute_loss)
 
 
 def _clip_rows(parameters: Sequence[nn.Parameter], max_norm: float) -> None:
-    """``clip_gradients``, of each site by itself."""
+    """Clip each site's gradient norm separately, like ``clip_gradients``."""
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     norms_S = torch.stack([gradient.reshape(len(gradient), -1).norm(dim=1) for gradient in gradients]).norm(dim=0)
     factors_S = torch.tensor([clip_factor(norm, max_norm) for norm in norms_S.tolist()])

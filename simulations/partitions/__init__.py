@@ -1,4 +1,4 @@
-"""Who holds which examples: ways to share a data set among sites, and what came of it."""
+"""IID and non-IID dataset partitioners, and label statistics of a partition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What came of a partition: how many examples of which class each site holds, in figures and as a picture.
+"""Label distribution of a partition, as statistics, a text table and an SVG chart.
 
 Shape suffixes: S sites, C classes.
 """
@@ -21,12 +21,12 @@ ROW, COLUMN, LEFT, TOP = 18, 24, 110, 24
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Holdings:
-    """How many examples of which class each site holds.
+    """Example counts by site and class.
 
     Attributes:
-        sites: their names.
-        classes: the labels that occur anywhere.
-        counts_SC: int64.
+        sites: The site names.
+        classes: All labels in the dataset.
+        counts_SC: The number of examples of each class at each site.
     """
 
     sites: tuple[str, ...]
@@ -44,31 +44,31 @@ class Holdings:
 
     @property
     def sizes_S(self) -> npt.NDArray[np.int64]:
-        """How many examples each site has."""
+        """The number of examples at each site."""
         sizes_S: npt.NDArray[np.int64] = self.counts_SC.sum(axis=1)
         return sizes_S
 
     @property
     def distances_S(self) -> npt.NDArray[np.float64]:
-        """Total variation between each site's distribution of labels and that of all: 0 alike, near 1 strangers.
+        """The total variation distance ½ Σ_c |p_s(c) - p(c)| of each site's labels from the global distribution.
 
-        ½ Σ_c |p_s(c) - p(c)|; NaN of a site without examples.
+        It is 0 for IID labels, approaches 1 for disjoint labels, and is NaN for an empty site.
         """
         with np.errstate(invalid="ignore"):
             shares_SC = self.counts_SC / self.sizes_S[:, None]
-        everyone_C = self.counts_SC.sum(axis=0) / self.counts_SC.sum()
-        distances_S: npt.NDArray[np.float64] = np.abs(shares_SC - everyone_C).sum(axis=1) / 2
+        global_C = self.counts_SC.sum(axis=0) / self.counts_SC.sum()
+        distances_S: npt.NDArray[np.float64] = np.abs(shares_SC - global_C).sum(axis=1) / 2
         return distances_S
 
     @property
     def mean_distance(self) -> float:
-        """The mean of ``distances_S`` over the sites that have examples: how much the sites' labels differ."""
+        """The label skew: the mean of ``distances_S`` over non-empty sites."""
         return float(np.nanmean(self.distances_S))
 
     def text(self) -> str:
-        """One line per site: its size, its distance from all, and a shade for its share of each class."""
-        most_C = np.maximum(self.counts_SC.max(axis=0), 1)
-        levels_SC = np.ceil(self.counts_SC / most_C * (len(SHADES) - 1)).astype(int)
+        """Return a table of each site's size, distance and class shares, the latter as shaded blocks."""
+        max_C = np.maximum(self.counts_SC.max(axis=0), 1)
+        levels_SC = np.ceil(self.counts_SC / max_C * (len(SHADES) - 1)).astype(int)
         rows = [
             (name, size, f"{distance:.2f}", "".join(SHADES[level] * 2 for level in levels_C))
             for name, size, distance, levels_C in zip(
@@ -78,7 +78,7 @@ class Holdings:
         return table(("SITE", "EXAMPLES", "DISTANCE", f"CLASSES {self.classes[0]} TO {self.classes[-1]}"), rows)
 
     def svg(self) -> str:
-        """A picture: one row per site, one column per class, discs whose areas are numbers of examples."""
+        """Return an SVG bubble chart of sites by classes, with areas proportional to example counts."""
         width, height = LEFT + COLUMN * len(self.classes) + 10, TOP + ROW * len(self.sites) + 10
         largest = max(int(self.counts_SC.max(initial=0)), 1)
         parts = [

@@ -1,1 +1,1 @@
-"""Published results, each as a file that simulates them again; ``foedus simulate`` runs them."""
+"""Scenario files that reproduce published experiments, and the ``foedus simulate`` command that runs them."""

@@ -1,4 +1,4 @@
-"""Lines between axes, as SVG: of what grows, on logarithmic axes, or of what is learnt, on plain ones."""
+"""SVG line charts with linear or logarithmic axes."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ Points = Sequence[tuple[float, float]]
 
 
 def log_chart(title: str, x_title: str, y_title: str, lines: Mapping[str, Points]) -> str:
-    """One line per name on logarithmic axes, with its points marked and a tick at each."""
-    xs, ys = _both(lines)
+    """Draw named series on log-log axes, with a marker and an x tick at each point."""
+    xs, ys = _split_coordinates(lines)
     low, high = min(1.0, *ys), max(ys)
-    to_x, to_y = _logarithmic(min(xs), max(xs), *X_RANGE), _logarithmic(low, high, *Y_RANGE)
+    to_x, to_y = _log_scale(min(xs), max(xs), *X_RANGE), _log_scale(low, high, *Y_RANGE)
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     ticks = [tick for power in powers for step in (1, 2, 3, 5) if low <= (tick := step * 10.0**power) <= high]
-    return _drawn(title, x_title, y_title, lines, (to_x, sorted(set(xs))), (to_y, ticks), radius=2.5)
+    return _draw(title, x_title, y_title, lines, (to_x, sorted(set(xs))), (to_y, ticks), radius=2.5)
 
 
 def line_chart(title: str, x_title: str, y_title: str, lines: Mapping[str, Points]) -> str:
-    """One line per name on plain axes, of which the one across counts something."""
-    xs, ys = _both(lines)
-    to_x, to_y = _linear(min(xs), max(xs), *X_RANGE), _linear(min(ys), max(ys), *Y_RANGE)
-    x_axis, y_axis = (to_x, _round_figures(min(xs), max(xs), least=1)), (to_y, _round_figures(min(ys), max(ys)))
-    return _drawn(title, x_title, y_title, lines, x_axis, y_axis, radius=0)
+    """Draw named series on linear axes, with integer x ticks."""
+    xs, ys = _split_coordinates(lines)
+    to_x, to_y = _linear_scale(min(xs), max(xs), *X_RANGE), _linear_scale(min(ys), max(ys), *Y_RANGE)
+    x_axis, y_axis = (to_x, _choose_ticks(min(xs), max(xs), min_step=1)), (to_y, _choose_ticks(min(ys), max(ys)))
+    return _draw(title, x_title, y_title, lines, x_axis, y_axis, radius=0)
 
 
 X_RANGE, Y_RANGE = (LEFT, WIDTH - RIGHT), (HEIGHT - BOTTOM, TOP)
 
-Axis = tuple[Callable[[float], float], Iterable[float]]  # where a value lies, and which ones are named
+Axis = tuple[Callable[[float], float], Iterable[float]]  # value-to-pixel mapping and tick values
 
 
-def _drawn(
+def _draw(
     title: str, x_title: str, y_title: str, lines: Mapping[str, Points], x_axis: Axis, y_axis: Axis, *, radius: float
 ) -> str:
-    """Names stand to the right, in the order of the lines' ends."""
+    """Draw the chart, with series labels on the right in the order of their final values."""
     (to_x, x_ticks), (to_y, y_ticks) = x_axis, y_axis
     width = max(WIDTH, WIDTH - RIGHT + 10 + LETTER_WIDTH * max(map(len, lines)))
     parts = [
@@ -52,9 +52,12 @@ def _drawn(
     ]
     for x in x_ticks:
         parts += [_line(to_x(x), TOP, to_x(x), HEIGHT - BOTTOM)]
-        parts += [_text(to_x(x), HEIGHT - BOTTOM + 16, _short(x), anchor="middle")]
+        parts += [_text(to_x(x), HEIGHT - BOTTOM + 16, _format_tick(x), anchor="middle")]
     for y in y_ticks:
-        parts += [_line(LEFT, to_y(y), WIDTH - RIGHT, to_y(y)), _text(LEFT - 6, to_y(y) + 4, _short(y), anchor="end")]
+        parts += [
+            _line(LEFT, to_y(y), WIDTH - RIGHT, to_y(y)),
+            _text(LEFT - 6, to_y(y) + 4, _format_tick(y), anchor="end"),
+        ]
     label_y = math.inf
     colours = dict(zip(lines, COLOURS * len(lines), strict=False))
     for number, (name, points) in enumerate(sorted(lines.items(), key=lambda line: line[1][-1][1]), 1):
@@ -65,36 +68,36 @@ def _drawn(
             parts += [
                 f'<circle cx="{to_x(x):.1f}" cy="{to_y(y):.1f}" r="{radius}" fill="{colour}"/>' for x, y in points
             ]
-        highest = TOP + (len(lines) - number) * NAME_HEIGHT  # that leaves room for those above
+        highest = TOP + (len(lines) - number) * NAME_HEIGHT  # leaves room for the labels above
         label_y = max(min(to_y(points[-1][1]) + 4, label_y - NAME_HEIGHT), highest)
         parts.append(_text(WIDTH - RIGHT + 8, label_y, name, colour=colour))
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _both(lines: Mapping[str, Points]) -> tuple[list[float], list[float]]:
+def _split_coordinates(lines: Mapping[str, Points]) -> tuple[list[float], list[float]]:
     return [x for points in lines.values() for x, _ in points], [y for points in lines.values() for _, y in points]
 
 
-def _logarithmic(low: float, high: float, start: float, stop: float) -> Callable[[float], float]:
+def _log_scale(low: float, high: float, start: float, stop: float) -> Callable[[float], float]:
     span = math.log(high / low) or 1.0
     return lambda value: start + (stop - start) * math.log(value / low) / span
 
 
-def _linear(low: float, high: float, start: float, stop: float) -> Callable[[float], float]:
+def _linear_scale(low: float, high: float, start: float, stop: float) -> Callable[[float], float]:
     span = (high - low) or 1.0
     return lambda value: start + (stop - start) * (value - low) / span
 
 
-def _round_figures(low: float, high: float, least: float = 0) -> list[float]:
-    """About five multiples of 1, 2 or 5 times a power of ten, which is no less than ``least``."""
+def _choose_ticks(low: float, high: float, min_step: float = 0) -> list[float]:
+    """Return about five ticks, spaced by 1, 2 or 5 times a power of ten and by at least ``min_step``."""
     if high <= low:
         return [low]
     power = 10.0 ** math.floor(math.log10((high - low) / 5))
-    step = max(least, next(power * factor for factor in (1, 2, 5, 10) if (high - low) / (power * factor) <= 6))
+    step = max(min_step, next(power * factor for factor in (1, 2, 5, 10) if (high - low) / (power * factor) <= 6))
     return [number * step for number in range(math.ceil(low / step), math.floor(high / step) + 1)]
 
 
-def _short(value: float) -> str:
+def _format_tick(value: float) -> str:
     return f"{value:g}" if value < 1e5 else f"10^{math.log10(value):g}"
 
 

@@ -1,4 +1,4 @@
-"""Figures measured, beside those published."""
+"""Summary figures of a scenario, measured and published."""
 
 from __future__ import annotations
 
@@ -12,13 +12,12 @@ from .settings import UNTIL_TARGET, Comparison
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """What was measured in each run of a case, or of how it compares with another.
+    """The measured and published result of one case, or of a comparison between two.
 
     Attributes:
-        scenario, name: where it belongs.
-        measure: what it is of.
-        published: the source's figure, if it has one.
-        values: one for each seed; None where the target was not reached, or nothing measured.
+        measure: A metric name, "rounds" or "seconds".
+        published: The value in the source, if any.
+        values: One value per seed, or None where the target was not reached or the metric not reported.
     """
 
     scenario: str
@@ -29,35 +28,37 @@ class Figure:
 
     @property
     def measured(self) -> str:
-        """The mean of the values and, of several, their standard deviation."""
-        found = [value for value in self.values if value is not None]
-        if not found or len(found) < len(self.values):
+        """The mean of the values as text, with the standard deviation if there are several."""
+        present = [value for value in self.values if value is not None]
+        if not present or len(present) < len(self.values):
             return "not reached" if self.measure in UNTIL_TARGET else "not measured"
-        spread = f" ± {_short(statistics.stdev(found))}" if len(found) > 1 else ""
-        return _short(statistics.mean(found)) + spread
+        spread = f" ± {_format_value(statistics.stdev(present))}" if len(present) > 1 else ""
+        return _format_value(statistics.mean(present)) + spread
 
     @property
     def row(self) -> tuple[str, str, str, str]:
         """Name, measure, published and measured, as text."""
-        return self.name, self.measure, "" if self.published is None else _short(self.published), self.measured
+        return self.name, self.measure, "" if self.published is None else _format_value(self.published), self.measured
 
 
 def compute_figures(outcomes: Iterable[CaseResult]) -> list[Figure]:
-    """Those of the cases of one scenario, and then of its comparisons between them."""
-    found = {outcome.name: outcome for outcome in outcomes}
+    """Return the figures of one scenario's cases, followed by those of its comparisons."""
+    by_name = {outcome.name: outcome for outcome in outcomes}
     figures = [
-        Figure(o.scenario.name, o.name, o.case.measure, o.case.published, tuple(o.figures)) for o in found.values()
+        Figure(o.scenario.name, o.name, o.case.measure, o.case.published, tuple(o.figures)) for o in by_name.values()
     ]
-    comparisons = next(iter(found.values())).scenario.comparisons if found else ()
-    return figures + [_compared(found, c) for c in comparisons if c.case in found and c.to in found]
+    comparisons = next(iter(by_name.values())).scenario.comparisons if by_name else ()
+    return figures + [_compare(by_name, c) for c in comparisons if c.case in by_name and c.to in by_name]
 
 
-def _compared(outcomes: dict[str, CaseResult], how: Comparison) -> Figure:
-    one, other = outcomes[how.case], outcomes[how.to]
-    values = tuple(how.of(a, b) for a, b in zip(one.figures, other.figures, strict=False))
-    sign = "−" if how.by == "difference" else "/"
-    return Figure(one.scenario.name, f"{how.case} {sign} {how.to}", one.case.measure, how.published, values)
+def _compare(outcomes: dict[str, CaseResult], comparison: Comparison) -> Figure:
+    one, other = outcomes[comparison.case], outcomes[comparison.to]
+    values = tuple(comparison.of(a, b) for a, b in zip(one.figures, other.figures, strict=False))
+    sign = "−" if comparison.by == "difference" else "/"
+    return Figure(
+        one.scenario.name, f"{comparison.case} {sign} {comparison.to}", one.case.measure, comparison.published, values
+    )
 
 
-def _short(value: float) -> str:
+def _format_value(value: float) -> str:
     return f"{value:.3f}" if abs(value) < 10 and value % 1 else f"{value:.0f}"

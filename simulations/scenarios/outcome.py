@@ -1,4 +1,4 @@
-"""What became of a case: its runs, and the figure that it is for."""
+"""Running a scenario case and collecting its results."""
 
 from __future__ import annotations
 
@@ -19,13 +19,11 @@ Engine = Literal["inproc", "vectorised", "flower", "ray"]
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CaseResult:
-    """The runs of one case.
+    """Results of one case.
 
     Attributes:
-        scenario: what the case belongs to.
-        name: the case's.
-        histories: one for each seed.
-        holdings: who held what in the first run, where a partition has shared it out.
+        histories: One history per seed.
+        holdings: The label counts per site in the first run, if available.
     """
 
     scenario: Scenario
@@ -35,12 +33,12 @@ class CaseResult:
 
     @property
     def case(self) -> Case:
-        """What was simulated."""
+        """The settings of the case."""
         return self.scenario.cases[self.name]
 
     @property
     def figures(self) -> list[float | None]:
-        """What the case measures, of each run; None where the target was not reached, or nothing measured."""
+        """The case's measure for each run, or None if the target was not reached or the metric not reported."""
         return [compute_figure(history, self.case.measure, self.case.plan.evaluation) for history in self.histories]
 
     @property
@@ -49,7 +47,7 @@ class CaseResult:
         return list(dict.fromkeys(notice for history in self.histories for notice in history.notices))
 
     def as_json(self) -> dict[str, Any]:
-        """Every run's rounds, for programs."""
+        """Return the rounds of all runs for JSON output."""
         return {
             "scenario": self.scenario.name,
             "case": self.name,
@@ -62,11 +60,7 @@ class CaseResult:
 
 
 def run_case(scenario: Scenario, name: str, engine: Engine = "inproc") -> CaseResult:
-    """Simulate the case of this name.
-
-    Raises:
-        FoedusError: it cannot be simulated, or not by this engine.
-    """
+    """Simulate the named case once per seed. Raises ``FoedusError`` if the engine cannot run it."""
     case, histories, holdings = scenario.cases[name], list[History](), None
     for number in range(case.repeats):
         seeded = case.model_copy(update={"plan": case.plan.model_copy(update={"seed": case.plan.seed + number})})
@@ -89,7 +83,7 @@ def _run(case: Case, sites: CaseSites, engine: Engine) -> History:
 
 
 def compute_figure(history: History, measure: str, evaluation: Evaluation) -> float | None:
-    """One run's figure: a metric of the last model, or "rounds" or "seconds" until the target is reached."""
+    """Return the final value of a metric, or the "rounds" or "seconds" needed to reach the target."""
     if measure not in UNTIL_TARGET:
         curve = history.curve(measure)
         return curve[-1][1] if curve else None

@@ -1,4 +1,4 @@
-"""One self-contained HTML page about simulated scenarios: figures beside the published ones, curves, who held what."""
+"""Self-contained HTML report of simulated scenarios, with results, learning curves and label distributions."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from .outcome import CaseResult
 
 
 def render(outcomes: Sequence[CaseResult], missing: Mapping[str, str]) -> str:
-    """The page.
+    """Render the report.
 
     Args:
-        outcomes: of all cases; those of a scenario one after the other.
-        missing: why a scenario was not simulated, by its name.
+        outcomes: The results of all cases, grouped by scenario.
+        missing: The error message of each case or scenario that could not be simulated.
     """
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("foedus.simulations.scenarios", "."),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
     )
-    scenarios = [(scenario, list(of_it)) for scenario, of_it in groupby(outcomes, lambda outcome: outcome.scenario)]
+    scenarios = [(scenario, list(results)) for scenario, results in groupby(outcomes, lambda outcome: outcome.scenario)]
     return environment.get_template("report.html").render(
         scenarios=[
             (
                 scenario,
-                [figure.row for figure in compute_figures(of_it)],
-                _learning(of_it),
-                _pictures(of_it),
-                _list_notices(of_it),
+                [figure.row for figure in compute_figures(results)],
+                _plot_curves(results),
+                _plot_partitions(results),
+                _list_notices(results),
             )
-            for scenario, of_it in scenarios
+            for scenario, results in scenarios
         ],
         missing=missing,
         version=__version__,
@@ -47,17 +47,17 @@ def _list_notices(outcomes: Sequence[CaseResult]) -> list[str]:
     return list(dict.fromkeys(notice.text for outcome in outcomes for notice in outcome.notices))
 
 
-def _learning(outcomes: Sequence[CaseResult]) -> str:
-    """The watched metric of each case's first run, by round, or by seconds where they are what counts."""
+def _plot_curves(outcomes: Sequence[CaseResult]) -> str:
+    """Plot the evaluation metric of each case's first run, by round or, if time is measured, by seconds."""
     metric = outcomes[0].case.plan.evaluation.metric
     over: Literal["round", "seconds"] = "seconds" if outcomes[0].case.measure == "seconds" else "round"
     lines = {outcome.name or "run": outcome.histories[0].curve(metric, over) for outcome in outcomes}
-    drawn = {name: points for name, points in lines.items() if points}
-    return line_chart("", over, metric, drawn) if drawn else ""
+    curves = {name: points for name, points in lines.items() if points}
+    return line_chart("", over, metric, curves) if curves else ""
 
 
-def _pictures(outcomes: Sequence[CaseResult]) -> dict[str, str]:
-    """Who held what, each partition once, with the first case that has it."""
+def _plot_partitions(outcomes: Sequence[CaseResult]) -> dict[str, str]:
+    """Map the SVG of each distinct partition to the first case that uses it."""
     first: dict[str, str] = {}
     for outcome in outcomes:
         if outcome.holdings:

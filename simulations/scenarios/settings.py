@@ -1,7 +1,4 @@
-"""A scenario: what is simulated, in one file, and what was published about it.
-
-``[cases.NAME]`` tables say what one case has otherwise than the file's other tables.
-"""
+"""Scenario file settings. Top-level keys apply to all cases, and each ``[cases.NAME]`` table overrides them."""
 
 from __future__ import annotations
 
@@ -22,13 +19,19 @@ from ..virtual.fleet import Fleet
 
 BUNDLED_FOLDER = Path(__file__).parent
 SCENARIO_KEYS = ("title", "source", "note", "comparisons")
-UNTIL_TARGET = ("rounds", "seconds")  # what a case may measure beside metrics
+UNTIL_TARGET = ("rounds", "seconds")  # measures other than a metric name
 
 
 class Partition(Settings):
-    """How the examples of the task are shared among the sites, as in ``foedus.simulations.partitions``.
+    """Partitioning of the task's training examples among sites.
 
-    "noise" is "iid" with a feature shift of ``sigma``.
+    Attributes:
+        kind: "iid", label skew ("shards", "dirichlet"), quantity skew ("quantity") or feature skew ("noise").
+        sites: The number of sites.
+        per_site: The number of shards per site for "shards"; 2 if unset.
+        alpha: The Dirichlet concentration, required for "dirichlet" and "quantity". Smaller values give more skew.
+        minimum: The minimum number of examples per site for "dirichlet" and "quantity".
+        sigma: The feature noise, required for "noise". Site i of S gets Gaussian noise of variance sigma * i / S.
     """
 
     kind: Literal["iid", "shards", "dirichlet", "quantity", "noise"] = "iid"
@@ -39,7 +42,7 @@ class Partition(Settings):
     sigma: NonNegative | None = None
 
     @model_validator(mode="after")
-    def _each_its_own(self) -> Partition:
+    def _check_parameters(self) -> Partition:
         needs = {"dirichlet": "alpha", "quantity": "alpha", "noise": "sigma"}.get(self.kind)
         if needs and getattr(self, needs) is None:
             raise ValueError(f"a partition of kind {self.kind} needs {needs}")
@@ -47,9 +50,12 @@ class Partition(Settings):
 
 
 class Attack(Settings):
-    """The last ``sites`` of all send what an attack of ``foedus.simulations.attacks`` makes of their updates.
+    """A poisoning attack by colluding sites that know every honest update.
 
-    They know every honest update. Under "label-flip" they are honest but for their labels.
+    Attributes:
+        name: An attack from ``foedus.simulations.attacks``, or "label-flip" to train normally on flipped labels.
+        sites: The number of Byzantine sites. They are the last sites of the case.
+        parameters: The attack's parameters, such as ``{ epsilon = 0.5 }`` for "ipm".
     """
 
     name: str
@@ -58,9 +64,11 @@ class Attack(Settings):
 
 
 class Stragglers(Settings):
-    """In each round this share of its cohort is slow, drawn anew.
+    """Stragglers, which complete only a random number of the planned epochs.
 
-    Slow sites train some of the planned epochs and send what they have; or nothing that counts, if ``dropped``.
+    Attributes:
+        share: The fraction of the cohort that straggles, resampled every round.
+        dropped: Discard the stragglers' updates instead of aggregating their partial work.
     """
 
     share: Annotated[float, Field(ge=0, le=1)]
@@ -68,16 +76,20 @@ class Stragglers(Settings):
 
 
 class Case(Settings):
-    """One run, or several with other seeds, and what was published about it.
+    """One experiment of a scenario, optionally repeated with several seeds.
 
     Attributes:
-        task: ``module:function`` or ``file.py:function``, a path being relative to the scenario; called with
-            ``parameters``, and with the run's ``seed`` if it takes one, it gives a ``TorchTask`` whose examples
-            ``partition`` shares, or the task of every site by its name.
-        fleet: what machines and lines the sites have, under a virtual clock.
-        measure: what is compared: a metric of the last model; "rounds" or "seconds" until ``plan.evaluation.target``.
-        published: the figure in the source.
-        repeats: runs with the seeds ``plan.seed``, ``plan.seed`` + 1, …
+        task: ``module:function`` or ``file.py:function``, with paths relative to the scenario file. The function
+            returns a ``TorchTask`` to partition, or a mapping from site names to tasks.
+        parameters: Keyword arguments for the task function. It also receives the run's ``seed`` if it accepts one.
+        partition: The split of a single task's examples among sites.
+        plan: The training plan. Its ``name`` and ``task`` may be omitted.
+        attack: An attack by some of the sites.
+        stragglers: Sites that complete only part of their local training.
+        fleet: The sites' compute speeds, network links and failures. Enables the virtual clock.
+        measure: The result to report: a final metric, or "rounds" or "seconds" to reach ``plan.evaluation.target``.
+        published: The published value of that result.
+        repeats: The number of runs, with consecutive seeds starting at ``plan.seed``.
     """
 
     task: str
@@ -92,16 +104,23 @@ class Case(Settings):
     repeats: PositiveInt = 1
 
     @model_validator(mode="after")
-    def _measurable(self) -> Case:
+    def _check_measure(self) -> Case:
         if self.measure in UNTIL_TARGET and self.plan.evaluation.target is None:
-            raise ValueError(f"to measure {self.measure} needs plan.evaluation.target")
+            raise ValueError(f"measuring {self.measure} needs plan.evaluation.target")
         if self.measure == "seconds" and self.fleet is None:
-            raise ValueError("to measure seconds needs a fleet, without which nothing takes time")
+            raise ValueError("measuring seconds needs a fleet: add a [fleet] table to enable the virtual clock")
         return self
 
 
 class Comparison(Settings):
-    """What was published about two cases together: the figure of ``case`` less, or over, that of ``to``."""
+    """A comparison between the results of two cases.
+
+    Attributes:
+        case: The name of the first case.
+        to: The name of the baseline case.
+        by: "difference" for ``case - to``, or "ratio" for ``case / to``.
+        published: The published difference or ratio.
+    """
 
     case: str
     to: str
@@ -109,14 +128,24 @@ class Comparison(Settings):
     published: float
 
     def of(self, one: float | None, other: float | None) -> float | None:
-        """Compare two figures, if there are both."""
+        """Return the difference or ratio of two results, or None if it is undefined."""
         if one is None or other is None or (self.by == "ratio" and not other):
             return None
         return one - other if self.by == "difference" else one / other
 
 
 class Scenario(Settings):
-    """The cases of one file, by name; ``command`` simulates them again."""
+    """A set of related experiments, read from one file.
+
+    Attributes:
+        name: The file name without its suffix. Set automatically.
+        command: The command that reproduces the results. Set automatically.
+        title: The heading in listings and reports.
+        source: The citation for the published results.
+        note: Additional text for the report.
+        cases: The cases by name. Each overrides the case keys given at the top level of the file.
+        comparisons: Differences or ratios between cases to report.
+    """
 
     name: str
     command: str
@@ -128,40 +157,40 @@ class Scenario(Settings):
 
 
 def list_bundled() -> list[str]:
-    """The scenarios that come with foedus."""
+    """Return the names of the bundled scenarios."""
     return sorted(path.stem for path in BUNDLED_FOLDER.glob("*.toml"))
 
 
 def read_scenario(source: str, changes: Collection[str] = (), only: Collection[str] = ()) -> Scenario:
-    """Read a scenario from a file, or one that comes with foedus by its name.
+    """Read and validate a scenario.
 
     Args:
-        source: the name of a scenario that comes with foedus, or else a path.
-        changes: such as "plan.rounds = 3"; they hold for every case.
-        only: the names of the cases that are wanted; by default all.
+        source: The name of a bundled scenario, or a path.
+        changes: TOML assignments applied to every case, such as "plan.rounds = 3".
+        only: The names of the cases to keep. Defaults to all.
 
     Raises:
-        ConfigError: there is none, or it is not valid.
+        ConfigError: The scenario is missing or invalid.
     """
     path = BUNDLED_FOLDER / f"{source}.toml" if source in list_bundled() else Path(source)
     if path.stem == source and not path.exists():
         raise ConfigError(f"there is no scenario {source!r}", hint=nearest(source, list_bundled()))
     tables = configuration.read_toml(path)
-    changed = [parse_toml(change, repr(change[:80]), hint="such as 'plan.rounds = 3'") for change in changes]
+    overrides = [parse_toml(change, repr(change[:80]), hint="such as 'plan.rounds = 3'") for change in changes]
     cases = tables.pop("cases", {"": {}})
     if not isinstance(cases, dict) or not all(isinstance(case, dict) for case in cases.values()):
         raise ConfigError(f"{path}: cases: expected one table for each case", hint="start each with [cases.NAME]")
     _require_cases(only, cases, path.stem)
-    wanted = {name: case for name, case in cases.items() if not only or name in only}
-    whole = {key: tables.pop(key) for key in SCENARIO_KEYS if key in tables}
+    selected = {name: case for name, case in cases.items() if not only or name in only}
+    values = {key: tables.pop(key) for key in SCENARIO_KEYS if key in tables}
     base = {"plan": dict.fromkeys(("name", "task"), configuration.make_name(path.stem))}
-    merged = {name: _merged(base, tables, case, *changed) for name, case in wanted.items()}
+    merged = {name: _merge(base, tables, case, *overrides) for name, case in selected.items()}
     for case in merged.values():
         if isinstance(case.get("task"), str) and case["task"].partition(":")[0].endswith(".py"):
             case["task"] = str(path.parent.resolve() / case["task"])
     options = [*(f"--set={change}" for change in changes), *(f"--case={name}" for name in only)]
-    whole |= {"name": path.stem, "command": shlex.join(["foedus", "simulate", source, *options]), "cases": merged}
-    scenario = configuration.validate(Scenario, whole, str(path))
+    values |= {"name": path.stem, "command": shlex.join(["foedus", "simulate", source, *options]), "cases": merged}
+    scenario = configuration.validate(Scenario, values, str(path))
     _require_cases(
         [name for compared in scenario.comparisons for name in (compared.case, compared.to)], cases, path.stem
     )
@@ -174,11 +203,11 @@ def _require_cases(names: Iterable[str], cases: Collection[str], scenario: str) 
             raise ConfigError(f"scenario {scenario!r} has no case {name!r}", hint=nearest(name, cases))
 
 
-def _merged(*tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Tables on top of each other; a value replaces a value, a table is merged into a table."""
+def _merge(*tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge tables recursively. Later values take precedence."""
     merged: dict[str, Any] = {}
     for table in tables:
         for key, value in table.items():
             both = isinstance(value, Mapping) and isinstance(merged.get(key), Mapping)
-            merged[key] = _merged(merged[key], value) if both else value
+            merged[key] = _merge(merged[key], value) if both else value
     return merged

@@ -1,4 +1,4 @@
-"""The sites of a case: what each of them trains, on which examples, and who lies."""
+"""Building the sites of a scenario case: tasks, data partition, stragglers and attackers."""
 
 from __future__ import annotations
 
@@ -30,45 +30,45 @@ LABEL_FLIP = "label-flip"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CaseSites:
-    """What every site trains, by its name, and who holds what, where examples have labels."""
+    """The tasks by site name, and the label counts if the examples have labels."""
 
     tasks: Mapping[str, Task]
     holdings: Holdings | None = None
 
 
 def build_sites(case: Case) -> CaseSites:
-    """Make the sites; a function of the case alone.
+    """Build the sites deterministically from the case.
 
     Raises:
-        ConfigError: the task cannot be had, or does not go with partition or attack.
+        ConfigError: The task cannot be loaded, or is incompatible with the partition or attack.
     """
-    made = _made(case)
-    if isinstance(made, Mapping):
+    loaded = _load_tasks(case)
+    if isinstance(loaded, Mapping):
         if case.partition:
-            raise ConfigError(f"{case.task} gives every site its task", hint="leave out [partition]")
-        sites = CaseSites(made, _held(made))
+            raise ConfigError(f"{case.task} already returns one task per site", hint="remove [partition]")
+        sites = CaseSites(loaded, _count_site_labels(loaded))
     elif case.partition is None:
-        raise ConfigError(f"{case.task} gives one task", hint="say in [partition] how its examples are shared")
+        raise ConfigError(f"{case.task} returns a single task", hint="add a [partition] table to split it among sites")
     else:
-        sites = _shared(made, case.partition, case.attack, case.plan.seed)
+        sites = _partition_task(loaded, case.partition, case.attack, case.plan.seed)
     if case.stragglers:
         slow = add_stragglers(sites.tasks, case.plan, share=case.stragglers.share, dropped=case.stragglers.dropped)
         sites = replace(sites, tasks=slow)
     if case.attack is None or (case.attack.name == LABEL_FLIP and case.partition):
         return sites
-    return replace(sites, tasks=_attacked(sites.tasks, case.attack, case.plan.seed))
+    return replace(sites, tasks=_add_attackers(sites.tasks, case.attack, case.plan.seed))
 
 
-def _made(case: Case) -> TorchTask | Mapping[str, Task]:
+def _load_tasks(case: Case) -> TorchTask | Mapping[str, Task]:
     make = load_attribute(case.task, Path())
     seed = {"seed": case.plan.seed} if "seed" in signature(make).parameters else {}
     parameters = seed | case.parameters
     require_parameters(case.task, make, parameters)
-    made: TorchTask | Mapping[str, Task] = make(**parameters)
-    return made
+    loaded: TorchTask | Mapping[str, Task] = make(**parameters)
+    return loaded
 
 
-def _held(tasks: Mapping[str, Task]) -> Holdings | None:
+def _count_site_labels(tasks: Mapping[str, Task]) -> Holdings | None:
     if not all(hasattr(task, "train_data") for task in tasks.values()):
         return None
     from ..parts import count_labels
@@ -76,14 +76,14 @@ def _held(tasks: Mapping[str, Task]) -> Holdings | None:
     return count_labels(cast("Mapping[str, TorchTask]", tasks))
 
 
-def _shared(task: TorchTask, partition: Partition, attack: Attack | None, seed: int) -> CaseSites:
+def _partition_task(task: TorchTask, partition: Partition, attack: Attack | None, seed: int) -> CaseSites:
     from ..parts import SiteTransform, labels_of, split_task
 
     labels_N = labels_of(task)
-    sites = name_sites(_partitioned(labels_N, partition, np.random.default_rng(seed)))
-    flipping = _liars(sites, attack) if attack and attack.name == LABEL_FLIP else []
+    sites = name_sites(_partition_indices(labels_N, partition, np.random.default_rng(seed)))
+    flipping = _choose_attackers(sites, attack) if attack and attack.name == LABEL_FLIP else []
     num_classes = len(np.unique(labels_N))
-    views = {
+    transforms = {
         name: SiteTransform(
             variance=(partition.sigma or 0.0) * number / partition.sites,
             flipped=num_classes if name in flipping else 0,
@@ -91,42 +91,42 @@ def _shared(task: TorchTask, partition: Partition, attack: Attack | None, seed: 
         )
         for number, name in enumerate(sites, 1)
     }
-    return CaseSites(split_task(task, sites, views), Holdings.of(labels_N, sites))
+    return CaseSites(split_task(task, sites, transforms), Holdings.of(labels_N, sites))
 
 
-def _partitioned(labels_N: npt.ArrayLike, how: Partition, rng: np.random.Generator) -> list[Indices]:
+def _partition_indices(labels_N: npt.ArrayLike, settings: Partition, rng: np.random.Generator) -> list[Indices]:
     labels_N = np.asarray(labels_N)
-    match how.kind:
+    match settings.kind:
         case "shards":
-            return shards(labels_N, how.sites, rng, how.per_site or 2)
+            return shards(labels_N, settings.sites, rng, settings.per_site or 2)
         case "dirichlet":
-            return dirichlet(labels_N, how.sites, rng, how.alpha or 1.0, how.minimum)
+            return dirichlet(labels_N, settings.sites, rng, settings.alpha or 1.0, settings.minimum)
         case "quantity":
-            return quantities(len(labels_N), how.sites, rng, how.alpha or 1.0, how.minimum)
+            return quantities(len(labels_N), settings.sites, rng, settings.alpha or 1.0, settings.minimum)
         case _:
-            return iid(len(labels_N), how.sites, rng)
+            return iid(len(labels_N), settings.sites, rng)
 
 
-def _attacked(tasks: Mapping[str, Task], how: Attack, seed: int) -> dict[str, Task]:
-    """The tasks, those of the last sites malicious."""
-    if how.name == LABEL_FLIP:
-        raise ConfigError("only the labels of examples that a partition shares can be flipped")
-    liars = _liars(tasks, how)
-    honest = {name: eavesdrop(task, name, seed) for name, task in tasks.items() if name not in liars}
-    lying = {
+def _add_attackers(tasks: Mapping[str, Task], settings: Attack, seed: int) -> dict[str, Task]:
+    """Return the tasks with those of the last sites made malicious."""
+    if settings.name == LABEL_FLIP:
+        raise ConfigError("the label-flip attack needs a single task with a [partition] table")
+    attackers = _choose_attackers(tasks, settings)
+    honest = {name: eavesdrop(task, name, seed) for name, task in tasks.items() if name not in attackers}
+    malicious = {
         name: Malicious(
             tasks[name],
-            attack(how.name, **how.parameters),
+            attack(settings.name, **settings.parameters),
             colluders=list(honest.values()),
-            num_attackers=len(liars),
+            num_attackers=len(attackers),
             index=index,
         )
-        for index, name in enumerate(liars)
+        for index, name in enumerate(attackers)
     }
-    return {**honest, **lying}
+    return {**honest, **malicious}
 
 
-def _liars(sites: Mapping[str, object], how: Attack) -> list[str]:
-    if how.sites >= len(sites):
-        raise ConfigError(f"{how.sites} of {len(sites)} sites attack, and none is left that is honest")
-    return list(sites)[-how.sites :]
+def _choose_attackers(sites: Mapping[str, object], settings: Attack) -> list[str]:
+    if settings.sites >= len(sites):
+        raise ConfigError(f"{settings.sites} of {len(sites)} sites attack, but at least one must be honest")
+    return list(sites)[-settings.sites :]

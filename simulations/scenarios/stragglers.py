@@ -1,4 +1,4 @@
-"""Sites that are too slow in some rounds, as the FedProx paper has them (Li et al. 2020, section 5.2)."""
+"""The straggler model of the FedProx paper (Li et al. 2020, section 5.2)."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ from ..task_wrapper import TaskWrapper
 
 
 def add_stragglers(tasks: Mapping[str, Task], plan: Plan, *, share: float, dropped: bool) -> dict[str, Task]:
-    """The sites' tasks, if in each round the same share of its cohort is slow, drawn anew.
+    """Wrap the tasks so that a random ``share`` of each round's cohort straggles.
 
-    Slow sites get to 1, 2, … or all of the planned epochs, each as likely, and send what they have; or, ``dropped``, an
-    update without weight.
+    A straggler completes a uniformly random number of the planned epochs, at least one, and sends its partial work.
+    With ``dropped``, it sends an update of zero weight instead.
     """
 
     @cache
-    def slow(round: int) -> list[str]:
+    def sample_stragglers(round: int) -> list[str]:
         cohort = sample_cohort(plan, tasks, round)
         return Random(f"foedus/slow/{plan.seed}/{round}").sample(cohort, int(share * len(cohort)))
 
-    def of(task: Task) -> Task:
+    def wrap(task: Task) -> Task:
         def train(received: Model, job: TrainingJob) -> LocalResult:
-            if job.site not in slow(job.round):
+            if job.site not in sample_stragglers(job.round):
                 return train_model(task, received, job)
             if dropped:
                 return LocalResult(model=received, num_examples=0, num_steps=0)
             epochs = Random(f"foedus/epochs/{job.seed}").randint(1, job.training.epochs or 1)
             planned = dp_sgd_parameters(task, job)
-            partly = replace(
+            partial_job = replace(
                 job,
                 training=job.training.model_copy(update={"epochs": epochs}),
-                privacy=resolve_privacy(planned) if planned else None,  # the noise of all epochs, however few are done
+                privacy=resolve_privacy(planned) if planned else None,  # keep the noise calibrated for all epochs
             )
-            return train_model(task, received, partly)
+            return train_model(task, received, partial_job)
 
         return TaskWrapper(task, train)
 
-    return {name: of(task) for name, task in tasks.items()}
+    return {name: wrap(task) for name, task in tasks.items()}

@@ -50,4 +50,4 @@ def test_the_demonstration_goes_on_without_the_slowest(tmp_path: Path, capsys: p
     result = json.loads(path.read_text())
     assert (result["coordinator"], result["rounds"]) == ("asynchronous", 4)
     assert set(result["updates"]) == set(HOSPITALS)
-    assert "4 models, each as soon as 2 updates were there" in capsys.readouterr().out
+    assert "4 models from buffers of 2 updates" in capsys.readouterr().out

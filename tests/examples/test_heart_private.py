@@ -33,10 +33,10 @@ def test_the_private_plan_is_masked_and_evaluates_privately() -> None:
     assert (plan.example_privacy.target_epsilon, plan.example_privacy.delta) == (8.0, 1e-5)
 
 
-def test_the_command_reads_the_environment_and_lets_no_attacker_be_private() -> None:
+def test_command_reads_environment_and_rejects_attack_with_privacy() -> None:
     asked = CliRunner().invoke(root, ["demo", "heart"], env={"PRIVACY": "1", "ATTACK": "ipm"})
     assert isinstance(asked.exception, ConfigError)
-    assert "an attacker does not train with privacy" in str(asked.exception)
+    assert "--attack cannot be combined with --privacy" in str(asked.exception)
 
 
 @pytest.mark.slow

@@ -107,8 +107,8 @@ def test_asynchronous_rounds_do_not_wait_for_the_slow() -> None:
 @pytest.mark.parametrize(
     ("task", "options", "message"),
     [
-        (line(), {}, "task 'line' is one site's"),
-        ({"a": line()}, {"sites": 2}, "each site has its task already"),
+        (line(), {}, "task 'line' cannot be split among sites"),
+        ({"a": line()}, {"sites": 2}, "already a mapping of per-site tasks"),
         ({"a": line()}, {"aggregator": "mode"}, "there is no aggregator 'mode'"),
         ({"a": line()}, {"cohort": {"count": 3}}, "a round needs 3 sites, and there are 1"),
         ({"a": line()}, {"round": 3}, "the simulation: round is not a known key"),
@@ -138,8 +138,8 @@ def test_a_history_is_a_frame() -> None:
         (0, "there are 0 sites"),
         ([], "there are no sites"),
         (41, "40 examples are too few for 41 sites"),
-        ([[0, 1], [2, 40]], "site 'site-2' is given examples that are not there, expected indices 0 to 39"),
-        ([[0.5]], "site 'site-1' is given examples that are not there"),
+        ([[0, 1], [2, 40]], "site 'site-2' has invalid example indices, expected indices 0 to 39"),
+        ([[0.5]], "site 'site-1' has invalid example indices"),
     ],
 )
 def test_sites_that_cannot_be_are_refused(sites: Any, message: str) -> None:

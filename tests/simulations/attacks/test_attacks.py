@@ -223,8 +223,8 @@ def test_a_scaled_backdoor_leaves_the_attackers_target_in_the_model(num_honest: 
     np.testing.assert_allclose(step_D - eta * honest_HD.sum(axis=0) / n, target_D, rtol=1e-5, atol=1e-5)
 
 
-def test_a_scaled_backdoor_needs_poison_and_a_rate() -> None:
-    with pytest.raises(ConfigError, match="trained themselves"):
+def test_scaled_backdoor_requires_own_update_and_positive_rate() -> None:
+    with pytest.raises(ConfigError, match="own update"):
         attack("scaled-backdoor")([[1.0]], 1, 2, 0)
     with pytest.raises(ConfigError, match="learning rate is 0"):
         attack("scaled-backdoor", learning_rate=0.0)([[1.0]], 1, 2, 0, own_D=[1.0])
@@ -288,7 +288,7 @@ def test_flipping_labels_twice_gives_them_back(drawn: tuple[int, list[int]]) -> 
 
 @pytest.mark.parametrize("label", [-1, 10, 2.5])
 def test_only_classes_can_be_flipped(label: float) -> None:
-    with pytest.raises(ConfigError, match=f"a label is {label}, expected a whole number from 0 to 9"):
+    with pytest.raises(ConfigError, match=f"a label is {label}, expected an integer from 0 to 9"):
         label_flip([0, label], 10)
 
 

@@ -41,8 +41,8 @@ def test_a_plan_is_audited_beside_half_its_noise(plan: str) -> None:
     assert half["control"]
 
 
-def test_more_than_the_account_allows_ends_with_1(plan: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    leaky = canaries.Audit(canaries.Guesses(100, 100, 100), least=3.0, charged=1.0)
+def test_leakage_above_accounted_epsilon_exits_with_1(plan: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    leaky = canaries.Audit(canaries.Guesses(100, 100, 100), lower_bound=3.0, charged=1.0)
     monkeypatch.setattr(canary_findings, "run_audit", lambda *terms: leaky)
     done = CliRunner().invoke(audit, ["privacy", plan, "--examples", "320"])
     assert done.exit_code == 1

@@ -28,27 +28,27 @@ def seeded(charged: DpSgdParameters, done: DpSgdParameters | None = None) -> Aud
     return run_audit(charged, done, seed=1, noise=GaussianNoise(b"the same noise in every run here"))
 
 
-def test_what_gets_out_stays_below_the_account_and_is_well_above_nothing() -> None:
+def test_lower_bound_is_nontrivial_and_below_accounted_epsilon() -> None:
     audit = seeded(make_default_terms())
-    assert 1.0 < audit.least < audit.charged < 2.6
+    assert 1.0 < audit.lower_bound < audit.charged < 2.6
 
 
 def test_half_the_noise_is_noticed() -> None:
     terms = make_default_terms()
     audit = seeded(terms, replace(terms, noise_multiplier=terms.noise_multiplier / 2))
-    assert audit.least > audit.charged
+    assert audit.lower_bound > audit.charged
 
 
-def test_everything_in_every_step_charged_as_a_sample_is_noticed() -> None:
+def test_full_batches_accounted_as_sampled_are_detected() -> None:
     every = make_audit_terms(ExamplePrivacy(noise_multiplier=5.0), 5.0, Fraction(1), 10)
     audit = seeded(replace(every, batch_size=every.num_examples // 10), every)
-    assert audit.least > audit.charged
+    assert audit.lower_bound > audit.charged
 
 
-def test_samples_drawn_by_poisson_give_away_less_than_they_are_charged_for() -> None:
+def test_poisson_sampling_stays_below_accounted_epsilon() -> None:
     """The draws are the system's: the bound would have to double to fail here, by hundreds of lucky guesses."""
     audit = seeded(make_audit_terms(ExamplePrivacy(noise_multiplier=1.0), 1.0, Fraction(1, 10), 40))
-    assert 0.5 < audit.least < audit.charged
+    assert 0.5 < audit.lower_bound < audit.charged
 
 
 def plan(**changes: object) -> Plan:

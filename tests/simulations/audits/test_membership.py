@@ -21,21 +21,21 @@ from foedus.simulations.audits.shadow_models import (
 FEW = 4
 
 
-def test_plain_training_gives_members_away() -> None:
+def test_non_private_training_leaks_membership() -> None:
     included_SN = sample_members(FEW, seed=0)
     losses_SN = train_shadows(make_records(seed=0), included_SN)
     assert run_loss_attack(losses_SN, included_SN).area > 0.7
     assert run_calibrated_attack(losses_SN, included_SN).area > 0.7
-    assert run_calibrated_attack(losses_SN, included_SN).surely > 0.08
+    assert run_calibrated_attack(losses_SN, included_SN).tpr > 0.08
 
 
-def test_dp_sgd_hides_them() -> None:
+def test_dp_sgd_hides_membership() -> None:
     included_SN = sample_members(FEW, seed=0)
     noises = (GaussianNoise(bytes([model]) * 32) for model in range(FEW))
     losses_SN = train_private_shadows(make_records(seed=0), included_SN, noises.__next__)
     for attack in (run_loss_attack, run_calibrated_attack):
         assert attack(losses_SN, included_SN).area < 0.6
-        assert attack(losses_SN, included_SN).surely < 0.05
+        assert attack(losses_SN, included_SN).tpr < 0.05
 
 
 def test_the_noise_is_that_of_a_small_epsilon() -> None:
@@ -44,7 +44,7 @@ def test_the_noise_is_that_of_a_small_epsilon() -> None:
 
 def test_the_area_counts_pairs_in_the_right_order() -> None:
     scores_K, members_K = torch.tensor([3.0, 1.0, 2.0, 1.0]), torch.tensor([True, True, False, False])
-    assert summarise_roc(scores_K, members_K) == RocSummary(area=(1 + 1 + 0 + 0.5) / 4, surely=0.5)
+    assert summarise_roc(scores_K, members_K) == RocSummary(area=(1 + 1 + 0 + 0.5) / 4, tpr=0.5)
 
 
 def test_a_record_is_judged_by_models_that_have_not_seen_it() -> None:

@@ -58,7 +58,7 @@ def test_roles_are_sites_and_another_package_is_refused(tmp_path: Path, monkeypa
             entry = tarfile.TarInfo(name)
             entry.size = len(PLAY)
             files.addfile(entry, io.BytesIO(PLAY.encode()))
-    with pytest.raises(ConfigError, match="is not the package shakespeare"):
+    with pytest.raises(ConfigError, match="does not match the checksum of shakespeare"):
         speaking_roles(package)
     monkeypatch.setattr(shakespeare, "SHA256", hashlib.sha256(package.read_bytes()).hexdigest())
     assert list(speaking_roles(package, 1)) == ["two-ghosts-first-ghost", "two-ghosts-hamlet"]

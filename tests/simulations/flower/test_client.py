@@ -91,7 +91,7 @@ def private_task(_context: Any = None) -> TorchTask:
     return task_of(0, lambda: nn.Linear(3, 1))
 
 
-def test_private_training_has_noise_no_metrics_and_an_end() -> None:
+def test_private_training_adds_noise_withholds_metrics_and_limits_rounds() -> None:
     privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
     strategy = FoedusStrategy(aggregator=rule("mean"))
     grid = InProcessGrid(client_app(private_task, training=SGD, privacy=privacy, rounds=2), 2)
@@ -103,7 +103,7 @@ def test_private_training_has_noise_no_metrics_and_an_end() -> None:
     assert all(not result.evaluate_metrics_clientapp for result in results)
     grid.errors.clear()
     assert not strategy.start(grid, initial, 1).arrays
-    assert "has trained 2 private rounds of run 1, which is all that were planned" in grid.errors[0]
+    assert "has trained 2 private rounds of run 1, the planned maximum" in grid.errors[0]
 
 
 @pytest.mark.parity

@@ -185,7 +185,7 @@ def test_metrics_that_only_some_report_count_where_they_are() -> None:
         assert set(metrics) == {"auc", "loss"}
 
 
-def test_a_round_without_a_model_leaves_the_last(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_round_keeps_previous_model(caplog: pytest.LogCaptureFixture) -> None:
     failing = iter([False] * 3 + [True] * 3 + [False] * 3)
 
     def spoil(_node: int, reply: Message) -> Message:
@@ -194,11 +194,11 @@ def test_a_round_without_a_model_leaves_the_last(caplog: pytest.LogCaptureFixtur
     logging.getLogger("flwr").propagate = True
     strategy = FoedusStrategy(aggregator=rule("median"), fraction_evaluate=0.0)
     assert start(strategy, 3, spoil, rounds=3).arrays["w"].numpy().tolist() == [4, 4, 4]
-    assert "round 2 has made no model, the last one stands" in caplog.text
+    assert "round 2 failed, keeping the previous model" in caplog.text
 
 
-def test_too_few_nodes_for_the_rule_are_told_at_once() -> None:
-    with pytest.raises(ConfigError, match="asks 3 nodes, with min_train_nodes = 2: krum with f = 5 needs"):
+def test_too_few_nodes_for_rule_fail_in_first_round() -> None:
+    with pytest.raises(ConfigError, match="samples 3 nodes, with min_train_nodes = 2: krum with f = 5 needs"):
         start(FoedusStrategy(aggregator=rule("krum", f=5)), 3)
 
 

@@ -27,23 +27,23 @@ def results(**values: float) -> dict[str, LocalResult]:
     return {site: LocalResult(model=model(value), num_examples=10, num_steps=1) for site, value in values.items()}
 
 
-def test_momentum_survives_a_round_of_which_nothing_came() -> None:
+def test_momentum_survives_failed_round() -> None:
     rounds = ModelUpdater(rule("mean"), FedAvgM(momentum=0.5))
     assert rounds.step(model(0), results(a=1, b=3)).model.trainable_D.tolist() == [2, 2]
-    with pytest.raises(TooFewUpdates, match="no site has sent an update that can be used"):
+    with pytest.raises(TooFewUpdates, match="no site has sent a valid update"):
         rounds.step(model(2), results(a=np.nan))
     assert rounds.step(model(2), results(a=2, b=2)).model.trainable_D.tolist() == [3, 3]
 
 
-def test_who_is_left_out_is_told_with_the_reason() -> None:
+def test_excluded_sites_are_reported_with_reason() -> None:
     made = ModelUpdater(rule("krum", f=2), FedAvg()).step(model(0), results(a=1, b=1, c=1, d=1, e=1, f=np.inf, g=9))
     assert made.model.trainable_D.tolist() == [1, 1]
-    assert "inf" in made.left_out["f"]
-    assert made.left_out["g"] == "krum left it out"
+    assert "inf" in made.excluded["f"]
+    assert made.excluded["g"] == "krum left it out"
 
 
-def test_a_reference_that_is_missing_makes_no_model() -> None:
-    with pytest.raises(TooFewUpdates, match="site z, by which the others are measured, has sent no update"):
+def test_missing_reference_update_fails_round() -> None:
+    with pytest.raises(TooFewUpdates, match="reference site z has sent no valid update"):
         ModelUpdater(rule("fltrust"), FedAvg(), "z").step(model(0), results(a=1, b=1))
 
 

@@ -54,11 +54,11 @@ def test_one_without_cases_is_a_case(tmp_path: Path) -> None:
     [
         ("rounds = 5", "rounds = 5\nround = 5", r"mine\.toml: cases\.alike\.plan\.round is not a known key"),
         ("alpha = 0.1", "minimum = 1", "a partition of kind dirichlet needs alpha"),
-        ("published", 'measure = "rounds"\npublished', "to measure rounds needs plan.evaluation.target"),
+        ("published", 'measure = "rounds"\npublished', "measuring rounds needs plan.evaluation.target"),
         (
             "published",
             'measure = "seconds"\nplan.evaluation.target = 0.1\npublished',
-            "to measure seconds needs a fleet",
+            "measuring seconds needs a fleet",
         ),
         (
             "[partition]",

@@ -130,12 +130,12 @@ def test_slow_sites_are_of_the_cohort_that_trains() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"partition": None}, "classifier gives one task"),
+        ({"partition": None}, "classifier returns a single task"),
         ({"attack": {"name": "ipm", "sites": 10}}, "10 of 10 sites attack"),
         ({"parameters": {"source": "digits", "hiden": [4]}}, "unexpected keyword argument 'hiden'"),
         (
             {"task": "foedus.examples.heart.flamby:hospitals", "parameters": {}},
-            "hospitals gives every site its task",
+            "hospitals already returns one task per site",
         ),
         (
             {
@@ -144,7 +144,7 @@ def test_slow_sites_are_of_the_cohort_that_trains() -> None:
                 "partition": None,
                 "attack": {"name": "label-flip", "sites": 1},
             },
-            "only the labels of examples that a partition shares",
+            "label-flip attack needs a single task",
         ),
     ],
 )
