@@ -1,4 +1,4 @@
-"""Why a secure sum is given up, or one site's message refused."""
+"""Reasons for aborting a secure aggregation session or rejecting one of its messages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...errors import SecureSumFailed
 
 
 class AbortCode(StrEnum):
-    """The names under which a refusal is sent, logged and documented."""
+    """Stable abort codes, used on the wire, in logs and in the docs."""
 
     POLICY = "policy"
     BAD_MESSAGE = "bad-message"
@@ -31,12 +31,11 @@ class AbortCode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """What was refused and why, as a value.
+    """A rejected message or an aborted session, as a return value.
 
     Attributes:
-        code: the name of the reason.
-        reason: one sentence for people; it never holds a secret.
-        blamed: the sites whose message was at fault; empty where it is the server's.
+        reason: a human-readable explanation. It never contains a secret.
+        blamed: the sites whose messages were at fault. Empty if the server's message was.
     """
 
     code: AbortCode
@@ -45,10 +44,10 @@ class Rejection:
 
 
 def abort(code: AbortCode, reason: str, blamed: Iterable[bytes] = ()) -> SecureSumFailed:
-    """The exception that ends a session, or one message of it."""
+    """Build the exception that aborts a session or rejects a message."""
     return SecureSumFailed(reason, reason=code.value, blamed=tuple(blamed))
 
 
 def to_rejection(error: SecureSumFailed) -> Rejection:
-    """The same as a value."""
+    """Convert an exception built by ``abort`` to a value."""
     return Rejection(AbortCode(error.reason), str(error), error.blamed)

@@ -1,1 +1,1 @@
-"""Computing on shares: the n x n Gram matrix and weighted sums of updates that nobody sees. Pure maths on arrays."""
+"""Computation on packed Shamir shares: the Gram matrix and weighted sums of secret vectors. No I/O."""

@@ -1,9 +1,10 @@
-"""Which dealers dealt wrongly: shares of too high a degree, masks that do not add up to 0, bits that are none.
+"""Verification of dealers: the degree check, the norm check and the zero-sum check of their masks.
 
-Every test is one field element from each holder for each dealer: the share of a random public combination of what
-the dealer dealt, hidden by a mask that the dealer dealt for the purpose.
+In each check, every holder sends one field element per dealer: its share of a public random combination of the dealt
+values, hidden by a mask that the dealer supplied for that check. All checks raise ``QuorumNotMet`` if too few holders
+responded.
 
-Shape suffixes: N dealers, H holders who answered, L columns of a block, B bits, A masks of a dealer.
+Shape suffixes: N dealers, H responding holders, K blocks, C columns, A masks per dealer.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from .packing import Packing, reconstruct_blocks
 
 @dataclass(frozen=True, slots=True)
 class DealerCheck:
-    """What a test says of the dealers.
+    """Result of one check over all dealers.
 
     Attributes:
-        bad: dealers for whom no honest dealing gives these answers.
-        disputes: (dealer, holder), where the others' answers agree without this holder's: either the holder lies, or
-            the dealer sent it something else than the others. What the dealer sent must be shown to say which.
+        bad: dealers whose responses cannot come from an honest sharing.
+        disputes: (dealer, holder) pairs where this holder's response is off the decoded polynomial. Either the holder
+            is faulty or the dealer sent it an inconsistent share; only opening the share would show which.
     """
 
     bad: tuple[int, ...]
@@ -33,54 +34,42 @@ class DealerCheck:
 
 
 def compute_mask_checks(masks_NA: Elements, hiding_N: Elements, stream: Stream) -> Elements:
-    """What a holder answers for each dealer's masks: ⟨ρ, masks⟩ + hiding mask, ρ from the public ``stream``.
+    """Compute a holder's response ⟨ρ, masks⟩ + hiding mask for each dealer, with ρ from the public ``stream``.
 
     Args:
-        hiding_N: the holder's shares of one more of ``zero_sum_masks`` from each dealer.
+        hiding_N: the holder's share of one extra zero-sum mask from each dealer.
     """
     return add(combine_randomly(masks_NA, stream), hiding_N)
 
 
 def check_degrees(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> DealerCheck:
-    """Whether what each dealer dealt has the degree of a share.
-
-    Raises:
-        QuorumNotMet: too few holders answered.
-    """
-    return _judged(packing, holders, answers_HN, packing.degree, lambda values_KN: values_KN[:0])
+    """Check that each dealer's shares lie on polynomials of degree at most ``packing.degree``."""
+    return _run_check(packing, holders, answers_HN, packing.degree, lambda values_KN: values_KN[:0])
 
 
 def check_norms(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> DealerCheck:
-    """Whether the polynomial of ``shortness_answers`` vanishes at the data points, for each dealer.
-
-    Raises:
-        QuorumNotMet: too few holders answered.
-    """
-    return _judged(packing, holders, answers_HN, packing.product_degree, lambda values_KN: values_KN)
+    """Check that each dealer's ``compute_norm_checks`` polynomial vanishes at the data points."""
+    return _run_check(packing, holders, answers_HN, packing.product_degree, lambda values_KN: values_KN)
 
 
 def check_masks(packing: Packing, holders: Sequence[int], answers_HN: Elements) -> DealerCheck:
-    """Whether each dealer's masks add up to 0 over the data points.
-
-    Raises:
-        QuorumNotMet: too few holders answered.
-    """
-    return _judged(packing, holders, answers_HN, packing.product_degree, lambda values_KN: total(values_KN)[None])
+    """Check that each dealer's masks sum to 0 over the data points."""
+    return _run_check(packing, holders, answers_HN, packing.product_degree, lambda values_KN: total(values_KN)[None])
 
 
 def combine_randomly(rows_NC: Elements, stream: Stream) -> Elements:
-    """Of each row the combination by the next elements of the stream. A long row may come in parts: they are added."""
+    """Combine each row linearly with coefficients from ``stream``. Results for chunks of a row can be added."""
     return inner_products(rows_NC, uniform(stream, 1, rows_NC.shape[1])).reshape(-1)
 
 
-def _judged(
+def _run_check(
     packing: Packing,
     holders: Sequence[int],
     answers_HN: Elements,
     degree: int,
-    zero: Callable[[Elements], Elements],
+    residual: Callable[[Elements], Elements],
 ) -> DealerCheck:
-    """Bad are dealers whose answers are undecodable, or for whom what ``zero`` makes of the K x N values is not 0."""
+    """Decode the responses. A dealer fails if they are undecodable or ``residual`` of its values is nonzero."""
     packing.require_answers(len(holders))
     decoded = locate_errors_by_column(packing.holder_points(holders), answers_HN, degree, packing.max_faulty)
     bad = {dealer for dealer, wrong in enumerate(decoded) if wrong is None}
@@ -88,10 +77,10 @@ def _judged(
     for wrong in set(decoded):
         if wrong is None:
             continue
-        dealers = [dealer for dealer, its_wrong in enumerate(decoded) if its_wrong == wrong]
+        dealers = [dealer for dealer, errors in enumerate(decoded) if errors == wrong]
         agreed = [i for i in range(len(holders)) if i not in wrong]
         values_KN = reconstruct_blocks(
             packing, [holders[i] for i in agreed], answers_HN[np.ix_(agreed, dealers)], degree
         )
-        bad.update(np.array(dealers)[zero(values_KN).any(axis=0)].tolist())
+        bad.update(np.array(dealers)[residual(values_KN).any(axis=0)].tolist())
     return DealerCheck(tuple(sorted(bad)), tuple(disputes))

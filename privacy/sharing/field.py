@@ -1,10 +1,10 @@
-"""Vectors over the field of p = 2^61 - 1 elements, multiplied through float64 matrix products.
+"""Vector arithmetic in the prime field of order p = 2^61 - 1, using float64 matrix products.
 
 An element is a uint64 below p. For a product, each is split into three limbs of 21 bits; 2,048 products of two limbs
 add up to less than 2^53, so that BLAS adds them without rounding. Since 2^61 = 1 (mod p), a limb's weight is a
 rotation of the 61 bits.
 
-Shape suffixes: R rows, M what is summed over, C columns.
+Shape suffixes: R rows, M the contracted dimension, C columns.
 """
 
 from __future__ import annotations
@@ -24,54 +24,54 @@ ELEMENT_BYTES: Final = 8
 Elements: TypeAlias = npt.NDArray[np.uint64]
 Integers: TypeAlias = npt.NDArray[np.int64]
 
-# The next bytes of a uniform stream: ``os.urandom``, or the keystream of a cipher under a seed.
+# Returns the next n uniformly random bytes: ``os.urandom``, or a seeded keystream.
 Stream: TypeAlias = Callable[[int], bytes]
 
 _P: Final = np.uint64(P)
 _LIMB_BITS: Final = 21
 _LIMB: Final = np.uint64((1 << _LIMB_BITS) - 1)
 _EXACT: Final = 2048  # products of two limbs: 2048 * 2^42 = 2^53
-_SPAN: Final = 64 * _EXACT  # as far as three sums of such products stay below 2^61 together
+_SPAN: Final = 64 * _EXACT  # short enough that three sums of such products total less than 2^61
 _CHUNK: Final = 1 << 16  # elements of a product computed at once, so that they stay in the cache
 
 
 def uniform(stream: Stream, *shape: int) -> Elements:
-    """Uniform elements: the low 61 bits of little-endian 64-bit words; the word p is drawn again."""
-    words = _words(stream, int(np.prod(shape)))
-    while (again := np.flatnonzero(words == _P)).size:
-        words[again] = _words(stream, again.size)
+    """Sample uniform elements as the low 61 bits of little-endian 64-bit words, rejecting the value p."""
+    words = _draw_words(stream, int(np.prod(shape)))
+    while (rejected := np.flatnonzero(words == _P)).size:
+        words[rejected] = _draw_words(stream, rejected.size)
     return words.reshape(shape)
 
 
-def _words(stream: Stream, count: int) -> Elements:
+def _draw_words(stream: Stream, count: int) -> Elements:
     return np.frombuffer(stream(ELEMENT_BYTES * count), "<u8").astype(np.uint64) & _P
 
 
 def from_integers(integers: npt.NDArray[np.signedinteger]) -> Elements:
-    """The elements that stand for integers of either sign.
+    """Map signed integers to field elements.
 
     Raises:
-        InvalidUpdate: an integer lies beyond ±(p - 1)/2, where it would come back as another.
+        InvalidUpdate: an integer is outside ±(p - 1)/2 and would wrap around.
     """
     wide = integers.astype(np.int64, copy=False)
     if wide.size and (wide.max() > P >> 1 or wide.min() < -(P >> 1)):
-        raise InvalidUpdate("an integer is too large to be shared; expected less than 2^60 in size")
+        raise InvalidUpdate("an integer is too large to be shared; expected a magnitude below 2^60")
     return np.asarray((wide + np.where(wide < 0, np.int64(P), np.int64(0))).view(np.uint64))
 
 
 def to_integers(elements: Elements) -> Integers:
-    """The integer of least size that each element stands for."""
+    """Map each element to its signed representative of smallest magnitude."""
     signed = elements.view(np.int64)
     return np.asarray(signed - np.where(signed > P >> 1, np.int64(P), np.int64(0)))
 
 
 def to_bytes(elements: Elements) -> bytes:
-    """Eight bytes per element, little-endian."""
+    """Encode each element as eight little-endian bytes."""
     return elements.astype("<u8", copy=False).tobytes()
 
 
 def from_bytes(data: bytes, count: int) -> Elements:
-    """What ``to_bytes`` wrote, as a vector.
+    """Decode a vector written by ``to_bytes``.
 
     Raises:
         ProtocolError: there are not ``count`` elements, or one is not below p.
@@ -85,28 +85,28 @@ def from_bytes(data: bytes, count: int) -> Elements:
 
 
 def add(left: Elements, right: Elements | np.uint64) -> Elements:
-    """left + right."""
-    return _once_less(left + right)
+    """Add element-wise."""
+    return _reduce_once(left + right)
 
 
 def negate(elements: Elements) -> Elements:
-    """0 - elements."""
+    """Negate element-wise."""
     return np.where(elements == 0, elements, _P - elements)
 
 
 def total(elements: Elements) -> Elements:
-    """The sum over the first axis, of any length."""
+    """Sum over the first axis without overflow."""
     low, high = elements & np.uint64(0xFFFF_FFFF), elements >> np.uint64(32)
-    return add(_fold(low.sum(axis=0)), _rotated(_fold(high.sum(axis=0)), 32))
+    return add(_reduce(low.sum(axis=0)), _rotate(_reduce(high.sum(axis=0)), 32))
 
 
 def multiply(left: Elements, right: Elements) -> Elements:
-    """left * right, element by element."""
+    """Multiply element-wise."""
     half = np.uint64(31)
     low = np.uint64((1 << 31) - 1)
     left_high, left_low, right_high, right_low = left >> half, left & low, right >> half, right & low
     middle = left_low * right_high + left_high * right_low
-    return _fold(
+    return _reduce(
         ((left_high * right_high) << np.uint64(1))
         + (middle >> np.uint64(30))
         + ((middle & np.uint64((1 << 30) - 1)) << half)
@@ -115,7 +115,7 @@ def multiply(left: Elements, right: Elements) -> Elements:
 
 
 def matrix_product(left_RM: Elements, right_MC: Elements) -> Elements:
-    """The R x C matrix left · right, fast where M is small and C large."""
+    """Return left · right. Optimised for small M and large C."""
     rows, inner = left_RM.shape
     columns = right_MC.shape[1]
     out_RC = np.zeros((rows, columns), np.uint64)
@@ -129,50 +129,53 @@ def matrix_product(left_RM: Elements, right_MC: Elements) -> Elements:
 
 
 def inner_products(left_RM: Elements, right_CM: Elements) -> Elements:
-    """The R x C matrix left · rightᵀ of few long rows; ``right_CM`` may be ``left_RM`` itself, for its Gram matrix."""
+    """Return left · rightᵀ. Optimised for a few long rows; pass the same array twice for its Gram matrix."""
     rows, columns = len(left_RM), len(right_CM)
     out_RC = np.zeros((rows, columns), np.uint64)
     for start in range(0, left_RM.shape[1], _SPAN):
         sums = np.zeros((3 * rows, 3 * columns), np.uint64)
         for first in range(start, min(start + _SPAN, left_RM.shape[1]), _EXACT // 2):
             part = slice(first, first + _EXACT // 2)
-            left = _limbs(left_RM[:, part]).reshape(3 * rows, -1)
-            right = left if right_CM is left_RM else _limbs(right_CM[:, part]).reshape(3 * columns, -1)
+            left = _split_limbs(left_RM[:, part]).reshape(3 * rows, -1)
+            right = left if right_CM is left_RM else _split_limbs(right_CM[:, part]).reshape(3 * columns, -1)
             sums += (left @ right.T).astype(np.uint64)
-        # By limbs of left and right; those of one weight lie on a diagonal.
+        # One block per pair of limbs. Blocks of equal weight lie on an anti-diagonal.
         (a, b, c), (d, e, f), (g, h, i) = (np.hsplit(row, 3) for row in np.vsplit(sums, 3))
-        out_RC = add(out_RC, _joined((a, b + d, c + e + g, f + h, i)))
+        out_RC = add(out_RC, _join_limbs((a, b + d, c + e + g, f + h, i)))
     return out_RC
 
 
 def ternary_product(rows_RM: Elements, signs: Iterable[npt.NDArray[np.float64]]) -> Elements:
-    """The R x C matrix rows · signsᵀ, for signs -1, 0 and 1 that come as blocks of some of their M columns."""
+    """Return rows · signsᵀ, where the C x M matrix ``signs`` has entries in {-1, 0, 1} and comes in column blocks."""
     sums: npt.NDArray[np.float64] = np.zeros(1)  # of limbs: exact for any M below 2^32
     start = 0
     for block_CM in signs:
         stop = start + block_CM.shape[1]
-        sums = sums + _limbs(rows_RM[:, start:stop]).reshape(3 * len(rows_RM), -1) @ block_CM.T
+        sums = sums + _split_limbs(rows_RM[:, start:stop]).reshape(3 * len(rows_RM), -1) @ block_CM.T
         start = stop
     low, middle, high = (from_integers(limb.astype(np.int64)) for limb in np.vsplit(sums, 3))
-    return _joined((low, middle, high))
+    return _join_limbs((low, middle, high))
 
 
 def interpolation(points: list[int], at: list[int]) -> Elements:
-    """The matrix that takes a polynomial's values at distinct ``points`` to those it has ``at`` others.
+    """Return the Lagrange matrix that maps a polynomial's values at distinct ``points`` to its values at ``at``.
 
-    Right for polynomials of degree below the number of points (Lagrange).
+    The polynomial's degree must be below the number of points.
     """
     others = [points[:i] + points[i + 1 :] for i in range(len(points))]
-    below = [_product_of(point - other for other in rest) for point, rest in zip(points, others, strict=True)]
-    scale = [pow(product, -1, P) for product in below]
+    denominators = [_multiply_all(point - other for other in rest) for point, rest in zip(points, others, strict=True)]
+    scale = [pow(product, -1, P) for product in denominators]
     rows = [
-        [_product_of(place - other for other in rest) * factor % P for rest, factor in zip(others, scale, strict=True)]
+        [
+            _multiply_all(place - other for other in rest) * factor % P
+            for rest, factor in zip(others, scale, strict=True)
+        ]
         for place in at
     ]
     return np.array(rows, np.uint64)
 
 
-def _product_of(integers: Iterable[int]) -> int:
+def _multiply_all(integers: Iterable[int]) -> int:
     product = 1
     for integer in integers:
         product = product * integer % P
@@ -180,12 +183,12 @@ def _product_of(integers: Iterable[int]) -> int:
 
 
 def _product(left_RM: Elements, right_MC: Elements) -> Elements:
-    """left · right for M up to the span."""
+    """Return left · right for M up to ``_SPAN``."""
     sums = np.zeros((5, len(left_RM), right_MC.shape[1]), np.uint64)
-    for start in range(0, left_RM.shape[1], _EXACT // 4):  # up to three limbs of each element meet in one sum
+    for start in range(0, left_RM.shape[1], _EXACT // 4):  # each element adds up to three limb products to a sum
         inner = slice(start, start + _EXACT // 4)
-        left = np.hstack([*_limbs(left_RM[:, inner])[::-1]])
-        right = _limbs(right_MC[inner]).reshape(-1, right_MC.shape[1])
+        left = np.hstack([*_split_limbs(left_RM[:, inner])[::-1]])
+        right = _split_limbs(right_MC[inner]).reshape(-1, right_MC.shape[1])
         m = len(right) // 3
         # Limbs a and b weigh 2^(21(a + b)): one product for each of the five weights.
         sums[0] += (left[:, 2 * m :] @ right[:m]).astype(np.uint64)
@@ -193,11 +196,11 @@ def _product(left_RM: Elements, right_MC: Elements) -> Elements:
         sums[2] += (left @ right).astype(np.uint64)
         sums[3] += (left[:, : 2 * m] @ right[m:]).astype(np.uint64)
         sums[4] += (left[:, :m] @ right[2 * m :]).astype(np.uint64)
-    return _joined(tuple(sums))
+    return _join_limbs(tuple(sums))
 
 
-def _limbs(elements: Elements) -> npt.NDArray[np.float64]:
-    """The three limbs of every element, the lowest first."""
+def _split_limbs(elements: Elements) -> npt.NDArray[np.float64]:
+    """Split every element into three limbs, least significant first."""
     limbs = np.empty((3, *elements.shape))
     limbs[0] = elements & _LIMB
     limbs[1] = (elements >> np.uint64(_LIMB_BITS)) & _LIMB
@@ -205,25 +208,25 @@ def _limbs(elements: Elements) -> npt.NDArray[np.float64]:
     return limbs
 
 
-def _joined(sums: tuple[Elements, ...]) -> Elements:
-    """The element of up to seven sums, each below 2^61, of weights 2^0, 2^21, 2^42, ..."""
+def _join_limbs(sums: tuple[Elements, ...]) -> Elements:
+    """Recombine up to seven limb sums, each below 2^61, with weights 2^0, 2^21, 2^42 and so on."""
     joined = sums[0]
     for weight in range(1, len(sums)):
-        joined = joined + _rotated(sums[weight], weight * _LIMB_BITS)
-    return _fold(joined)
+        joined = joined + _rotate(sums[weight], weight * _LIMB_BITS)
+    return _reduce(joined)
 
 
-def _rotated(elements: Elements, by: int) -> Elements:
-    """elements * 2^by, for elements below 2^61."""
+def _rotate(elements: Elements, by: int) -> Elements:
+    """Multiply elements below 2^61 by 2^by."""
     left = np.uint64(by % BITS)
     return ((elements << left) & _P) | (elements >> (np.uint64(BITS) - left))
 
 
-def _fold(words: Elements) -> Elements:
-    """Any 64-bit words, modulo p."""
-    return _once_less((words & _P) + (words >> np.uint64(BITS)))
+def _reduce(words: Elements) -> Elements:
+    """Reduce arbitrary 64-bit words modulo p."""
+    return _reduce_once((words & _P) + (words >> np.uint64(BITS)))
 
 
-def _once_less(words: Elements) -> Elements:
-    """Words below 2p, modulo p: of the two candidates the other one wraps around and is larger."""
+def _reduce_once(words: Elements) -> Elements:
+    """Reduce words below 2p modulo p. For a word below p the subtraction wraps, so the minimum is correct."""
     return np.asarray(np.minimum(words, words - _P))

@@ -1,10 +1,10 @@
-"""The Gram matrix of the dealers' vectors, from products of shares, and nothing about a block of them.
+"""Gram matrix of the dealers' vectors, computed from products of shares without revealing per-block products.
 
-The products of shares lie on polynomials whose values at the data points are the blocks' inner products. Masks that
-add up to 0 there, from more dealers than can collude, leave only the sums: with one honest mask, the polynomial that
-is decoded is uniform among those of its sum.
+Products of shares lie on polynomials whose values at the data points are the per-block inner products. Holders add
+masks that sum to 0 over those points, from more dealers than can collude. Given one honest mask, the decoded polynomial
+is uniform among all polynomials with the same sum, so it reveals only that sum.
 
-Shape suffixes: N dealers, H holders who answered, L columns of a block, A = N (N + 1) / 2 pairs, Z dealers of masks.
+Shape suffixes: N dealers, H responding holders, K blocks, A = N (N + 1) / 2 pairs, Z mask dealers.
 """
 
 from __future__ import annotations
@@ -21,46 +21,37 @@ from .packing import Packing
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DecodedGram:
-    """The inner products of the dealers' vectors.
-
-    Attributes:
-        gram_NN: int64, exact, symmetric.
-        liars: holders whose answers differ from the rest's.
-    """
+    """Exact int64 Gram matrix of the dealers' vectors, and the holders whose responses were wrong."""
 
     gram_NN: Integers
     faulty: tuple[int, ...]
 
 
 def pair_count(dealers: int) -> int:
-    """A, the number of masks that a dealer of masks deals: one for each pair a <= b."""
+    """Return A, the number of pairs a <= b. A mask dealer deals one mask per pair."""
     return dealers * (dealers + 1) // 2
 
 
 def mask_products(gram_NN: Elements, masks_ZA: Elements) -> Elements:
-    """What a holder answers: the masked products of its shares of each two vectors, ordered as ``np.triu_indices``.
-
-    Args:
-        gram_NN: the products of the shares.
-    """
+    """Mask the Gram matrix of a holder's shares, and return its entries in ``np.triu_indices`` order."""
     return add(gram_NN[np.triu_indices(len(gram_NN))], total(masks_ZA))
 
 
 def decode_gram(
     packing: Packing, dealers: int, holders: Sequence[int], answers_HA: Elements, stream: Stream
 ) -> DecodedGram | None:
-    """The Gram matrix of N dealers, from the answers of H holders; None if more than E of them are wrong.
+    """Decode the Gram matrix from the holders' responses. Return None if more than E of them are wrong.
 
     Args:
-        stream: private randomness of whoever decodes.
+        stream: the decoder's private randomness.
 
     Raises:
         QuorumNotMet: too few holders answered.
     """
-    agreed = decode_values(packing, holders, answers_HA, packing.product_degree, stream)
-    if agreed is None:
+    decoded = decode_values(packing, holders, answers_HA, packing.product_degree, stream)
+    if decoded is None:
         return None
-    values_KA, liars = agreed
+    values_KA, faulty = decoded
     gram_NN = np.zeros((dealers, dealers), np.int64)
     gram_NN[np.triu_indices(dealers)] = to_integers(total(values_KA))
-    return DecodedGram(gram_NN + np.triu(gram_NN, 1).T, liars)
+    return DecodedGram(gram_NN + np.triu(gram_NN, 1).T, faulty)

@@ -1,4 +1,4 @@
-"""From inner products to what a rule decides by, and from what it decides to integer weights.
+"""Conversion of a Gram matrix to distances for a robust rule, and of the rule's output to integer weights.
 
 Shape suffixes: N dealers, P = N + 1 points, the last of them the origin.
 """
@@ -17,11 +17,11 @@ WEIGHT_BITS: Final = 10
 
 
 def find_implausible(gram_NN: Integers, limit: int, others: int) -> tuple[int, ...]:
-    """The dealers whose inner products are none of short vectors with squared norms up to ``limit``.
+    """Return the dealers whose inner products are impossible for vectors of squared norm at most ``limit``.
 
-    A dealer's own square must lie within 0 and the limit, and its products with at least ``others`` of the others
-    must be of at most that size and give a distance that is not negative. Pass N - 1 where every vector was proved
-    short, and N - f - 1 where f dealers may have spoilt their products with the honest.
+    A dealer's squared norm must be in [0, limit]. Its products with at least ``others`` other dealers must be within
+    ±limit and imply a non-negative squared distance. Pass N - 1 if every vector has a norm proof, and N - f - 1 if f
+    dealers may have corrupted their products with the honest ones.
     """
     pairs_NN = _plausible_pairs(gram_NN, limit) & ~np.eye(len(gram_NN), dtype=bool)
     plausible_N = _plausible_squares(gram_NN, limit) & (pairs_NN.sum(axis=1) >= others)
@@ -29,14 +29,14 @@ def find_implausible(gram_NN: Integers, limit: int, others: int) -> tuple[int, .
 
 
 def squared_distances(gram_NN: Integers, limit: int, unit: float = 1.0) -> npt.NDArray[np.float64]:
-    """The squared distances between N vectors and the origin, P x P, as ``aggregators.Geometry`` takes them.
+    """Return the P x P squared distances among the N vectors and the origin, for ``aggregators.Geometry``.
 
-    Whoever has an implausible square is infinitely far from everybody, and so are two with an implausible product
-    from each other: what is claimed must bring nobody nearer.
+    A vector with an implausible norm is infinitely far from all others, and two vectors with an implausible product are
+    infinitely far from each other, so that an impossible value never reduces a distance.
 
     Args:
-        limit: the largest plausible square and product.
-        unit: what one unit of the integer squares stands for.
+        limit: the largest plausible squared norm or inner product.
+        unit: the factor that converts Gram matrix entries to squared distances.
     """
     squares_N = gram_NN.diagonal()
     own_N = _plausible_squares(gram_NN, limit)
@@ -50,22 +50,20 @@ def squared_distances(gram_NN: Integers, limit: int, unit: float = 1.0) -> npt.N
 
 
 def integer_weights(weights_N: npt.NDArray[np.float64]) -> Integers:
-    """Weights as whole numbers in proportion: the largest 2^10, each rounded to the nearest, then by their divisor.
-
-    So weights that are alike are all 1.
+    """Scale weights to a maximum of 2^10, round them, and divide by their GCD. Equal weights all become 1.
 
     Raises:
         ConfigError: a weight is negative or not finite, or none is positive.
     """
     largest = weights_N.max(initial=0.0)
     if not (np.isfinite(weights_N).all() and weights_N.min(initial=0.0) >= 0 and largest > 0):
-        raise ConfigError("secure sums take finite weights from 0 on, at least one of them positive")
-    whole_N = np.rint(weights_N * ((1 << WEIGHT_BITS) / largest)).astype(np.int64)
-    return np.asarray(whole_N // np.gcd.reduce(whole_N))
+        raise ConfigError("secure aggregation needs finite, non-negative weights, at least one of them positive")
+    rounded_N = np.rint(weights_N * ((1 << WEIGHT_BITS) / largest)).astype(np.int64)
+    return np.asarray(rounded_N // np.gcd.reduce(rounded_N))
 
 
 def has_effective_size(weights_N: Integers, least: int) -> bool:
-    """Whether weights lie within 0 and 2^10 and mix as much as ``least`` equal ones would: (Σw)² >= least · Σw²."""
+    """Return whether the weights are in [0, 2^10] and their effective size (Σw)² / Σw² is at least ``least``."""
     weights = weights_N.tolist()
     in_range = all(0 <= weight <= 1 << WEIGHT_BITS for weight in weights)
     return in_range and any(weights) and sum(weights) ** 2 >= least * sum(weight**2 for weight in weights)

@@ -1,9 +1,9 @@
-"""Sketches: 2,048 integers in place of an update, drawn after the update can no longer be changed.
+"""Linear sketches: a random projection J of an update to 2,048 integers, drawn after the update is committed.
 
-J is eight count sketches (Charikar, Chen and Farach-Colton 2002) below each other, each with 256 buckets: every
-coordinate is added with a random sign to one bucket of each. ⟨Jx, Jy⟩ / 8 estimates ⟨x, y⟩; of a squared distance the
-error is about 3 % of its size (√(2 / 2048)). A sketch is linear, so the sum of the chosen updates must have the sum of
-their sketches, up to rounding: who had another sketch judged than its update's is found out.
+J stacks eight count sketches (Charikar, Chen and Farach-Colton 2002) of 256 buckets each. Every coordinate is added,
+with a random sign, to one bucket of each. ⟨Jx, Jy⟩ / 8 estimates ⟨x, y⟩, and a squared distance has a relative error of
+about 3% (√(2 / 2048)). By linearity, the sketch of the selected updates' sum must equal the sum of their sketches up to
+rounding, which detects a sketch that does not belong to its update.
 
 Shape suffixes: D values of an update, S = 2,048 rows of J.
 """
@@ -23,18 +23,18 @@ ROWS: Final = TABLES * BUCKETS
 NORM_BITS: Final = 18
 
 _CHUNK: Final = 1 << 16
-_SIGN_BITS: Final = BUCKETS.bit_length() - 1  # from bit b to the bit above a bucket's, by way of >> b
+_SIGN_BITS: Final = BUCKETS.bit_length() - 1  # after >> b, sign bit b sits just above the bucket index
 
-# What a coarse sketch of an update within its bound has at most as square: (1.3 · 2^18)².
+# Largest squared norm of the rounded sketch of an update within its norm bound: (1.3 · 2^18)².
 MAX_SQUARED_NORM: Final = 169 * (1 << 2 * NORM_BITS) // 100
 
 
 def sketch(update_D: npt.NDArray[np.signedinteger[Any]], stream: Stream) -> Integers:
-    """Jx, S exact integers, J from the public ``stream``, for values below 2^31 in size.
+    """Compute Jx exactly, with J drawn from the public ``stream``. Values must be below 2^31 in magnitude.
 
-    The stream gives, for 65,536 coordinates at a time, their buckets (a byte each) for the first table, the second,
-    ... the eighth, then a byte for each coordinate with the sign in table b as bit b, 1 for minus. So much is read
-    for the last coordinates too, however few they are.
+    For each chunk of 65,536 coordinates, the stream supplies one bucket byte per coordinate for each of the eight
+    tables in turn, then one sign byte per coordinate (bit b set means minus in table b). A partial last chunk consumes
+    as many bytes as a full one.
     """
     sketched = np.zeros((TABLES, BUCKETS), np.int64)
     for start in range(0, len(update_D), _CHUNK):
@@ -49,30 +49,30 @@ def sketch(update_D: npt.NDArray[np.signedinteger[Any]], stream: Stream) -> Inte
 
 
 def choose_shift(bound: int) -> int:
-    """r, the low bits that a sketch loses so that its norm is about 2^18: the least with 8 bound² <= 2^(36 + 2r)."""
+    """Return r, the low bits to drop for a sketch norm of about 2^18: the smallest with 8 bound² <= 2^(36 + 2r)."""
     return max(0, -(-((TABLES * bound**2 - 1).bit_length() - 2 * NORM_BITS) // 2))
 
 
 def round_sketch(sketch_S: Integers, shift: int) -> Integers:
-    """The sketch over 2^r, rounded to the nearest, up where it is half-way."""
+    """Divide a sketch by 2^shift, rounding half up."""
     return (sketch_S + (1 << shift >> 1)) >> shift
 
 
 def is_consistent(sketch_of_sum_S: Integers, sum_of_coarse_S: Integers, shift: int, count: int) -> bool:
-    """Whether the sum of ``count`` updates has this sketch, as far as rounding can tell: off by 2^(r - 1) for each.
+    """Return whether the sketch of a sum of ``count`` updates matches the sum of their rounded sketches.
 
-    Exactly, where nothing was rounded.
+    The tolerance is 2^(shift - 1) per update, or 0 if ``shift`` is 0.
     """
     off_S = np.abs(sketch_of_sum_S - (sum_of_coarse_S << shift))
     return bool((off_S <= count * (1 << shift >> 1)).all())
 
 
 def squared_unit(shift: int) -> float:
-    """What one unit of a coarse sketch's square stands for in squared norm of the update: 2^(2r) / 8."""
+    """Return 2^(2 shift) / 8, which converts a rounded sketch's squared norm to that of the update."""
     return float(1 << 2 * shift) / TABLES
 
 
 def find_over_norm(gram_NN: Integers, shift: int, bound: int) -> tuple[int, ...]:
-    """The dealers whose sketch says that their update's squared norm exceeds 1.2 bound²."""
+    """Return the dealers whose update has an estimated squared norm above 1.2 bound²."""
     squares_N = gram_NN.diagonal() * squared_unit(shift)
     return tuple(np.flatnonzero(squares_N > 1.2 * bound**2).tolist())

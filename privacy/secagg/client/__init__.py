@@ -1,1 +1,1 @@
-"""The secure aggregation client, as a state machine."""
+"""Secure aggregation client, as a state machine."""

@@ -1,4 +1,4 @@
-"""What a site makes sure of before it gives anything away: that enough others see the same session as it does."""
+"""Consistency checks: before revealing shares, a site verifies that a quorum has the same view of the session."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from .state import SiteState
 
 
 def accept_key_list(state: SiteState, body: bytes) -> SiteState:
-    """The state in which everybody's keys are known, from a key list.
+    """Validate the key list (U1) and add it to the state.
 
     Raises:
-        SecureSumFailed: the list is not one in which this site takes part as it has, or a key in it is there twice.
+        SecureSumFailed: the list is invalid or too short, omits this site's keys, or has a duplicate key.
     """
     session, sid = state.descriptor, state.descriptor.sid
     require_group(session, body)
@@ -24,56 +24,54 @@ def accept_key_list(state: SiteState, body: bytes) -> SiteState:
     require_signed(keys, state.keys_by_site)
     own = next((answer.reply for answer in state.answers if answer.reply[:1] == bytes([Kind.KEYS])), None)
     if own not in {message.to_bytes() for message in keys if message.sender == state.site}:
-        raise abort(AbortCode.BAD_LIST, "the key list does not hold the keys that this site has sent")
+        raise abort(AbortCode.BAD_LIST, "the key list does not contain the keys that this site sent")
     require_enough(len(keys), session.min_sites, "sites have sent keys")
     require_distinct_keys(keys)
     return replace(state, keys=keys)
 
 
 def require_single_unmasking(state: SiteState, members: Collection[bytes], threshold: int) -> None:
-    """Two attempts with this site's update must not both be opened, even by different sites.
+    """Check that at most one attempt containing this site's update can be unmasked, even by different holders.
 
-    Each needs so many less c honest sites, and each of those takes part in the opening of one attempt at a round. So
-    t + t' > |members of either| + c leaves too few for the other one.
+    Unmasking an attempt with threshold t needs t - c honest sites, and an honest site helps to unmask only one attempt
+    per round. If t + t' > |union of both attempts' members| + c, too few remain for the second attempt.
 
     Raises:
         SecureSumFailed: "policy".
     """
-    for before in state.exposures:
-        if not before.threshold:
-            reason = (
-                "this site has acknowledged a selection in an earlier attempt at this round, which may yet be summed"
-            )
+    for exposure in state.exposures:
+        if not exposure.threshold:
+            reason = "this site acknowledged a selection in an earlier attempt, which may yet be summed"
             raise abort(AbortCode.POLICY, reason)
-        either = len(set(before.members) | set(members))
-        if before.threshold + threshold <= either + state.descriptor.colluders:
-            raise abort(AbortCode.POLICY, "so many sites have left since the last attempt that both could be opened")
+        union_size = len(set(exposure.members) | set(members))
+        if exposure.threshold + threshold <= union_size + state.descriptor.colluders:
+            raise abort(AbortCode.POLICY, "so many sites have left since the last attempt that both could be unmasked")
 
 
 def accept_survivors(state: SiteState, body: bytes) -> SiteState:
-    """The state in which the survivors of a survivors message are settled, and with them the view.
+    """Validate the survivor list (U3), and add it and the resulting view digest to the state.
 
     Raises:
-        SecureSumFailed: the list is not one in which this site takes part as it has.
+        SecureSumFailed: the list is invalid or too short, or omits the masked update that this site sent.
     """
     session, sid = state.descriptor, state.descriptor.sid
     masked = read_signed_list(body, Kind.MASKED, sid)
     survivors = tuple(message.sender for message in masked)
     if state.site not in survivors:
-        raise abort(AbortCode.LATE, "the sum goes on without this site")
+        raise abort(AbortCode.LATE, "the aggregation continues without this site")
     require_enough(len(survivors), session.needed_survivors, "masked updates are in the sum")
     if not set(survivors) <= set(state.dealers):
         raise abort(AbortCode.BAD_LIST, "a survivor has dealt no shares")
     require_signed(masked, state.keys_by_site)
     if state.masked not in masked:
-        raise abort(AbortCode.BAD_LIST, "the survivors list holds another masked update of this site than it has sent")
+        raise abort(AbortCode.BAD_LIST, "the survivor list does not contain the masked update that this site sent")
     return replace(state, survivors=survivors, view=view_digest(sid, state.keys, state.dealers, masked))
 
 
 def require_agreement(
     state: SiteState, messages: Sequence[SignedMessage], digest: bytes, among: Collection[bytes]
 ) -> None:
-    """So many of ``among`` have signed this digest that no other one can have as many.
+    """Check that a quorum of ``among`` signed this digest, so that no other digest can reach a quorum.
 
     Raises:
         SecureSumFailed: "bad-list", "bad-signature" or "too-few".
@@ -85,7 +83,7 @@ def require_agreement(
 
 
 def select_revealed_shares(state: SiteState, summed: Collection[bytes]) -> tuple[RevealedShare, ...]:
-    """Of each dealer one share: of the seed if its update is summed, of the mask key if not."""
+    """Select one share per dealer: of its self-mask seed if its update is summed, otherwise of its mask key."""
     return tuple(
         RevealedShare(item.owner, SecretKind.SEED, item.seed_share)
         if item.owner in summed

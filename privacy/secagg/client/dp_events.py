@@ -1,6 +1,6 @@
-"""What a secure sum is to those whose data are in it: an event, from the noise that its session has for certain.
+"""Privacy events for accounting the distributed DP noise of a session.
 
-Counted is the noise of n_min - c sites: those who collude know theirs, and more than n_min may not be there.
+Only the noise of n_min - c sites counts: colluders know their own, and only n_min survivors are guaranteed.
 """
 
 from __future__ import annotations
@@ -14,57 +14,55 @@ from ..parameters.descriptor import Noise, SessionDescriptor
 from ..parameters.noise import site_variance, total_variance
 from .state import SiteState
 
-_ROUNDED_NORM = 1 + 2.0**-20  # the norm is compared with its bound in doubles
+_NORM_MARGIN = 1 + 2.0**-20  # margin for checking the norm bound in floating point
 
 
 def make_site_event(session: SessionDescriptor) -> Event:
-    """What opening this sum of updates is to each site in it: whoever sees it, might the site have sent nothing?
+    """Return the site-level event of releasing the sum, where the adjacent input omits one site's update.
 
-    Of groups, pass the session of the site's group.
+    In groups mode, pass the session of the site's group.
 
     Raises:
-        ConfigError: the session is one of whole numbers: what they mean for a person, only the query knows.
+        ConfigError: the session sums integers, whose sensitivity depends on the query.
     """
-    l2, l1 = _longest(session)
+    l2, l1 = _norm_bounds(session)
     return make_sum_event(session, l2=l2, l1=l1)
 
 
 def make_example_event(session: SessionDescriptor) -> Event:
-    """What opening this sum of updates is to each example at a site: might it not have been there?
+    """Return the example-level event of releasing the sum.
 
-    Without it the site's update may be any other within the bound, and so twice as far away as no update at all.
-
-    Raises:
-        ConfigError: as ``release``.
+    Removing one example can change the update to any other within the norm bound, so the sensitivity is twice that of
+    ``make_site_event``.
     """
-    l2, l1 = _longest(session)
+    l2, l1 = _norm_bounds(session)
     return make_sum_event(session, l2=2 * l2, l1=2 * l1)
 
 
-def _longest(session: SessionDescriptor) -> tuple[float, float]:
-    """The largest L2 and L1 norm of one site's update in the sum, in steps."""
+def _norm_bounds(session: SessionDescriptor) -> tuple[float, float]:
+    """Return the L2 and L1 bounds on one site's quantised update, in steps."""
     if session.whole:
-        raise ConfigError("what a sum of whole numbers tells of a person is known from its query alone")
+        raise ConfigError("the sensitivity of an integer sum depends on its query")
     bound = session.scale * max_update_norm(session)
     return bound, bound * min(math.sqrt(session.num_coordinates), bound)
 
 
 def max_update_norm(session: SessionDescriptor) -> float:
-    """The largest L2 norm of an update in the sum: a little more than the clip norm, since it is rounded to steps."""
-    return norm_bound(session.scale, session.clip_norm, session.num_coordinates) * _ROUNDED_NORM / session.scale
+    """Return the L2 bound on a quantised update in model units. Rounding puts it slightly above the clip norm."""
+    return norm_bound(session.scale, session.clip_norm, session.num_coordinates) * _NORM_MARGIN / session.scale
 
 
 def get_incurred_event(state: SiteState) -> Event | None:
-    """What a session of updates has cost this site: its release, from the moment that there are masked words.
+    """Return the event to charge for this session, or None if the site has not masked its update.
 
-    It needs neither this site's acknowledgement nor its shares to open a sum that it is in, so it can never know that
-    the sum was not opened. Of the attempts at one round, one at most can be: the costliest is the round's.
+    A sum can be unmasked without this site's acknowledgement or shares, so the site must assume that it was. At most
+    one attempt per round can be unmasked, so a round costs as much as its most expensive attempt.
     """
     return make_site_event(state.descriptor) if state.masked is not None else None
 
 
 def make_sum_event(session: SessionDescriptor, *, l2: float, l1: float) -> Event:
-    """One release of a session's sum, to which the protected one adds at most ``l2`` and ``l1`` in norm, in steps."""
+    """Return the event for one release of the session's sum, given its L2 and L1 sensitivity in steps."""
     if session.noise is Noise.NONE:
         return NoiselessRelease()
     if session.noise is Noise.SKELLAM:

@@ -1,6 +1,6 @@
-"""A site's answer to an offer: everything about it is checked, then fresh keys.
+"""First client step (AdvertiseKeys in Bonawitz et al. 2017): validate the server's offer and generate keys.
 
-In a session over groups, the site works out its group and joins that group's session; from here on there is no other.
+In groups mode, the site computes its group and from then on takes part only in that group's session.
 """
 
 from __future__ import annotations
@@ -22,24 +22,19 @@ from .state import SiteState, Stage, Step, record_reply
 
 UNVERIFIED_ROSTER = 0  # in place of the version, which starts at 1
 MAX_OFFER_BYTES = 2 << 20
-MAX_SHARING_ATTEMPTS = (
-    2  # each attempt draws other sketches of the same update, and lets each colluder ask another question
-)
+MAX_SHARING_ATTEMPTS = 2  # every attempt reveals new inner products of the update, and gives each colluder a probe
 
 
 def join(message: bytes, member: Member, local: LocalContext, previous: SiteState | None = None) -> Step | Rejection:
-    """Answer an offer with fresh keys.
+    """Validate an offer and reply with fresh keys.
 
     Args:
-        message: the server's offer.
-        member: this site.
-        local: what it knows about the work.
-        previous: the state of its latest attempt at the same run and round, which the new one replaces.
+        previous: the state of the site's latest attempt at the same run and round, which the new state replaces.
     """
     if previous is not None and (answer := previous.find_reply(message)):
         return Step(previous, answer.reply)
     try:
-        state = _joined(message, member, local, previous)
+        state = _accept_offer(message, member, local, previous)
     except SecureSumFailed as error:
         return to_rejection(error)
     sid = state.descriptor.sid
@@ -47,21 +42,21 @@ def join(message: bytes, member: Member, local: LocalContext, previous: SiteStat
     return record_reply(state, message, sign(member.key, Kind.KEYS, sid, keys.to_bytes()).to_bytes())
 
 
-def _joined(message: bytes, member: Member, local: LocalContext, previous: SiteState | None) -> SiteState:
+def _accept_offer(message: bytes, member: Member, local: LocalContext, previous: SiteState | None) -> SiteState:
     if len(message) > MAX_OFFER_BYTES:
-        raise abort(AbortCode.BAD_MESSAGE, f"the offer has {len(message)} bytes, at most {MAX_OFFER_BYTES}")
+        raise abort(AbortCode.BAD_MESSAGE, f"the offer has {len(message)} bytes, expected at most {MAX_OFFER_BYTES}")
     kind, sid, body = unframe(message)
     offer = Offer.from_bytes(body)
     session, roster = SessionDescriptor.from_bytes(offer.descriptor), Roster.from_bytes(offer.roster)
     if kind is not Kind.OFFER or sid != session.sid:
-        raise abort(AbortCode.BAD_MESSAGE, "the message is not the offer of the session that it names")
+        raise abort(AbortCode.BAD_MESSAGE, "the message is not an offer, or its session id does not match")
     if member.operator_key is not None:
         roster.verify(member.operator_key, federation=member.federation, at_least=local.roster_version)
     if session.federation != member.federation or session.roster_digest != roster.digest:
         raise abort(AbortCode.POLICY, "the session names another federation or another roster")
     site, keys = member.site, roster.by_id
-    if strangers := [other for other in session.participants if other not in keys]:
-        raise abort(AbortCode.NOT_IN_ROSTER, "participants are not in the roster", strangers)
+    if unknown := [other for other in session.participants if other not in keys]:
+        raise abort(AbortCode.NOT_IN_ROSTER, "participants are not in the roster", unknown)
     if site not in session.participants:
         raise abort(AbortCode.BAD_LIST, "this site is not among the participants")
     member.policy.require(session)
@@ -96,7 +91,7 @@ def _require_same_work(session: SessionDescriptor, local: LocalContext) -> None:
         ("configuration", session.config_digest, local.config_digest),
     ):
         if theirs != ours:
-            reason = f"the session is about another {what} ({theirs.hex()[:12]}) than this site was given"
+            reason = f"the session uses another {what} ({theirs.hex()[:12]}) than this site was given"
             raise abort(AbortCode.POLICY, f"{reason} ({ours.hex()[:12]})")
     if session.num_buffers not in (0, local.num_buffers):
         reason = f"the session sums {session.num_buffers} buffer values, the assignment asks for {local.num_buffers}"
@@ -107,33 +102,32 @@ def _require_same_work(session: SessionDescriptor, local: LocalContext) -> None:
 
 
 def _require_own_staleness(session: SessionDescriptor, site: bytes, local: LocalContext) -> None:
-    """Check that an update which lay ready is discounted for its age, by as much as its order says or more."""
-    most = local.prepared.staleness if local.prepared else None
+    """Check that the session discounts a buffered update at least as much as its assignment specifies."""
+    limit = local.prepared.staleness if local.prepared else None
     theirs = session.staleness[session.participants.index(site)] if session.staleness else None
-    if (most is None) != (theirs is None) or (most is not None and theirs is not None and theirs > most):
-        reason = f"this site's update weighs {theirs} for its age in the session, and {most} by its order"
+    if (limit is None) != (theirs is None) or (limit is not None and theirs is not None and theirs > limit):
+        reason = f"this site's staleness weight is {theirs} in the session, but {limit} in its assignment"
         raise abort(AbortCode.POLICY, reason)
 
 
 def _require_same_group(session: SessionDescriptor, local: LocalContext) -> None:
     if local.group and not session.regroups and local.group != session.participants:
-        reason = "this site would be in another group than before in this run: sums over both tell its update apart"
+        reason = "this site's group changed during the run: comparing both groups' sums could reveal its update"
         raise abort(AbortCode.BAD_GROUPING, reason)
 
 
 def require_safe_reuse(
     asked: Collection[bytes], trainings: Sequence[ModelUse], policy: SumPolicy, session: SessionDescriptor | None = None
 ) -> None:
-    """Check that what other rounds have summed of a model does not tell updates apart with what is summed now.
+    """Check that this sum cannot be differenced against earlier sums of updates from the same model.
 
     Args:
-        asked: the ids of all participants; where sums are over groups, of all groups.
-        trainings: in which this site has sent an update of the model.
-        policy: this site's.
-        session: needed to recognize a repeat with the same participants.
+        asked: the ids of all participants, across all groups.
+        trainings: the attempts in which this site sent an update of the model.
+        session: needed to recognise a repeat with the same participants.
 
     Raises:
-        SecureSumFailed: "policy", with "model-reused" at the beginning.
+        SecureSumFailed: "policy", with a message that starts with "model-reused".
     """
     if policy.repeats == "always":
         return
@@ -152,14 +146,12 @@ def _require_fresh(session: SessionDescriptor, previous: SiteState | None) -> No
     if (before.run, before.round) != (session.run, session.round):
         raise ValueError("previous must be of the same run and round")
     if previous.stage is Stage.REVEALED:
-        raise abort(AbortCode.ALREADY_REVEALED, f"round {session.round} of run {session.run} was revealed before")
+        raise abort(AbortCode.ALREADY_REVEALED, f"round {session.round} of run {session.run} was already unmasked")
     if previous.exposures and session.model_digest != before.model_digest:
-        # Else this round would be remembered as that of another model, and the first could be summed from again.
+        # Otherwise the round would be recorded under the new model, and reuse of the first would go undetected.
         raise abort(AbortCode.POLICY, "this site has sent an update of another model in this round")
     if session.mode in (Mode.SKETCH, Mode.SHARES) and len(previous.exposures) >= MAX_SHARING_ATTEMPTS:
-        reason = (
-            f"this site has sent its update in {MAX_SHARING_ATTEMPTS} attempts, each of which may have shown products"
-        )
-        raise abort(AbortCode.POLICY, f"{reason} of it; another would show more")
+        reason = f"this site has sent its update in {MAX_SHARING_ATTEMPTS} attempts"
+        raise abort(AbortCode.POLICY, f"{reason}; another would reveal more of its inner products")
     if session.attempt <= before.attempt:
         raise abort(AbortCode.POLICY, f"attempt {session.attempt} is not after attempt {before.attempt}")

@@ -1,4 +1,4 @@
-"""A site's update on its way out: whole numbers, noise on them, then masks.
+"""Masked input of a site: quantise the update, add any DP noise, then apply the self mask and pairwise masks.
 
 Shape suffixes: D words.
 """
@@ -37,23 +37,21 @@ def mask(
     *,
     weight: int | None = None,
 ) -> Step:
-    """Quantise and mask this site's update; the answer is a Masked message, and words to send with it.
+    """Quantise and mask this site's update. Return a Masked message and the masked vector to upload with it.
 
-    May be called again after a restart, with the same update: the words are made again from the stored seeds.
+    After a restart, calling this with the same update reproduces the same vector from the stored seeds.
 
     Args:
-        state: after a delivery.
-        update_D: float32, the difference from the model received, followed by the session's floating buffers;
-            int64 where the session sums whole numbers.
-        member: this site.
+        state: the state after the shares were delivered.
+        update_D: the float32 update followed by the session's floating buffers, or int64 values for an integer sum.
         weight: a positive integer if the session is weighted. It is capped at the limit of the session.
 
     Raises:
-        InvalidUpdate: the update cannot be used, or is not the one that was masked before. The state stays good.
+        InvalidUpdate: the update is invalid, or differs from the one masked before. The state remains usable.
     """
     session, sid = state.descriptor, state.descriptor.sid
     if state.stage not in (Stage.DELIVERED, Stage.MASKED):
-        refusal = Rejection(AbortCode.BAD_MESSAGE, f"nothing is to be masked after {state.stage.name.lower()}")
+        refusal = Rejection(AbortCode.BAD_MESSAGE, f"cannot mask an update in stage {state.stage.name.lower()}")
         return Step(state, refusal=state.refusal or refusal)
     if len(update_D) != session.num_values:
         raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_values}")
@@ -62,12 +60,12 @@ def mask(
     discount, site_clip_norm = session.discount(state.site), member.policy.clip_norms[1]
     words_D = encode_input(session, update_D, state.rounding, weight, discount, site_clip_norm)
     sharing = SharingState(hash_input(words_D)) if session.mode is Mode.SKETCH else None
-    plus, minus = _mask_seeds(state)
+    plus, minus = _derive_mask_seeds(state)
     apply_session_masks(session, words_D, add=plus, subtract=minus)
     digest = hashlib.sha256(words_D.data).digest()
     if state.masked is not None:
         if digest != state.masked_digest:
-            raise InvalidUpdate("the update is not the one that was masked before; this round goes on without it")
+            raise InvalidUpdate("the update is not the one that was masked before; the round continues without it")
         return Step(state, state.masked.to_bytes(), words_D)
     masked = sign(member.key, Kind.MASKED, sid, digest)
     after = replace(state, stage=Stage.MASKED, masked_digest=digest, masked=masked, sharing=sharing)
@@ -82,12 +80,12 @@ def encode_input(
     discount: float = 1.0,
     site_clip_norm: float = math.inf,
 ) -> Words:
-    """What this site puts into the sum: whole numbers, with its noise and its blinds where the session has any.
+    """Encode this site's unmasked input as ring elements, with noise and padding if the session uses them.
 
-    The rounding, the noise and the blinds follow from ``seed`` alone.
+    The rounding, noise and padding are determined by ``seed``.
 
     Raises:
-        InvalidUpdate: as ``encode_vector``, ``quantise`` and ``whole_numbers``.
+        InvalidUpdate: see ``encode_vector``, ``quantise`` and ``encode_integers``.
     """
     if session.fixed_point is not None:
         weight = 1 if weight is None else weight
@@ -111,12 +109,12 @@ def encode_input(
 
 
 def hash_input(words_D: Words) -> Secret:
-    """By which a site knows its update again: SHA-256 of its whole numbers."""
+    """Hash the unmasked input, so that the site can later verify that it has the same update."""
     return Secret(hashlib.sha256(words_D.data).digest())
 
 
-def _mask_seeds(state: SiteState) -> tuple[list[Secret], list[Secret]]:
-    """Seeds of the masks that this site adds, its own first, and of those that it subtracts, as the later of a pair."""
+def _derive_mask_seeds(state: SiteState) -> tuple[list[Secret], list[Secret]]:
+    """Return the seeds of the masks to add, self mask first, and to subtract. In a pair, the larger id subtracts."""
     sid, dealers = state.descriptor.sid, set(state.dealers)
     bodies = {message.sender: Keys.from_bytes(message.body) for message in state.keys}
     plus = [derive_self_seed(sid, state.seed, state.site)]

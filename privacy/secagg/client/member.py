@@ -1,4 +1,4 @@
-"""Who a site is in a secure sum, and what it knows of the work by itself."""
+"""Inputs of the client that do not come from the server's offer: identity, policy, storage and local context."""
 
 from __future__ import annotations
 
@@ -14,48 +14,48 @@ from .policy import SumPolicy
 
 
 class SessionFileStore(Protocol):
-    """Where a site keeps what is too long for its state: files of a session, by name, that only it can read."""
+    """Private per-session file storage for data that is too large for ``SiteState``."""
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
-        """A file to be written, in any order; durable when this ends, and not there before."""
+        """Create a seekable file that appears, atomically and durably, when the context exits."""
         ...
 
     def open(self, sid: bytes, name: str) -> BinaryIO:
-        """A file to be read. Raises StoreError: there is none."""
+        """Open a file for reading. Raises ``StoreError`` if it does not exist."""
         ...
 
     def has(self, sid: bytes, name: str) -> bool:
-        """Whether there is one."""
+        """Return whether the file exists."""
         ...
 
 
 class NoFiles:
-    """For sessions in which nothing is that long."""
+    """Empty file store, for sessions without out-of-band shares."""
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
-        """There is no place for it."""
-        raise ValueError(f"{name!r} of session {sid.hex()[:12]} is too long to be kept without files")
+        """Raise ``ValueError``, since nothing can be stored."""
+        raise ValueError(f"{name!r} of session {sid.hex()[:12]} needs a file store")
 
     def open(self, sid: bytes, name: str) -> BinaryIO:
-        """There is none."""
+        """Raise ``ValueError``, since no file exists."""
         raise ValueError(f"there is no file {name!r} of session {sid.hex()[:12]}")
 
     def has(self, sid: bytes, name: str) -> bool:  # noqa: ARG002
-        """There is none."""
+        """Return False."""
         return False
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """Who this site is, and what it believes and allows.
+    """A site's identity, trust anchor and policy.
 
     Attributes:
         key: its Ed25519 identity.
         federation: the federation it has joined.
         operator_key: the pinned Ed25519 key that signs rosters. With None the roster is not verified, so masking
             protects against an honest-but-curious server only.
-        policy: its conditions.
-        files: where it keeps what is long.
+        policy: its conditions for joining a session.
+        files: storage for out-of-band shares.
     """
 
     key: Ed25519PrivateKey = field(repr=False)
@@ -66,17 +66,17 @@ class Member:
 
     @property
     def site(self) -> bytes:
-        """Its id."""
+        """Site id derived from the identity key."""
         return site_id(self.key.public_key().public_bytes_raw())
 
 
 @dataclass(frozen=True, slots=True)
 class BufferedUpdate:
-    """An update that lay ready before there was a session for it.
+    """An update that was trained before its session was offered, in an asynchronous run.
 
     Attributes:
         model_digest: SHA-256 of the model that it starts from, which need not be the session's.
-        staleness: what it weighs at the most for that model's age, in 1024ths.
+        staleness: the upper limit on its staleness weight, in 1024ths.
     """
 
     model_digest: bytes
@@ -85,16 +85,15 @@ class BufferedUpdate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalContext:
-    """What the site has found out for itself about the work it is offered.
+    """A site's own knowledge of the assignment, against which it checks an offer.
 
     Attributes:
         num_coordinates: length of the update it would send.
-        layout_digest, model_digest, config_digest: SHA-256 of what it was given.
-        trainings: attempts at other rounds in which it has sent an update of this model before, in order of time.
-        roster_version: the highest it has seen.
-        group: the sites in whose session (``SiteState.descriptor.participants``) it has masked an update in this run
-            before, where sums are over groups that do not change; empty before the first.
-        prepared: the update, where it was made before the session.
+        layout_digest, model_digest, config_digest: SHA-256 of the layout, model and configuration that it received.
+        trainings: attempts at other rounds in which it sent an update of this model, oldest first.
+        roster_version: the highest roster version it has seen.
+        group: with fixed groups, the group in which it has already masked an update in this run; otherwise empty.
+        prepared: the update, if it was trained before the session.
         num_buffers: floating buffer values that the assignment asks it to contribute.
     """
 

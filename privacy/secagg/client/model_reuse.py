@@ -1,7 +1,7 @@
-"""Whether a model may be trained from once more after a sum of updates of it was or may have been opened.
+"""Protection against differencing attacks when a site trains from the same model more than once.
 
-Updates of one model are nearly alike in every round, so that sums over different sites subtract: what is in one and
-not in the other is left. So of every earlier sum enough sites sit out, all the while.
+A site's updates from one model are nearly identical, so subtracting sums over different cohorts isolates the sites that
+are in only one of them. Enough sites of every earlier sum must therefore stay out of all later ones.
 """
 
 from __future__ import annotations
@@ -16,12 +16,11 @@ Cohort = frozenset[bytes]
 
 @dataclass(frozen=True, slots=True)
 class ModelUse:
-    """An attempt at a round in which this site has sent its update of a model, masked or shared.
+    """An attempt in which this site sent a masked or shared update of a given model.
 
     Attributes:
-        run, round: which.
-        colluders: how many of those asked may collude with the server.
-        summed: the sites in the only sum that can have been opened; None if this site does not know them.
+        colluders: the number of participants that may collude with the server.
+        summed: the sites in the only sum that can have been unmasked; None if this site does not know them.
     """
 
     run: str
@@ -31,7 +30,7 @@ class ModelUse:
 
     @property
     def work(self) -> tuple[str, int]:
-        """The round; of its attempts one at the most is opened."""
+        """Run and round. At most one attempt per round is unmasked."""
         return self.run, self.round
 
 
@@ -52,34 +51,34 @@ def check_same_participants(session: SessionDescriptor, earlier: Sequence[ModelU
 
 
 def check_model_reuse(participants: Collection[bytes], earlier: Sequence[ModelUse], min_honest: int, most: int) -> str:
-    """Why no update of a model must be sent once more; "" if it may be.
+    """Return why the site must not send another update of a model, or "" if it may.
 
-    Of each earlier sum, so many sites must neither take part now nor be in a sum after it, that ``min_honest`` are
-    left without the colluding ones. Then no combination of all these sums and of any that can follow, however it
-    weighs the updates, is of fewer: the earliest sum in it keeps those sites, which nothing else has. Sums that were
-    opened without this site are not among them: three over cohorts that no site sees together can still subtract.
+    Each earlier sum must contain ``min_honest`` sites, in addition to the colluders, that are neither invited now nor
+    in any later sum. Every linear combination of these sums and the next then covers at least that many honest sites,
+    because nothing cancels those of its earliest sum. Sums unmasked without this site are not covered: three sums that
+    no single site sees together can still be differenced.
 
     Args:
-        participants: the ids of all that are asked now.
-        earlier: attempts at other rounds, in order of time.
-        min_honest: fewest sites beside the colluding ones, in whatever can be worked out.
-        most: in so many rounds an update of one model may be sent.
+        participants: the ids of all sites invited now.
+        earlier: attempts at other rounds, oldest first.
+        min_honest: the minimum number of non-colluding sites in any sum that the server can derive.
+        most: the maximum number of rounds per model.
     """
-    rounds = {one.work for one in earlier}
+    rounds = {use.work for use in earlier}
     if not rounds:
         return ""
     latest = f"model-reused: this model was used in round {earlier[-1].round} of run {earlier[-1].run}"
     if len(rounds) >= most:
-        return f"{latest}, and this site sends an update of one in {most} rounds at the most"
+        return f"{latest}, and this site's trainings_per_model is {most}"
     now = frozenset(participants)
-    for place, one in enumerate(earlier):
-        if one.summed is None:
-            return f"{latest}, and this site does not know which sum of it was opened"
-        later = (other.summed or now for other in earlier[place + 1 :] if other.work != one.work)
-        resting = one.summed - now.union(*later)
-        if len(resting) < (fewest := one.colluders + min_honest):
+    for index, use in enumerate(earlier):
+        if use.summed is None:
+            return f"{latest}, and this site does not know which sum was unmasked"
+        later = (other.summed or now for other in earlier[index + 1 :] if other.work != use.work)
+        held_out = use.summed - now.union(*later)
+        if len(held_out) < (needed := use.colluders + min_honest):
             return (
-                f"{latest}: {len(resting)} of the {len(one.summed)} sites in that sum sit out now, expected at least "
-                f"{fewest}, since the difference of two sums tells of those that are in one alone"
+                f"{latest}: {len(held_out)} of the {len(use.summed)} sites in that sum are excluded now, expected at "
+                f"least {needed} to prevent a differencing attack"
             )
     return ""

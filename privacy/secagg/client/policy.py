@@ -1,4 +1,4 @@
-"""What a site demands of a session. It works everything out again; the server cannot relax it."""
+"""Site policy for secure aggregation. The site recomputes every threshold, so the server cannot weaken it."""
 
 from __future__ import annotations
 
@@ -20,34 +20,32 @@ from ..protocol.share_sizes import UNEQUAL_RULES, check_shares_session
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SumPolicy:
-    """A site's conditions for taking part in a secure sum.
+    """A site's conditions for joining a secure aggregation session.
+
+    If updates are summed in groups, ``min_sites``, ``min_survivors`` and ``min_honest`` apply to every group.
 
     Attributes:
-        modes: allowed protections.
-        min_sites: fewest sites at any stage.
-        min_survivors: fewest sites in a sum; a session always needs half of its participants as well.
-        min_honest: fewest sites beside the colluding ones in a sum; with 2, either can work out the other's update.
-        colluding_percent: how many of the participants must be assumed to collude with the server, rounded up.
-        colluding_percent_in_groups: the same for sums over groups, where all of them may be in one group.
-        regrouping: whether groups may be drawn anew in every round of a run.
-        trainings_per_model: in how many rounds an update of one model may be sent. With more than 1 the sums that this
-            site sees tell of no few sites, but it does not see those that are opened without it.
+        modes: the allowed secure aggregation modes.
+        min_sites: minimum number of sites in any phase.
+        min_survivors: minimum number of sites in a sum. Half of the participants are always required too.
+        min_honest: minimum number of non-colluding sites in a sum. With 2, either can derive the other's update.
+        colluding_percent: percentage of participants, rounded up, that must be assumed to collude with the server.
+        colluding_percent_in_groups: that percentage for sessions with groups, where all may be in one group.
+        regrouping: whether groups may change every round.
+        trainings_per_model: maximum number of rounds with an update of the same model. Above 1, the site rules out
+            differencing among the sums it takes part in, but cannot see the sums unmasked without it.
         repeats: when a model may be trained from again regardless of ``trainings_per_model``.
-        unequal_weights: whether a sum may weigh one update more than another; its remainders by a common divisor of
-            weights then show the others' rest: up to the whole of an update.
+        unequal_weights: whether a rule may weight updates unequally. The sum modulo a common divisor of some weights
+            then leaks the remaining updates, up to an entire update.
         example_weights: whether masks may weight updates by example counts, which can reveal one update.
-        mixed_models: whether the updates in a sum may start from different models, as those of asynchronous runs do. A
-            server that lies can then give all others models that teach them nothing, and is left with one update.
-        clip_norms: least and greatest clip norm.
-        scales: least and greatest scale.
-        min_noise_multiplier: least noise in a sum of updates, in units of the clip norm.
-
-    In a session of groups, ``min_sites``, ``min_survivors`` and ``min_honest`` are of every group; so they are of every
-    group of those selected, where updates in shares are summed in groups.
+        mixed_models: whether summed updates may start from different models, as in asynchronous runs. A malicious
+            server can then isolate one update by giving all other sites models from which they learn nothing.
+        clip_norms: minimum and maximum clip norm.
+        scales: minimum and maximum quantisation scale.
+        min_noise_multiplier: minimum noise in a sum of updates, in units of the clip norm.
 
     Raises:
-        ConfigError: fewer than 2 honest sites, no share of colluders at all, ranges that hold nothing, negative noise,
-            no training at all.
+        ConfigError: a value is out of range, such as ``min_honest`` below 2.
     """
 
     modes: frozenset[Mode] = frozenset({Mode.MASKS})
@@ -81,22 +79,22 @@ class SumPolicy:
             raise ConfigError(f"min_noise_multiplier is {self.min_noise_multiplier}, expected 0 or more")
 
     def colluders(self, num_sites: int, mode: Mode = Mode.MASKS) -> int:
-        """Fewest colluders that a session of so many sites must withstand."""
+        """Return the minimum number of colluders that a session of this size must tolerate."""
         percent = self.colluding_percent_in_groups if mode is Mode.GROUPS else self.colluding_percent
         return -(-num_sites * percent // 100)
 
     def require(self, session: SessionDescriptor) -> None:
-        """Check every inequality on which the secrecy of an update rests.
+        """Check every condition on which the privacy of an update depends.
 
         Raises:
-            SecureSumFailed: "policy", with the first that does not hold; "bad-grouping" for groups that are too small.
+            SecureSumFailed: "policy" for the first violated condition, or "bad-grouping" if groups are too small.
         """
         n, c, mode = session.num_sites, session.colluders, session.mode
         expected = max(self.colluders(n, one) for one in ((mode, Mode.GROUPS) if session.in_groups else (mode,)))
         _require(
             (mode in self.modes, f"this site does not allow the protection {mode.name.lower()!r}"),
-            *self._noise(session),
-            (c >= expected, f"the session withstands {c} colluding sites, this site expects {expected} of {n}"),
+            *self._noise_conditions(session),
+            (c >= expected, f"the session tolerates {c} colluding sites, this site expects {expected} of {n}"),
             (
                 session.whole or self.clip_norms[0] <= session.clip_norm <= self.clip_norms[1],
                 f"the clip norm {session.clip_norm:g} is outside {self.clip_norms[0]:g} to {self.clip_norms[1]:g}",
@@ -132,8 +130,8 @@ class SumPolicy:
                     (fault is None, fault or ""),
                     (
                         self.unequal_weights or session.rule not in UNEQUAL_RULES,
-                        f"the rule {session.rule!r} weighs one update more than another, which can show a single one; "
-                        "this site does not allow unequal_weights",
+                        f"the rule {session.rule!r} weights updates unequally, which can reveal one of them; this "
+                        "site does not allow unequal_weights",
                     ),
                 )
                 self._require_sum(session)
@@ -141,56 +139,57 @@ class SumPolicy:
                     self._require_selected_groups(session)
 
     def require_weights(self, weights: Collection[int]) -> None:
-        """Check what the updates in a sum weigh, before it is acknowledged.
+        """Check a selection's weights before acknowledging it. Equal weights must all be 1.
 
-        With weights 1024 and otherwise 1023, the sum modulo 1023 is the one update that weighs more. Weights that are
-        alike are 1.
+        Unequal weights leak: if one is 1024 and the rest are 1023, the sum modulo 1023 depends on one update only.
 
         Raises:
             SecureSumFailed: "policy".
         """
-        alike = set(weights) == {1}
-        reason = f"a sum weighs updates from {min(weights)} to {max(weights)}, this site expects 1 for each"
-        _require((self.unequal_weights or alike, reason))
+        equal = set(weights) == {1}
+        reason = f"the selection has weights from {min(weights)} to {max(weights)}, this site expects 1 for each"
+        _require((self.unequal_weights or equal, reason))
 
     def require_mixed(self, session: SessionDescriptor, summed: Collection[bytes]) -> None:
-        """Check that no update stands out of a sum because the others are discounted for their age.
+        """Check that no update dominates the sum because the others are discounted for staleness.
 
         Raises:
             SecureSumFailed: "selection-too-small".
         """
         if not session.staleness:
             return
-        weights, least = dict(zip(session.participants, session.staleness, strict=True)), session.colluders
-        least += self.min_honest
-        if not is_balanced([weights[site] for site in summed], least):
-            reason = f"the youngest updates outweigh the others: the sum hides them less than one of {least} alike"
+        weights, minimum = dict(zip(session.participants, session.staleness, strict=True)), session.colluders
+        minimum += self.min_honest
+        if not is_balanced([weights[site] for site in summed], minimum):
+            reason = (
+                f"the freshest updates outweigh the others and are hidden less well than among {minimum} equal ones"
+            )
             raise abort(AbortCode.SELECTION_TOO_SMALL, reason)
 
-    def _noise(self, session: SessionDescriptor) -> tuple[tuple[bool, str], ...]:
-        """That there is enough noise, where noise hides what it is meant to hide; whole numbers as they are."""
-        mode, silent, z = session.mode, session.noise is Noise.NONE, session.noise_multiplier
+    def _noise_conditions(self, session: SessionDescriptor) -> tuple[tuple[bool, str], ...]:
+        """Return the conditions on distributed DP noise and on integer sums."""
+        mode, noiseless, z = session.mode, session.noise is Noise.NONE, session.noise_multiplier
         return (
             (
                 session.whole or z >= self.min_noise_multiplier,
                 f"the noise multiplier is {z:g}, this site expects at least {self.min_noise_multiplier:g}",
             ),
             (
-                silent or mode in (Mode.MASKS, Mode.GROUPS),
-                f"noise would drown the distances that the protection {mode.name.lower()!r} is for",
+                noiseless or mode in (Mode.MASKS, Mode.GROUPS),
+                f"noise would distort the distances that protection {mode.name.lower()!r} uses",
             ),
             (
-                silent or not session.weighted,
-                "with noise every site weighs the same: a weight would show it up to 1024 times over",
+                noiseless or not session.weighted,
+                "noise requires equal weights: a weight would multiply a site's sensitivity by up to 1024",
             ),
             (
                 not session.whole or (mode is Mode.MASKS and not session.weighted and session.scale == 1),
-                "whole numbers are summed under masks, unweighted, with scale 1",
+                "integers must be summed under masks, unweighted, with scale 1",
             ),
         )
 
     def _require_sum(self, session: SessionDescriptor) -> None:
-        """One sum of masked updates over all the participants."""
+        """Check the thresholds of one sum over all participants."""
         n, c = session.num_sites, session.colluders
         t = share_threshold(n, c, session.degree)
         survivors = max(self.min_survivors, c + self.min_honest, -(-n // 2))
@@ -201,54 +200,60 @@ class SumPolicy:
             ),
             (
                 session.min_sites - c >= self.min_honest,
-                f"min_sites {session.min_sites} less {c} colluders is below {self.min_honest} honest sites",
+                f"min_sites is {session.min_sites}, but {c} colluding and {self.min_honest} honest sites need "
+                f"{c + self.min_honest}",
             ),
             (n >= session.min_sites, f"{n} sites take part, fewer than min_sites {session.min_sites}"),
             (
                 session.min_survivors >= survivors,
                 f"min_survivors is {session.min_survivors}, this site expects {survivors}",
             ),
-            (session.threshold == t, f"the threshold is {session.threshold}, this site works out {t}"),
+            (session.threshold == t, f"the threshold is {session.threshold}, this site computes {t}"),
             (t <= num_holders(n, session.degree), f"{t} shares are needed, more than there are holders"),
             (session.fits, f"a sum of {n} sites can overflow words of {session.ring.value} bits"),
             (not (fault := check_noise(session)), fault),
         )
 
     def _require_selected_groups(self, session: SessionDescriptor) -> None:
-        """A sum in every group of those selected. Who makes the selection can put all colluders into one group."""
-        g, c, fewest = session.group_size, session.colluders, min_selected_groups(session.byzantine)
+        """Check the groups of selected sites, assuming that the server puts all colluders in one group."""
+        g, c, groups = session.group_size, session.colluders, min_selected_groups(session.byzantine)
         _require(
             (
                 Mode.GROUPS in self.modes,
                 f"the rule {session.rule!r} needs sums of groups, which this site does not allow",
             ),
-            (self.regrouping, "this site does not allow groups that change from round to round, as those selected do"),
+            (self.regrouping, "this site does not allow groups that change from round to round (regrouping)"),
             (
-                session.num_sites >= fewest * g,
-                f"{session.num_sites} sites cannot be {fewest} groups of {g}, as {session.byzantine} attackers need",
+                session.num_sites >= groups * g,
+                f"Needs {groups * g} sites ({groups} groups of {g}) to tolerate {session.byzantine} Byzantine; the "
+                f"session has {session.num_sites}.",
             ),
         )
-        least = max(self.min_sites, self.min_survivors, c + self.min_honest)
-        if g < least:
-            reason = f"those selected are summed in groups of {g}, this site expects groups of at least {least}"
+        minimum = max(self.min_sites, self.min_survivors, c + self.min_honest)
+        if g < minimum:
+            reason = f"selected sites are summed in groups of {g}, this site expects groups of at least {minimum}"
             raise abort(AbortCode.BAD_GROUPING, reason)
 
     def _require_groups(self, session: SessionDescriptor) -> None:
-        """A sum of masked updates in every group, and more groups than attackers can outvote."""
+        """Check every group's sum, and that Byzantine sites can corrupt only a minority of the groups."""
         n, g, f = session.num_sites, session.group_size, session.byzantine
-        least = max(2, session.min_sites, self.min_sites)
-        if not least <= g <= n:
-            reason = f"the session has groups of {g} from {n} sites, this site expects groups of at least {least}"
+        minimum = max(2, session.min_sites, self.min_sites)
+        if not minimum <= g <= n:
+            reason = f"the session has groups of {g} from {n} sites, this site expects groups of at least {minimum}"
             raise abort(AbortCode.BAD_GROUPING, reason)
         sizes, t = group_sizes(n, g), group_threshold(n, session.colluders, session.degree, g)
         _require(
             (
                 self.regrouping or not session.regroups,
-                "this site does not allow groups that change from round to round",
+                "this site does not allow groups that change from round to round (regrouping)",
             ),
-            (not session.weighted, "sums over groups are not weighted: a weight that is a lie would outweigh the rest"),
-            (len(sizes) >= min_groups(f), f"{f} attackers can outvote {len(sizes)} groups of {g} from {n} sites"),
-            (session.threshold == t, f"the threshold is {session.threshold}, this site works out {t}"),
+            (not session.weighted, "sums over groups are not weighted: a false weight could dominate the result"),
+            (
+                len(sizes) >= min_groups(f),
+                f"Needs {min_groups(f) * g} sites ({min_groups(f)} groups of {g}) to tolerate {f} Byzantine; the "
+                f"session has {n}.",
+            ),
+            (session.threshold == t, f"the threshold is {session.threshold}, this site computes {t}"),
         )
         for size, group in {group.num_sites: group for group in derive_group_sessions(session)}.items():
             try:

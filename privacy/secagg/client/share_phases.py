@@ -1,8 +1,8 @@
-"""A site's answers in a session of sketches, from the survivors on, and in one of shares.
+"""Client message handlers of the sketch mode (from the survivor list on) and of the shares mode.
 
-Every list is agreed on before anything is answered that depends on it: the survivors by the deals that are about them,
-the deals by agreements, the selection by acknowledgements. Holders that answered about different lists would together
-tell a server more than products: each list gives it another equation.
+A quorum signs every list before a site sends a response that depends on it: deals confirm the survivors, agreements
+confirm the deals, and acknowledgements confirm the selection. Otherwise the server could show holders different lists,
+gain an extra equation from each, and learn more than the inner products.
 """
 
 from __future__ import annotations
@@ -49,27 +49,27 @@ from .sketching import decrypt_share, prove_norm, unpack_vector
 from .state import ERASED, Exposure, Handlers, SharingState, SiteState, Stage
 
 
-def _settle(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:  # noqa: ARG001
-    """Survivors -> nothing yet: the sketch is made of the update, which is not at hand (``sketching``)."""
+def _handle_survivors(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:  # noqa: ARG001
+    """Handle Survivors. There is no reply until the caller passes the update to ``share_sketch``."""
     settled = accept_survivors(state, body)
-    build_scheme(settled.descriptor, settled.survivors)  # or nobody needs this site's sketch
+    build_scheme(settled.descriptor, settled.survivors)  # aborts if too few sites remain
     return replace(settled, stage=Stage.SETTLED, seed=ERASED, mask_key=ERASED), b""
 
 
-def _settle_members(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:  # noqa: ARG001
-    """KeyList -> nothing yet: the update to be shared is not at hand (``sharing_updates``), or still to be made."""
+def _handle_key_list(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:  # noqa: ARG001
+    """Handle KeyList. There is no reply until the caller passes the update to ``share_update``."""
     session = state.descriptor
     known = accept_key_list(state, body)
     build_scheme(session, known.members)
     require_single_unmasking(known, session.participants, session.needed_acks)
-    _require_agreeable(known)
+    _require_valid_keys(known)
     view = view_digest(session.sid, known.keys, (), ())
     after = replace(known, stage=Stage.SETTLED, survivors=known.members, view=view, seed=ERASED, mask_key=ERASED)
     return after, b""
 
 
-def _require_agreeable(state: SiteState) -> None:
-    """That boxes can be sealed for everybody, before any is."""
+def _require_valid_keys(state: SiteState) -> None:
+    """Check every site's encryption key before encrypting any share."""
     seal_key = load_private_key(state.seal_key)
     for message in state.keys:
         try:
@@ -78,19 +78,19 @@ def _require_agreeable(state: SiteState) -> None:
             raise abort(AbortCode.BAD_KEY, str(error), [message.sender]) from None
 
 
-def _agree(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """Deals -> Agree: these deals, and from now on no others. Each is an acknowledgement of the survivors too."""
-    sid, sharing = state.descriptor.sid, _sharing(state)
+def _handle_deals(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle Deals: commit to this list of deals and reply with Agree. Each deal also acknowledges the survivors."""
+    sid, sharing = state.descriptor.sid, _get_sharing(state)
     deals = read_signed_list(body, Kind.DEAL, sid)
-    _require_dealt(state, deals, state.view, state.survivors)
+    _validate_deals(state, deals, state.view, state.survivors)
     agreement = hash_deals(sid, state.view, deals)
     try:
-        filed = is_out_of_band(state.descriptor)
-        vector_L = read_vector(state, sharing.vector, member) if filed else unpack_vector(sharing)
-        boxes, own_proof = prove_norm(state, vector_L, agreement)
+        in_file = is_out_of_band(state.descriptor)
+        vector_L = read_vector(state, sharing.vector, member) if in_file else unpack_vector(sharing)
+        shares, own_proof = prove_norm(state, vector_L, agreement)
     except InvalidUpdate as error:
         raise abort(AbortCode.BAD_DEALER, str(error), [state.site]) from None
-    agreed = sign(member.key, Kind.AGREE, sid, Deal(agreement, hash_shares(boxes)).to_bytes())
+    agreed = sign(member.key, Kind.AGREE, sid, Deal(agreement, hash_shares(shares)).to_bytes())
     kept = SharingState(
         deal=agreed.to_bytes(),
         own=sharing.own,
@@ -99,14 +99,14 @@ def _agree(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, by
         agreement=agreement,
         challenge=agreement,
     )
-    return replace(state, stage=Stage.AGREED, sharing=kept), attach_shares(agreed, boxes)
+    return replace(state, stage=Stage.AGREED, sharing=kept), attach_shares(agreed, shares)
 
 
-def _confirm(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """Proofs -> Confirm: these proofs, and from now on no others; who has sent none is no dealer any more."""
-    sid, sharing = state.descriptor.sid, _sharing(state)
+def _handle_proofs(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle Proofs: commit to this list of proofs and reply with Confirm. Dealers without a proof are dropped."""
+    sid, sharing = state.descriptor.sid, _get_sharing(state)
     proofs = read_signed_list(body, Kind.AGREE, sid)
-    _require_dealt(state, proofs, sharing.agreement, [deal.sender for deal in sharing.deals])
+    _validate_deals(state, proofs, sharing.agreement, [deal.sender for deal in sharing.deals])
     proving = {proof.sender for proof in proofs}
     deals = tuple(deal for deal in sharing.deals if deal.sender in proving)
     challenge = hash_proofs(sid, sharing.agreement, proofs)
@@ -116,74 +116,70 @@ def _confirm(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, 
     ).to_bytes()
 
 
-def _require_dealt(state: SiteState, dealt: Sequence[SignedMessage], view: bytes, among: Collection[bytes]) -> None:
-    """What was dealt is of enough sites, this one among them, and all after the same.
-
-    Raises:
-        SecureSumFailed: it is not.
-    """
-    session, members, own = state.descriptor, set(state.survivors), _sharing(state).deal
-    require_signed(dealt, state.keys_by_site)
-    for message in dealt:
+def _validate_deals(state: SiteState, messages: Sequence[SignedMessage], view: bytes, among: Collection[bytes]) -> None:
+    """Abort unless enough sites, including this one, have dealt to all survivors under the same view."""
+    session, members, own = state.descriptor, set(state.survivors), _get_sharing(state).deal
+    require_signed(messages, state.keys_by_site)
+    for message in messages:
         deal = Deal.from_bytes(message.body)
         if message.sender not in among or deal.view != view:
-            raise abort(AbortCode.BAD_LIST, "a deal is of another view of this session", [message.sender])
+            raise abort(AbortCode.BAD_LIST, "a deal belongs to another view of this session", [message.sender])
         if set(deal.digests) != members - {message.sender}:
-            raise abort(AbortCode.BAD_LIST, "a deal is not one for every other survivor", [message.sender])
-    require_enough(len(dealt), session.needed_acks, "sites have acknowledged the survivors")
-    require_enough(len(dealt), session.needed_survivors, "sites have dealt")
-    build_scheme(session, state.survivors).require_masks([message.sender for message in dealt])
-    if not any(own.startswith(message.to_bytes()) for message in dealt):
-        raise abort(AbortCode.LATE, "the deals do not hold the one that this site has sent")
+            raise abort(AbortCode.BAD_LIST, "a deal must have one share for every other survivor", [message.sender])
+    require_enough(len(messages), session.needed_acks, "sites have acknowledged the survivors")
+    require_enough(len(messages), session.needed_survivors, "sites have dealt")
+    build_scheme(session, state.survivors).require_masks([message.sender for message in messages])
+    if not any(own.startswith(message.to_bytes()) for message in messages):
+        raise abort(AbortCode.LATE, "the list of deals does not contain this site's deal")
 
 
-def _answer(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """Boxes -> Products: of the sketches of every two dealers, masked by all the mask dealers that were agreed on."""
-    session, sharing = state.descriptor, _sharing(state)
+def _handle_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle ShareDelivery: reply with all pairwise Products, masked by every agreed mask dealer."""
+    session, sharing = state.descriptor, _get_sharing(state)
     strict, sid = session.strict, session.sid
     received = ShareDelivery.from_bytes(body, Kind.CONFIRM if strict else Kind.AGREE, sid)
     agreed = sharing.challenge if strict else Deal(sharing.agreement, {}).to_bytes()
     require_agreement(state, received.agreements, agreed, {deal.sender for deal in sharing.deals})
-    dealing = build_scheme(session, state.survivors)
-    count = proof_elements(dealing.width)
-    proofs = _opened(state, Kind.AGREE, sharing.proofs, received.proofs, sharing.own_proof, lambda _: count)
+    scheme = build_scheme(session, state.survivors)
+    count = proof_elements(scheme.width)
+    proofs = _decrypt_shares(state, Kind.AGREE, sharing.proofs, received.proofs, sharing.own_proof, lambda _: count)
     kept = SharingState(challenge=sharing.challenge)
     if is_out_of_band(session):
         if received.boxes:
-            raise abort(AbortCode.BAD_LIST, "boxes are in a message where they are to be fetched")
+            raise abort(AbortCode.BAD_LIST, "received inline shares, but this session transfers them out of band")
         keys = derive_share_keys(state)
         with open_share_readers(state, keys, member) as read:
-            answer = stream_products(dealing, read, proofs, sharing.agreement, sharing.challenge)
+            answer = stream_products(scheme, read, proofs, sharing.agreement, sharing.challenge)
         kept = replace(kept, deals=sharing.deals, shares=tuple(sorted(keys.items(), key=itemgetter(0))))
     else:
-        boxes = _opened(state, Kind.DEAL, sharing.deals, received.boxes, sharing.own, dealing.num_elements)
-        answer = compute_products(dealing, boxes, proofs, sharing.agreement, sharing.challenge)
+        shares = _decrypt_shares(state, Kind.DEAL, sharing.deals, received.boxes, sharing.own, scheme.num_elements)
+        answer = compute_products(scheme, shares, proofs, sharing.agreement, sharing.challenge)
         kept = replace(
-            kept, shares=tuple((dealer, extract_vector_share(dealing, box_B)) for dealer, box_B in boxes.items())
+            kept, shares=tuple((dealer, extract_vector_share(scheme, row_B)) for dealer, row_B in shares.items())
         )
     after = replace(state, stage=Stage.ANSWERED, seal_key=ERASED, sharing=kept)
     return after, sign(member.key, Kind.PRODUCTS, sid, answer.to_bytes()).to_bytes()
 
 
-def _opened(
+def _decrypt_shares(
     state: SiteState,
     kind: Kind,
-    dealt: Sequence[SignedMessage],
-    boxes: Sequence[EncryptedShare],
+    messages: Sequence[SignedMessage],
+    shares: Sequence[EncryptedShare],
     own: Secret,
     num_elements: Callable[[bytes], int],
 ) -> dict[bytes, Elements]:
-    """What is in the boxes that the server has passed on, by dealer, and in this site's own.
+    """Decrypt the forwarded shares, and return them by dealer together with this site's own.
 
     Raises:
-        SecureSumFailed: "bad-list": they are not exactly those that their dealers have signed.
+        SecureSumFailed: "bad-list" if they are not exactly the shares that the dealers signed.
     """
-    deals = {message.sender: Deal.from_bytes(message.body) for message in dealt}
-    received = {box.other: box for box in boxes}
+    deals = {message.sender: Deal.from_bytes(message.body) for message in messages}
+    received = {share.other: share for share in shares}
     if set(received) != set(deals) - {state.site}:
-        raise abort(AbortCode.BAD_LIST, "the boxes are not those of the dealers agreed on")
-    if any(box.digest != deals[dealer].digests[state.site] for dealer, box in received.items()):
-        raise abort(AbortCode.BAD_LIST, "a box is not the one that its dealer has signed")
+        raise abort(AbortCode.BAD_LIST, "the encrypted shares are not from the agreed dealers")
+    if any(share.digest != deals[dealer].digests[state.site] for dealer, share in received.items()):
+        raise abort(AbortCode.BAD_LIST, "an encrypted share is not the one that its dealer has signed")
     return {
         dealer: from_bytes(own.reveal_bytes(), num_elements(dealer))
         if dealer == state.site
@@ -192,60 +188,60 @@ def _opened(
     }
 
 
-def _acknowledge(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """Select -> Ack: this one selection, and from now on no other. Of its shares it keeps no more than their sum."""
-    session, sharing = state.descriptor, _sharing(state)
+def _handle_selection(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle Select: commit to this selection and reply with Ack. Keep only the sum of the vector shares."""
+    session, sharing = state.descriptor, _get_sharing(state)
     selection = Selection.from_bytes(body)
     require_effective_size(selection.weights.values(), session.needed_survivors)
     shares = dict(sharing.shares)
     if not set(selection.sites) <= set(shares):
-        raise abort(AbortCode.BAD_LIST, "a site is selected that has dealt nothing")
+        raise abort(AbortCode.BAD_LIST, "a selected site has dealt nothing")
     if session.mode is Mode.SKETCH and set(selection.weights.values()) != {1}:
-        raise abort(AbortCode.BAD_LIST, "a sum of masked updates cannot weigh one more than another")
+        raise abort(AbortCode.BAD_LIST, "the sketch mode requires weight 1 for every selected update")
     member.policy.require_weights(selection.weights.values())
     member.policy.require_mixed(session, selection.sites)
     view = hash_selection(session.sid, sharing.challenge, selection)
-    dealing, weights = build_scheme(session, state.survivors), selection.weights
+    scheme, weights = build_scheme(session, state.survivors), selection.weights
     groups = [{site: weights[site] for site in group} for group in assign_selected_groups(session, selection)]
     if is_out_of_band(session):
         summed = write_sums(state, shares, groups, member)
     else:
-        summed = Secret(b"".join(to_bytes(compute_sum_share(dealing, shares, group)) for group in groups))
+        summed = Secret(b"".join(to_bytes(compute_sum_share(scheme, shares, group)) for group in groups))
     after = replace(state, stage=Stage.ACKED, view=view, sharing=SharingState(selected=selection.sites, summed=summed))
-    # T + K answers open the sum of what was shared, far fewer than acknowledge it: whoever has joins no other attempt.
+    # T + K responses reconstruct the sum, far fewer than the quorum, so after acknowledging a site joins no retry.
     before = state.earlier[:-1] if session.mode is Mode.SHARES else state.earlier
     after = replace(after, masked=None, earlier=(*before, Exposure(session.participants, 0)))
     return after, sign(member.key, Kind.ACK, session.sid, view).to_bytes()
 
 
-def _reveal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """AckList -> Sum: shares of the sums of the selected, and with sketches those that open the updates' sum."""
-    session, sharing = state.descriptor, _sharing(state)
+def _handle_acks(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle AckList: reply with the shares of the selected sums and, in sketch mode, the unmasking shares."""
+    session, sharing = state.descriptor, _get_sharing(state)
     require_agreement(state, read_signed_list(body, Kind.ACK, session.sid), state.view, state.survivors)
-    given, summed = Unmask(select_revealed_shares(state, sharing.selected)), sharing.summed.reveal_bytes()
+    unmask, summed = Unmask(select_revealed_shares(state, sharing.selected)), sharing.summed.reveal_bytes()
     if is_out_of_band(session):
         groups = assign_selected_groups(session, Selection(dict.fromkeys(sharing.selected, 1)))
-        answer = SumDigest(given, reveal_sums(state, sharing.summed, len(groups), member)).to_bytes()
+        answer = SumDigest(unmask, reveal_sums(state, sharing.summed, len(groups), member)).to_bytes()
     else:
-        answer = SumShares(given, from_bytes(summed, len(summed) // ELEMENT_BYTES)).to_bytes()
+        answer = SumShares(unmask, from_bytes(summed, len(summed) // ELEMENT_BYTES)).to_bytes()
     after = replace(state, stage=Stage.REVEALED, held=(), survivors=sharing.selected, sharing=None)
     return after, sign(member.key, Kind.SUM, session.sid, answer).to_bytes()
 
 
-def _sharing(state: SiteState) -> SharingState:
+def _get_sharing(state: SiteState) -> SharingState:
     assert state.sharing is not None  # noqa: S101  (in every stage from masking to the sum)
     return state.sharing
 
 
 SKETCH_HANDLERS: Handlers = {
-    Kind.SURVIVORS: (Stage.MASKED, _settle),
-    Kind.DEALS: (Stage.DEALT, _agree),
-    Kind.BOXES: (Stage.AGREED, _answer),
-    Kind.SELECT: (Stage.ANSWERED, _acknowledge),
-    Kind.ACK_LIST: (Stage.ACKED, _reveal),
+    Kind.SURVIVORS: (Stage.MASKED, _handle_survivors),
+    Kind.DEALS: (Stage.DEALT, _handle_deals),
+    Kind.BOXES: (Stage.AGREED, _handle_shares),
+    Kind.SELECT: (Stage.ANSWERED, _handle_selection),
+    Kind.ACK_LIST: (Stage.ACKED, _handle_acks),
 }
 STRICT_SKETCH_HANDLERS: Handlers = SKETCH_HANDLERS | {
-    Kind.PROOFS: (Stage.AGREED, _confirm),
-    Kind.BOXES: (Stage.CONFIRMED, _answer),
+    Kind.PROOFS: (Stage.AGREED, _handle_proofs),
+    Kind.BOXES: (Stage.CONFIRMED, _handle_shares),
 }
-SHARES_HANDLERS: Handlers = STRICT_SKETCH_HANDLERS | {Kind.KEY_LIST: (Stage.KEYS_SENT, _settle_members)}
+SHARES_HANDLERS: Handlers = STRICT_SKETCH_HANDLERS | {Kind.KEY_LIST: (Stage.KEYS_SENT, _handle_key_list)}

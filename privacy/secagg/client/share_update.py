@@ -1,4 +1,4 @@
-"""A site's whole update, shared among all: made into whole numbers, cut into blocks, sealed for each holder.
+"""Dealing in shares mode: quantise the full update, secret-share it and encrypt a share for each holder.
 
 Shape suffixes: D coordinates.
 """
@@ -26,19 +26,18 @@ from .state import ERASED, Exposure, SharingState, SiteState, Stage, Step
 
 
 def share_update(state: SiteState, update_D: npt.NDArray[np.float32] | npt.NDArray[np.int64], member: Member) -> Step:
-    """Share this site's update; what leaves is a Deal message with a box for every member.
+    """Secret-share this site's update among all members.
 
-    It is too long for a session, so it goes as masked words do: the answer is a Masked message with the SHA-256 of
-    the Deal message, which is the step's ``words`` (bytes), or where boxes travel apart the file ``DEAL``. May be
-    called again after a restart: the same is dealt again, from a stored seed, and the update is not looked at.
+    The Deal message with its encrypted shares is large, so it is uploaded like a masked vector: the reply is a Masked
+    message with its SHA-256, and the payload is ``Step.words`` or, out of band, the file ``DEAL``. After a restart,
+    another call reproduces the same deal from the stored state and ignores ``update_D``.
 
     Args:
-        state: after the key list.
-        update_D: float32, the difference from the model received; nothing else can be shared.
-        member: this site.
+        state: the state after the key list.
+        update_D: the float32 update. Integer vectors cannot be shared.
 
     Raises:
-        InvalidUpdate: the update cannot be used, or what was dealt cannot be made again. The state stays good.
+        InvalidUpdate: the update is invalid, or the deal cannot be reproduced. The state remains usable.
     """
     session = state.descriptor
     if state.stage is Stage.SETTLED:
@@ -53,14 +52,14 @@ def share_update(state: SiteState, update_D: npt.NDArray[np.float32] | npt.NDArr
     elif state.sharing is not None and state.stage is Stage.DEALT:
         sharing = state.sharing
     else:
-        refusal = Rejection(AbortCode.BAD_MESSAGE, f"nothing is to be shared after {state.stage.name.lower()}")
+        refusal = Rejection(AbortCode.BAD_MESSAGE, f"cannot share an update in stage {state.stage.name.lower()}")
         return Step(state, refusal=state.refusal or refusal)
     draw = stream(derive(session.sid, sharing.draw, "deal"))
     words: Words | None = None
     if not is_out_of_band(session):
-        deal, boxes, own = deal_vector(state, unpack_vector(sharing), member, draw)
+        deal, shares, own = deal_vector(state, unpack_vector(sharing), member, draw)
         require_same_deal(state, deal)
-        sent = attach_shares(deal, boxes)
+        sent = attach_shares(deal, shares)
         words, sha256 = np.frombuffer(sent, np.uint8), hashlib.sha256(sent).digest()
     elif state.stage is Stage.DEALT and member.files.has(session.sid, DEAL):
         deal, own, sha256 = SignedMessage.from_bytes(sharing.deal), sharing.own, hash_deal_file(state, member)

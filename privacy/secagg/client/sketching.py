@@ -1,6 +1,6 @@
-"""A site's sketch, once all updates are masked and none can be changed: made and shared.
+"""Dealing of a site's sketch once all masked updates are committed, and encryption of in-memory shares.
 
-Shape suffixes: D coordinates, S = 2,048 values of a sketch, L values of what is shared.
+Shape suffixes: D coordinates, S = 2,048 values of a sketch, L values of a shared vector.
 """
 
 from __future__ import annotations
@@ -31,31 +31,26 @@ from .state import ERASED, SharingState, SiteState, Stage, Step
 
 
 def share_sketch(state: SiteState, update_D: npt.NDArray[np.float32], member: Member) -> Step:
-    """Sketch this site's update and share the sketch; the answer is a Deal message with a box for every survivor.
+    """Sketch the update that was masked, and return a Deal message with an encrypted share for each survivor.
 
-    May be called again after a restart: what was dealt is sent again.
-
-    Args:
-        state: after the survivors.
-        update_D: float32, the very update that was masked.
-        member: this site.
+    Call this after the survivor list has arrived. After a restart, another call returns the same deal.
 
     Raises:
-        InvalidUpdate: it is another one. The state stays good.
+        InvalidUpdate: the update differs from the one that was masked. The state remains usable.
     """
     sharing = state.sharing
     if sharing is not None and state.stage is Stage.DEALT:
         return Step(state, sharing.deal)
     if sharing is None or state.stage is not Stage.SETTLED:
-        refusal = Rejection(AbortCode.BAD_MESSAGE, f"nothing is to be sketched after {state.stage.name.lower()}")
+        refusal = Rejection(AbortCode.BAD_MESSAGE, f"cannot sketch an update in stage {state.stage.name.lower()}")
         return Step(state, refusal=state.refusal or refusal)
     session = state.descriptor
     words_D = encode_input(session, update_D, state.rounding, None, session.discount(state.site))
     if hash_input(words_D) != sharing.update_digest:
-        raise InvalidUpdate("the update is not the one that was masked; this round goes on without it")
+        raise InvalidUpdate("the update is not the one that was masked; the round continues without it")
     sketch_S = round_sketch(sketch_update(session, state.view, words_D), sketch_shift(session))
-    deal, boxes, own = deal_vector(state, sketch_S, member, os.urandom)
-    sent = attach_shares(deal, boxes)
+    deal, shares, own = deal_vector(state, sketch_S, member, os.urandom)
+    sent = attach_shares(deal, shares)
     kept = SharingState(vector=pack_vector(sketch_S) if session.strict else ERASED, deal=sent, own=own)
     return Step(replace(state, stage=Stage.DEALT, rounding=ERASED, sharing=kept), sent)
 
@@ -63,7 +58,7 @@ def share_sketch(state: SiteState, update_D: npt.NDArray[np.float32], member: Me
 def deal_vector(
     state: SiteState, vector_L: Integers, member: Member, draw: Stream
 ) -> tuple[SignedMessage, list[EncryptedShare], Secret]:
-    """Share a vector among all survivors: the Deal message, its boxes, and this site's own.
+    """Share a vector among the survivors. Return the Deal message, the encrypted shares and this site's own share.
 
     Args:
         draw: private randomness.
@@ -72,60 +67,60 @@ def deal_vector(
         InvalidUpdate: a value is too large to be shared.
     """
     session = state.descriptor
-    dealing = build_scheme(session, state.survivors)
-    boxes, own = encrypt_shares(state, Kind.DEAL, dealing.members, deal_shares(dealing, state.site, vector_L, draw))
-    return sign(member.key, Kind.DEAL, session.sid, Deal(state.view, hash_shares(boxes)).to_bytes()), boxes, own
+    scheme = build_scheme(session, state.survivors)
+    shares, own = encrypt_shares(state, Kind.DEAL, scheme.members, deal_shares(scheme, state.site, vector_L, draw))
+    return sign(member.key, Kind.DEAL, session.sid, Deal(state.view, hash_shares(shares)).to_bytes()), shares, own
 
 
 def pack_vector(vector_L: Integers) -> Secret:
-    """What a site has shared, to be kept until it is proved short."""
+    """Serialise the shared vector, which the site keeps until it has proved its norm."""
     return Secret(vector_L.astype("<i8").tobytes())
 
 
 def unpack_vector(sharing: SharingState) -> Integers:
-    """The same read again."""
+    """Deserialise the vector stored by ``pack_vector``."""
     return np.frombuffer(sharing.vector.reveal_bytes(), "<i8").astype(np.int64)
 
 
 def prove_norm(state: SiteState, vector_L: Integers, agreement: bytes) -> tuple[list[EncryptedShare], Secret]:
-    """Boxes with proofs that this site's vector is short, and its own; none where nothing is to be proved.
+    """Return the encrypted shares of the norm proof and this site's own. Both are empty without norm proofs.
 
     Raises:
-        InvalidUpdate: it is not.
+        InvalidUpdate: the vector exceeds the norm bound.
     """
     if not state.descriptor.strict:
         return [], ERASED
-    dealing = build_scheme(state.descriptor, state.survivors)
-    return encrypt_shares(state, Kind.AGREE, dealing.members, deal_norm_proof(dealing, vector_L, agreement, os.urandom))
+    scheme = build_scheme(state.descriptor, state.survivors)
+    return encrypt_shares(state, Kind.AGREE, scheme.members, deal_norm_proof(scheme, vector_L, agreement, os.urandom))
 
 
 def encrypt_shares(
     state: SiteState, kind: Kind, members: Sequence[bytes], rows: Elements
 ) -> tuple[list[EncryptedShare], Secret]:
-    """A sealed box for each other member, and this site's own."""
-    boxes, own, sid = [], ERASED, state.descriptor.sid
+    """Encrypt each other member's row. Return the ciphertexts and this site's own row."""
+    shares, own, sid = [], ERASED, state.descriptor.sid
     for holder, row in zip(members, rows, strict=True):
         if holder == state.site:
             own = Secret(to_bytes(row))
             continue
-        sealed: list[bytes] = []
+        chunks: list[bytes] = []
         plain, key = to_bytes(row), derive_share_key(state, kind, state.site, holder)
-        StreamEncryptor(Envelope(key, sid, kind.label, state.site, holder, len(plain)), sealed.append).write(plain)
-        boxes.append(EncryptedShare(holder, b"".join(sealed)))
-    return boxes, own
+        StreamEncryptor(Envelope(key, sid, kind.label, state.site, holder, len(plain)), chunks.append).write(plain)
+        shares.append(EncryptedShare(holder, b"".join(chunks)))
+    return shares, own
 
 
-def decrypt_share(state: SiteState, kind: Kind, box: EncryptedShare, num_elements: int) -> Elements:
-    """What a dealer has sealed for this site; zeros where it does not open."""
-    key, num_bytes = derive_share_key(state, kind, box.other, state.site), ELEMENT_BYTES * num_elements
-    envelope = Envelope(key, state.descriptor.sid, kind.label, box.other, state.site, num_bytes)
-    if len(box.ciphertext) != ciphertext_size(num_bytes):
+def decrypt_share(state: SiteState, kind: Kind, share: EncryptedShare, num_elements: int) -> Elements:
+    """Decrypt a dealer's share, substituting zeros for anything invalid; see ``StreamDecryptor.read_elements``."""
+    key, num_bytes = derive_share_key(state, kind, share.other, state.site), ELEMENT_BYTES * num_elements
+    envelope = Envelope(key, state.descriptor.sid, kind.label, share.other, state.site, num_bytes)
+    if len(share.ciphertext) != ciphertext_size(num_bytes):
         return np.zeros(num_elements, np.uint64)
-    return StreamDecryptor(envelope, BytesIO(box.ciphertext).read).read_elements(num_elements)
+    return StreamDecryptor(envelope, BytesIO(share.ciphertext).read).read_elements(num_elements)
 
 
 def derive_share_key(state: SiteState, kind: Kind, dealer: bytes, holder: bytes) -> Secret:
-    """The key of one box: HKDF of the two seal keys' X25519 secret, "seal/deal" or "seal/agree", dealer, holder."""
+    """Derive one share's key by HKDF from the pair's X25519 secret, the message kind, the dealer and the holder."""
     other = holder if dealer == state.site else dealer
     keys = next(Keys.from_bytes(message.body) for message in state.keys if message.sender == other)
     shared = agree(load_private_key(state.seal_key), keys.seal_key)

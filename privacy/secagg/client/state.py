@@ -1,7 +1,4 @@
-"""What a site keeps of one session: a value to store before the answer that goes with it leaves.
-
-A site's state as bytes, to be kept over a restart.
-"""
+"""Client state of one session, and its stored JSON format. Store each state before sending its reply."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ ERASED = Secret(b"")
 
 
 class Stage(IntEnum):
-    """What a site has last done."""
+    """Last protocol step that a site has completed. The values are stored."""
 
     KEYS_SENT = 1
     SHARES_SENT = 2
@@ -33,7 +30,7 @@ class Stage(IntEnum):
     ACKED = 5
     REVEALED = 6
     ENDED = 7
-    SETTLED = 8  # it is settled who deals; the sketch is to be made, or the update to be shared
+    SETTLED = 8  # the dealers are fixed; the sketch or update is yet to be shared
     DEALT = 9
     AGREED = 10
     CONFIRMED = 11
@@ -45,7 +42,7 @@ _DEALT = (Stage.DEALT, Stage.AGREED, Stage.CONFIRMED, Stage.ANSWERED)
 
 @dataclass(frozen=True, slots=True)
 class HeldShares:
-    """The shares of one dealer that this site holds."""
+    """This site's shares of one dealer's self-mask seed and mask key."""
 
     owner: bytes
     seed_share: Secret
@@ -54,9 +51,9 @@ class HeldShares:
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """An attempt in which this site has sent its update, masked or shared: who took part, and how many open it.
+    """An attempt in which this site sent its masked or shared update, with its members and unmasking threshold.
 
-    0 open it where this site has said that it may be opened, and must open nothing else.
+    A threshold of 0 means that the site acknowledged a selection, and must not help to unmask any other attempt.
     """
 
     members: tuple[bytes, ...]
@@ -65,7 +62,7 @@ class Exposure:
 
 @dataclass(frozen=True, slots=True)
 class CachedReply:
-    """What was answered to a message, so that the same message gets the same bytes again."""
+    """A reply with the SHA-256 of its request, so that a repeated request gets identical bytes."""
 
     request: bytes
     reply: bytes = field(repr=False)
@@ -73,20 +70,20 @@ class CachedReply:
 
 @dataclass(frozen=True, slots=True)
 class SharingState:
-    """What a site keeps of computing on shares.
+    """Additional client state of the sketch and shares modes. Out of band, large values are replaced by file keys.
 
     Attributes:
-        update_digest: SHA-256 of its own update in whole numbers, so that no other one is shared.
-        vector: its own sketch, or its update in whole numbers, as long as that is to be proved short.
-        draw: seed of the shares of its update, from which they can be dealt again.
-        deal: what it has dealt last, as sent; without the boxes where they can be made again.
-        own, own_proof: its own box and proof.
-        deals, proofs: everybody's, once they are agreed on.
-        agreement: the digest of the deals agreed on.
-        challenge: the digest of all that is agreed on: of the deals, or the proofs that came after them.
-        shares: by dealer, its share of the dealer's vector; until it is known which are summed.
-        selected: whose vectors are summed.
-        summed: its share of their sum.
+        update_digest: SHA-256 of the quantised update, which ensures that the masked update is the one sketched.
+        vector: the site's sketch or quantised update, until its norm is proved.
+        draw: the seed from which the update's shares can be regenerated.
+        deal: the latest deal as sent, without the encrypted shares if those can be regenerated.
+        own, own_proof: the site's shares of its own deal and proof.
+        deals, proofs: the agreed messages of all dealers.
+        agreement: the digest of the agreed deals.
+        challenge: the latest agreed digest, of the deals or of the proofs.
+        shares: the site's share of each dealer's vector, until the selection is known.
+        selected: the sites whose vectors are summed.
+        summed: the site's share of their sum.
     """
 
     update_digest: Secret = field(default_factory=lambda: ERASED)
@@ -106,30 +103,28 @@ class SharingState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteState:
-    """One session at one site.
+    """Immutable state of one session at one site.
 
     Attributes:
-        stage: what was last done.
-        descriptor: the session.
         site: this site's id.
         public_keys: the Ed25519 keys of the participants, in their order.
-        roster_version: of the roster they come from.
+        roster_version: the version of the roster that lists these keys.
         base_digest: SHA-256 of the model that this site's update starts from.
-        seal_key, mask_key: X25519 private keys. Secrets are empty once erased.
-        seed: of this site's own mask.
-        rounding: seed of the random rounding, and of the noise.
-        keys: everybody's Keys messages (U1), once known.
-        dealers: who has dealt shares (U2).
+        seal_key, mask_key: X25519 private keys for share encryption and pairwise masks. Erased secrets are empty.
+        seed: the self-mask seed.
+        rounding: the seed for stochastic rounding, noise and padding.
+        keys: all sites' Keys messages (U1), once known.
+        dealers: the sites that dealt shares (U2).
         held: the shares this site holds, its own among them, sorted by owner.
-        masked_digest: SHA-256 of the masked words.
+        masked_digest: SHA-256 of the masked vector.
         masked: this site's Masked message.
-        survivors: whose masked updates are in the sum (U3); with sketches and shares, once given, those selected.
-        view: the digest acknowledged: the one view of U1, U2 and U3 that this site gives shares for.
-        answers: what was answered to which message.
-        asked: the ids of all that were offered the session; where sums are over groups, of all groups.
-        earlier: attempts at the same round in which the update was sent; this one among them if it was shared.
-        sharing: what a session of sketches or shares needs beside.
-        refusal: why the session has ended, if it has.
+        survivors: the sites in the sum (U3). In the sketch and shares modes, the selected sites once revealed.
+        view: the digest of the only view of U1, U2 and U3 for which this site reveals shares.
+        answers: the replies sent so far.
+        asked: the ids of all invited sites, across all groups.
+        earlier: attempts at this round in which the update was sent, including this one if it was secret-shared.
+        sharing: additional state of the sketch and shares modes.
+        refusal: the reason for the abort, if there was one.
     """
 
     stage: Stage
@@ -157,7 +152,7 @@ class SiteState:
 
     @property
     def keys_by_site(self) -> Mapping[bytes, bytes]:
-        """The Ed25519 key of each participant."""
+        """Ed25519 key of each participant."""
         return dict(zip(self.descriptor.participants, self.public_keys, strict=True))
 
     @property
@@ -167,21 +162,22 @@ class SiteState:
 
     @property
     def threshold(self) -> int:
-        """t, over U1."""
+        """Shamir threshold t, computed over U1."""
         return self.descriptor.share_threshold(len(self.keys))
 
     @property
     def exposures(self) -> tuple[Exposure, ...]:
-        """The attempts at this round that a server might still open, this one included."""
+        """Attempts at this round that the server could still unmask, including this one."""
         if self.masked is None:
             return self.earlier
         return (*self.earlier, Exposure(self.members, self.threshold))
 
     @property
     def summed(self) -> frozenset[bytes]:
-        """The sites in the one sum that can be opened: this site has seen that enough have acknowledged it, and so has
-        given its shares. None before, since others may have acknowledged another one; none also where those selected
-        are summed in groups."""
+        """Sites in the only sum that can be unmasked, once this site has seen a quorum and revealed its shares.
+
+        Empty before that, when others may have acknowledged a different sum, and if selected sites are grouped.
+        """
         session = self.descriptor
         if self.stage is not Stage.REVEALED or (session.mode is Mode.SHARES and session.group_size):
             return frozenset()
@@ -189,22 +185,22 @@ class SiteState:
 
     @property
     def sent(self) -> bool:
-        """Whether this site's update has left in this attempt, masked or shared."""
+        """Whether this site has sent its masked or shared update in this attempt."""
         shared = self.descriptor.mode is Mode.SHARES and self.stage in _DEALT
         return self.masked is not None or shared or self.stage in (Stage.ACKED, Stage.REVEALED)
 
     def find_reply(self, message: bytes) -> CachedReply | None:
-        """What was answered to this very message, if it was."""
+        """Return the cached reply to this exact message, if there is one."""
         digest = hashlib.sha256(message).digest()
         return next((answer for answer in self.answers if answer.request == digest), None)
 
     def to_aborted(self, refusal: Rejection) -> SiteState:
-        """The same, over: no secret and no answer is left, only what a later attempt must know."""
-        gone = replace(self.without_secrets(), held=(), answers=(), dealers=(), survivors=(), view=b"", sharing=None)
-        return replace(gone, stage=Stage.ENDED, refusal=refusal)
+        """Return the aborted state, without secrets or replies. It keeps the data needed to check a retry."""
+        erased = replace(self.without_secrets(), held=(), answers=(), dealers=(), survivors=(), view=b"", sharing=None)
+        return replace(erased, stage=Stage.ENDED, refusal=refusal)
 
     def to_tombstone(self) -> SiteState:
-        """What is worth keeping once the round is over: that it was, and what a later attempt must be held against."""
+        """Return the record to keep after the round: enough to recognise it and to check later attempts."""
         return replace(
             self.without_secrets(),
             keys=(),
@@ -219,19 +215,19 @@ class SiteState:
         )
 
     def without_secrets(self) -> SiteState:
-        """The same without this site's own secrets; the shares it holds stay."""
+        """Erase this site's own secrets, keeping the shares that it holds."""
         return replace(self, seal_key=ERASED, mask_key=ERASED, seed=ERASED, rounding=ERASED)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Step:
-    """What came of a message.
+    """Result of one transition of the client state machine.
 
     Attributes:
-        state: to be stored before anything leaves.
-        reply: to be sent; None where nothing is.
-        words: the masked update that goes with a Masked message.
-        refusal: why the session has ended, or this message was ignored.
+        state: the new state, to be stored before anything is sent.
+        reply: the message to send, if any.
+        words: the payload to upload with a Masked message.
+        refusal: the reason why the session was aborted or the message ignored.
     """
 
     state: SiteState
@@ -240,27 +236,27 @@ class Step:
     refusal: Rejection | None = None
 
 
-# By kind of message: after which stage it is expected, and how it is answered.
+# Maps a message kind to the stage in which it is expected and to its handler.
 Handlers: TypeAlias = dict[Kind, tuple[Stage, Callable[[SiteState, bytes, Member], tuple[SiteState, bytes]]]]
 
 
 def record_reply(state: SiteState, message: bytes, reply: bytes) -> Step:
-    """The step that answers a message, and remembers the answer."""
+    """Cache the reply to a message in the state, and return the resulting step."""
     answer = CachedReply(hashlib.sha256(message).digest(), reply)
     return Step(replace(state, answers=(*state.answers, answer)), reply or None)
 
 
 def serialise_state(state: SiteState) -> Secret:
-    """All of it as bytes, which hold secrets: store them where only this site can read."""
-    return Secret(json.dumps(_table(state)))
+    """Serialise the state. The result contains secrets, so store it where only this site can read it."""
+    return Secret(json.dumps(_state_to_json(state)))
 
 
 def deserialise_state(secret: Secret) -> SiteState:
-    """The state of which ``stored`` gave the bytes."""
-    return _state(json.loads(secret.reveal()))
+    """Restore a state written by ``serialise_state``."""
+    return _state_from_json(json.loads(secret.reveal()))
 
 
-def _table(state: SiteState) -> dict[str, Any]:
+def _state_to_json(state: SiteState) -> dict[str, Any]:
     refusal = state.refusal
     return {
         "stage": state.stage,
@@ -285,45 +281,45 @@ def _table(state: SiteState) -> dict[str, Any]:
         "answers": [[answer.request.hex(), answer.reply.hex()] for answer in state.answers],
         "asked": [site.hex() for site in state.asked],
         "earlier": [[[site.hex() for site in item.members], item.threshold] for item in state.earlier],
-        "sharing": _sharing_table(state.sharing) if state.sharing else None,
+        "sharing": _sharing_to_json(state.sharing) if state.sharing else None,
         "refusal": [refusal.code, refusal.reason, [site.hex() for site in refusal.blamed]] if refusal else None,
     }
 
 
-def _state(table: dict[str, Any]) -> SiteState:
+def _state_from_json(table: dict[str, Any]) -> SiteState:
     seal_key, mask_key, seed, rounding = (Secret(bytes.fromhex(text)) for text in table["secrets"])
     descriptor = SessionDescriptor.from_bytes(bytes.fromhex(table["descriptor"]))
-    base = table.get("base_digest")  # older states are all of updates that start from the session's model
+    base = table.get("base_digest")  # absent in older states, whose updates start from the session's model
     return SiteState(
         stage=Stage(table["stage"]),
         descriptor=descriptor,
         site=bytes.fromhex(table["site"]),
-        public_keys=_ids(table["public_keys"]),
+        public_keys=_parse_ids(table["public_keys"]),
         roster_version=table["roster_version"],
         base_digest=bytes.fromhex(base) if base else descriptor.model_digest,
         seal_key=seal_key,
         mask_key=mask_key,
         seed=seed,
         rounding=rounding,
-        keys=_messages(table["keys"]),
-        dealers=_ids(table["dealers"]),
+        keys=_parse_messages(table["keys"]),
+        dealers=_parse_ids(table["dealers"]),
         held=tuple(
             HeldShares(bytes.fromhex(owner), Secret(bytes.fromhex(seed_share)), Secret(bytes.fromhex(mask_share)))
             for owner, seed_share, mask_share in table["held"]
         ),
         masked_digest=bytes.fromhex(table["masked_digest"]),
         masked=SignedMessage.from_bytes(bytes.fromhex(table["masked"])) if table["masked"] else None,
-        survivors=_ids(table["survivors"]),
+        survivors=_parse_ids(table["survivors"]),
         view=bytes.fromhex(table["view"]),
         answers=tuple(CachedReply(bytes.fromhex(request), bytes.fromhex(reply)) for request, reply in table["answers"]),
-        asked=_ids(table["asked"]),
-        earlier=tuple(Exposure(_ids(members), threshold) for members, threshold in table["earlier"]),
-        sharing=_sharing(table["sharing"]) if table["sharing"] else None,
-        refusal=_refusal(table["refusal"]),
+        asked=_parse_ids(table["asked"]),
+        earlier=tuple(Exposure(_parse_ids(members), threshold) for members, threshold in table["earlier"]),
+        sharing=_sharing_from_json(table["sharing"]) if table["sharing"] else None,
+        refusal=_parse_rejection(table["refusal"]),
     )
 
 
-def _sharing_table(sharing: SharingState) -> dict[str, Any]:
+def _sharing_to_json(sharing: SharingState) -> dict[str, Any]:
     return {
         "update_digest": sharing.update_digest.reveal_bytes().hex(),
         "vector": sharing.vector.reveal_bytes().hex(),
@@ -341,7 +337,7 @@ def _sharing_table(sharing: SharingState) -> dict[str, Any]:
     }
 
 
-def _sharing(table: dict[str, Any]) -> SharingState:
+def _sharing_from_json(table: dict[str, Any]) -> SharingState:
     return SharingState(
         update_digest=Secret(bytes.fromhex(table["update_digest"])),
         vector=Secret(bytes.fromhex(table["vector"])),
@@ -349,23 +345,23 @@ def _sharing(table: dict[str, Any]) -> SharingState:
         deal=bytes.fromhex(table["deal"]),
         own=Secret(bytes.fromhex(table["own"])),
         own_proof=Secret(bytes.fromhex(table["own_proof"])),
-        deals=_messages(table["deals"]),
-        proofs=_messages(table["proofs"]),
+        deals=_parse_messages(table["deals"]),
+        proofs=_parse_messages(table["proofs"]),
         agreement=bytes.fromhex(table["agreement"]),
         challenge=bytes.fromhex(table["challenge"]),
         shares=tuple((bytes.fromhex(dealer), Secret(bytes.fromhex(share))) for dealer, share in table["shares"]),
-        selected=_ids(table["selected"]),
+        selected=_parse_ids(table["selected"]),
         summed=Secret(bytes.fromhex(table["summed"])),
     )
 
 
-def _messages(text: str) -> tuple[SignedMessage, ...]:
+def _parse_messages(text: str) -> tuple[SignedMessage, ...]:
     return read_messages(bytes.fromhex(text), "stored messages")
 
 
-def _ids(texts: list[str]) -> tuple[bytes, ...]:
+def _parse_ids(texts: list[str]) -> tuple[bytes, ...]:
     return tuple(bytes.fromhex(text) for text in texts)
 
 
-def _refusal(stored: list[Any] | None) -> Rejection | None:
-    return Rejection(AbortCode(stored[0]), stored[1], _ids(stored[2])) if stored else None
+def _parse_rejection(stored: list[Any] | None) -> Rejection | None:
+    return Rejection(AbortCode(stored[0]), stored[1], _parse_ids(stored[2])) if stored else None

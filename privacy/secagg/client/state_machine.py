@@ -1,7 +1,7 @@
-"""A site's half of a secure sum: a message of the server in, a new state and an answer out.
+"""Client state machine of secure aggregation: maps a state and a server message to a new state and a reply.
 
-The caller stores the state before the answer leaves. Then a restart at any point answers the same message with the
-same bytes, and no message makes a site answer twice differently. A refusal ends the session and erases its secrets.
+The caller must store the state before sending the reply. A restarted site then repeats its reply byte for byte, and
+never gives two different replies in one phase. An abort ends the session and erases its secrets.
 """
 
 from __future__ import annotations
@@ -41,43 +41,43 @@ from .state import Handlers, HeldShares, SiteState, Stage, Step, record_reply
 
 
 def receive(state: SiteState, message: bytes, member: Member) -> Step:
-    """Answer a message of the server in a session that this site has joined."""
-    if answer := state.find_reply(message):
-        return Step(state, answer.reply or None)
+    """Handle a server message in a session that this site has joined."""
+    if cached := state.find_reply(message):
+        return Step(state, cached.reply or None)
     try:
-        kind, body = _framed(state, message)
+        kind, body = _parse_frame(state, message)
     except SecureSumFailed as error:
         return Step(state, refusal=to_rejection(error))
     if state.stage is Stage.REVEALED:
-        return Step(state, refusal=Rejection(AbortCode.ALREADY_REVEALED, "this site has given its shares away"))
+        return Step(state, refusal=Rejection(AbortCode.ALREADY_REVEALED, "this site has already revealed its shares"))
     if state.stage is Stage.ENDED:
         return Step(state, refusal=state.refusal)
     if not state.answers:
-        reason = "the round is over, and nothing more is expected of its secure sum"
+        reason = "the round is over, so no further secure aggregation message is expected"
         return Step(state, refusal=Rejection(AbortCode.BAD_MESSAGE, reason))
     try:
-        expected, answer_with = _answers_in(state.descriptor).get(kind, (None, None))
-        if answer_with is None or state.stage is not expected:
+        expected, handler = _get_handlers(state.descriptor).get(kind, (None, None))
+        if handler is None or state.stage is not expected:
             raise abort(AbortCode.BAD_MESSAGE, f"no {kind.label} message is expected after {state.stage.name.lower()}")
-        after, reply = answer_with(state, body, member)
+        after, reply = handler(state, body, member)
     except SecureSumFailed as error:
         refusal = to_rejection(error)
         return Step(state.to_aborted(refusal), refusal=refusal)
     return record_reply(after, message, reply)
 
 
-def _framed(state: SiteState, message: bytes) -> tuple[Kind, bytes]:
+def _parse_frame(state: SiteState, message: bytes) -> tuple[Kind, bytes]:
     limit = max_session_message_bytes(state.descriptor)
     if len(message) > limit:
-        raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(message)} bytes, at most {limit}")
+        raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(message)} bytes, expected at most {limit}")
     kind, sid, body = unframe(message)
     if sid != state.descriptor.sid:
-        raise abort(AbortCode.BAD_MESSAGE, f"the message is of session {sid.hex()[:12]}, not of this one")
+        raise abort(AbortCode.BAD_MESSAGE, f"the message belongs to another session, {sid.hex()[:12]}")
     return kind, body
 
 
-def _deal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """KeyList -> Shares: check everybody's keys, then seal shares of both secrets to each holder."""
+def _handle_key_list(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle KeyList (ShareKeys): validate all keys, and encrypt Shamir shares of both secrets for each holder."""
     session, sid = state.descriptor, state.descriptor.sid
     state = replace(accept_key_list(state, body), stage=Stage.SHARES_SENT)
     holders = session_graph(session, state.keys).holders(state.site)
@@ -87,26 +87,24 @@ def _deal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, byt
     seed_shares = share(state.seed, state.threshold, len(holders))
     mask_shares = share(state.mask_key, state.threshold, len(holders))
     seal_key, mask_key = load_private_key(state.seal_key), load_private_key(state.mask_key)
-    sealed = []
+    pairs = []
     for holder, seed_share, mask_share in zip(holders, seed_shares, mask_shares, strict=True):
         if holder == state.site:
             state = replace(state, held=(HeldShares(holder, seed_share, mask_share),))
             continue
         try:
-            agree(mask_key, bodies[holder].mask_key)  # before any share leaves
+            agree(mask_key, bodies[holder].mask_key)  # reject a low-order key before any share is sent
             key = derive(sid, agree(seal_key, bodies[holder].seal_key), "seal/shares", state.site, holder)
         except SecureSumFailed as error:
             raise abort(AbortCode.BAD_KEY, str(error), [holder]) from None
         plain = seed_share.reveal_bytes() + mask_share.reveal_bytes()
         kind = Kind.SHARES.label
-        sealed.append(
-            EncryptedPair(holder, encrypt(key, plain, sid=sid, kind=kind, sender=state.site, receiver=holder))
-        )
-    return state, sign(member.key, Kind.SHARES, sid, Shares(tuple(sealed)).to_bytes()).to_bytes()
+        pairs.append(EncryptedPair(holder, encrypt(key, plain, sid=sid, kind=kind, sender=state.site, receiver=holder)))
+    return state, sign(member.key, Kind.SHARES, sid, Shares(tuple(pairs)).to_bytes()).to_bytes()
 
 
-def _take_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """Deliver -> nothing, or a complaint about the dealers whose shares do not open, or are none."""
+def _handle_delivery(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle Deliver: store the shares. Reply only to complain about undecryptable or invalid ones."""
     session, sid = state.descriptor, state.descriptor.sid
     delivered = Deliver.from_bytes(body)
     require_sorted(delivered.dealers, "the list of dealers")
@@ -114,7 +112,7 @@ def _take_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteSta
     graph, dealers = session_graph(session, state.keys), set(delivered.dealers)
     neighbours = [site for site in graph.neighbours(state.site) if site in dealers]
     if state.site not in dealers or not dealers <= set(state.members):
-        raise abort(AbortCode.BAD_LIST, "the dealers are not sites that sent keys, this one among them")
+        raise abort(AbortCode.BAD_LIST, "the dealers must all have sent keys, and must include this site")
     require_enough(len(neighbours) + 1, state.threshold, "holders of this site's shares are left")
     if [item.other for item in delivered.sealed] != neighbours:
         raise abort(AbortCode.BAD_LIST, "the shares delivered are not those of this site's neighbours, in order")
@@ -123,10 +121,10 @@ def _take_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteSta
     for item in delivered.sealed:
         key = derive(sid, agree(seal_key, bodies[item.other].seal_key), "seal/shares", item.other, state.site)
         kind = Kind.SHARES.label
-        opened = decrypt(key, item.ciphertext, sid=sid, kind=kind, sender=item.other, receiver=state.site)
-        plain = b"" if opened is None else opened.reveal_bytes()
+        decrypted = decrypt(key, item.ciphertext, sid=sid, kind=kind, sender=item.other, receiver=state.site)
+        plain = b"" if decrypted is None else decrypted.reveal_bytes()
         halves = Secret(plain[:SHARE_BYTES]), Secret(plain[SHARE_BYTES:])
-        if not plain or not all(map(is_share, halves)):  # or the server would blame this site when it reveals them
+        if not plain or not all(map(is_share, halves)):  # revealing an invalid share would get this site blamed
             bad.append(item.other)
             continue
         held.append(HeldShares(item.other, *halves))
@@ -137,16 +135,16 @@ def _take_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteSta
     return after, sign(member.key, Kind.COMPLAINT, sid, Complaint(tuple(bad)).to_bytes()).to_bytes()
 
 
-def _acknowledge(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """Survivors -> Ack: this one view, and from now on no other. Its own secrets are not needed any more."""
+def _handle_survivors(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle Survivors (ConsistencyCheck): commit to this view, erase the site's own secrets and reply with Ack."""
     agreed = accept_survivors(state, body)
     member.policy.require_mixed(state.descriptor, agreed.survivors)
     after = replace(agreed.without_secrets(), stage=Stage.ACKED)
     return after, sign(member.key, Kind.ACK, state.descriptor.sid, agreed.view).to_bytes()
 
 
-def _reveal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
-    """AckList -> Unmask: of each dealer one share, of the secret that the acknowledged survivors call for."""
+def _handle_acks(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
+    """Handle AckList (Unmasking): reveal one share per dealer, as determined by the acknowledged survivors."""
     sid = state.descriptor.sid
     require_agreement(state, read_signed_list(body, Kind.ACK, sid), state.view, state.survivors)
     unmask = Unmask(select_revealed_shares(state, state.survivors))
@@ -154,21 +152,21 @@ def _reveal(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, b
     return after, sign(member.key, Kind.UNMASK, sid, unmask.to_bytes()).to_bytes()
 
 
-_DEALING: Handlers = {
-    Kind.KEY_LIST: (Stage.KEYS_SENT, _deal),
-    Kind.DELIVER: (Stage.SHARES_SENT, _take_shares),
+_SETUP_HANDLERS: Handlers = {
+    Kind.KEY_LIST: (Stage.KEYS_SENT, _handle_key_list),
+    Kind.DELIVER: (Stage.SHARES_SENT, _handle_delivery),
 }
-_SUM: Handlers = _DEALING | {
-    Kind.SURVIVORS: (Stage.MASKED, _acknowledge),
-    Kind.ACK_LIST: (Stage.ACKED, _reveal),
+_MASKING_HANDLERS: Handlers = _SETUP_HANDLERS | {
+    Kind.SURVIVORS: (Stage.MASKED, _handle_survivors),
+    Kind.ACK_LIST: (Stage.ACKED, _handle_acks),
 }
 
 
-def _answers_in(session: SessionDescriptor) -> Handlers:
+def _get_handlers(session: SessionDescriptor) -> Handlers:
     match session.mode:
         case Mode.SKETCH:
-            return _DEALING | (STRICT_SKETCH_HANDLERS if session.strict else SKETCH_HANDLERS)
+            return _SETUP_HANDLERS | (STRICT_SKETCH_HANDLERS if session.strict else SKETCH_HANDLERS)
         case Mode.SHARES:
             return SHARES_HANDLERS
         case _:
-            return _SUM
+            return _MASKING_HANDLERS

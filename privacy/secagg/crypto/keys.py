@@ -1,4 +1,4 @@
-"""Key agreement, key derivation and sealing: X25519, HKDF-SHA256, AES-256-GCM."""
+"""Key agreement, key derivation and authenticated encryption: X25519, HKDF-SHA256 and AES-256-GCM."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ _NONCE_BYTES = 12
 
 
 def generate_secret() -> Secret:
-    """32 bytes from the operating system; also an X25519 private key."""
+    """Return 32 random bytes from the operating system, usable as a seed or an X25519 private key."""
     return Secret(os.urandom(KEY_BYTES))
 
 
 def load_private_key(private: Secret) -> X25519PrivateKey:
-    """A private key ready for agreements; loading it costs more than one agreement."""
+    """Load an X25519 private key. Reuse the result: loading costs more than a key agreement."""
     return X25519PrivateKey.from_private_bytes(private.reveal_bytes())
 
 
 def public_key(private: Secret) -> bytes:
-    """The X25519 public key, 32 bytes, of a private one."""
+    """Return the 32-byte X25519 public key of a private key."""
     return load_private_key(private).public_key().public_bytes_raw()
 
 
 def agree(private: X25519PrivateKey, public: bytes) -> Secret:
-    """The X25519 secret of a pair.
+    """Compute the X25519 shared secret.
 
     Raises:
-        SecureSumFailed: "bad-key": a point of low order, with which the secret would be known to everybody.
+        SecureSumFailed: "bad-key" for a low-order point, which would make the secret predictable.
     """
     try:
         shared = private.exchange(X25519PublicKey.from_public_bytes(public))
@@ -50,41 +50,41 @@ def agree(private: X25519PrivateKey, public: bytes) -> Secret:
 
 
 def derive(sid: bytes, ikm: Secret, label: str, *ids: bytes) -> Secret:
-    """HKDF-SHA256(salt = sid, info = "fl-sa/v1/" ‖ label ‖ ids), 32 bytes."""
+    """Derive 32 bytes as HKDF-SHA256(salt = sid, info = "fl-sa/v1/" ‖ label ‖ ids)."""
     info = PROTOCOL + label.encode() + b"".join(ids)
     return Secret(HKDF(SHA256(), KEY_BYTES, sid, info).derive(ikm.reveal_bytes()))
 
 
 def derive_pairwise_seed(sid: bytes, private: X25519PrivateKey, public: bytes, one: bytes, other: bytes) -> Secret:
-    """The mask seed of two sites: the same from either side."""
+    """Derive the seed of a pairwise mask. Both sites obtain the same value."""
     return derive(sid, agree(private, public), "mask", *sorted((one, other)))
 
 
 def derive_self_seed(sid: bytes, seed: Secret, site: bytes) -> Secret:
-    """The mask seed that only ``site`` knows until its seed is recovered."""
+    """Derive the seed of a site's self mask, which only that site knows until ``seed`` is reconstructed."""
     return derive(sid, seed, "self", site)
 
 
 def commit_to_seed(sid: bytes, site: bytes, seed: Secret) -> bytes:
-    """What a site publishes of its seed, so that a seed recovered wrongly is noticed."""
+    """Return a site's public commitment to its seed, which exposes an incorrect reconstruction."""
     return hashlib.sha256(PROTOCOL + b"com" + sid + site + seed.reveal_bytes()).digest()
 
 
 def encrypt(
     key: Secret, plain: bytes, *, sid: bytes, kind: str, sender: bytes, receiver: bytes, chunk: int = 0, chunks: int = 1
 ) -> bytes:
-    """AES-256-GCM under a key that seals nothing else: one message, or each chunk of one.
+    """Encrypt a message, or one chunk of it, with AES-256-GCM. The key must not be used for any other message.
 
-    The nonce is the chunk's number. What is authenticated beside: sid ‖ kind ‖ sender ‖ receiver, and of several chunks
-    their count in 4 bytes. So none can be dropped, repeated or moved.
+    The nonce is the chunk index. The associated data is sid ‖ kind ‖ sender ‖ receiver, followed by the four-byte chunk
+    count if there are several chunks. Chunks therefore cannot be dropped, repeated or reordered.
     """
-    nonce, beside = _bound(sid, kind, sender, receiver, chunk, chunks)
-    return AESGCM(key.reveal_bytes()).encrypt(nonce, plain, beside)
+    nonce, aad = _nonce_and_aad(sid, kind, sender, receiver, chunk, chunks)
+    return AESGCM(key.reveal_bytes()).encrypt(nonce, plain, aad)
 
 
 def decrypt(
     key: Secret,
-    sealed: bytes,
+    ciphertext: bytes,
     *,
     sid: bytes,
     kind: str,
@@ -93,14 +93,16 @@ def decrypt(
     chunk: int = 0,
     chunks: int = 1,
 ) -> Secret | None:
-    """What ``seal`` was given; None where key, bytes, addressees or the chunk's place are others."""
-    nonce, beside = _bound(sid, kind, sender, receiver, chunk, chunks)
+    """Decrypt the output of ``encrypt``. Return None if authentication fails."""
+    nonce, aad = _nonce_and_aad(sid, kind, sender, receiver, chunk, chunks)
     try:
-        return Secret(AESGCM(key.reveal_bytes()).decrypt(nonce, sealed, beside))
+        return Secret(AESGCM(key.reveal_bytes()).decrypt(nonce, ciphertext, aad))
     except InvalidTag:
         return None
 
 
-def _bound(sid: bytes, kind: str, sender: bytes, receiver: bytes, chunk: int, chunks: int) -> tuple[bytes, bytes]:
+def _nonce_and_aad(
+    sid: bytes, kind: str, sender: bytes, receiver: bytes, chunk: int, chunks: int
+) -> tuple[bytes, bytes]:
     count = encode_uint(chunks, 4) if chunks > 1 else b""
     return encode_uint(chunk, _NONCE_BYTES), sid + kind.encode() + sender + receiver + count

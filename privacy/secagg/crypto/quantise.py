@@ -1,4 +1,4 @@
-"""Updates as whole numbers: clipped, scaled, rounded at random without bias (Kairouz et al. 2021, section 4).
+"""Quantisation of updates: clipping, scaling and stochastic rounding (Kairouz et al. 2021, section 4).
 
 Shape suffixes: D coordinates, B a block of them.
 """
@@ -16,20 +16,20 @@ from ...secrets import Secret
 from .prg import Keystream, Ring, Words, make_keystream_buffer
 
 MAX_WEIGHT = 1024
-MAX_STEPS = 2**50  # scale · clip norm: above, a double no longer holds a coordinate and its fraction
-_BLOCK = 1 << 13  # coordinates at a time: two such blocks of 8 bytes each stay in a core's own cache
+MAX_STEPS = 2**50  # limit on scale · clip norm; above it, a double loses a coordinate's fractional part
+_BLOCK = 1 << 13  # coordinates per block; two float64 blocks fit in a core's cache
 
 
 def largest_coordinate(scale: float, clip_norm: float) -> int:
-    """The largest magnitude of a coordinate: the clipped value, rounded up, and one for the rounding of doubles."""
+    """Bound the magnitude of a quantised coordinate, with a margin of 1 for floating-point error."""
     return math.ceil(scale * clip_norm) + 1
 
 
 def norm_bound(scale: float, clip_norm: float, num_coordinates: int) -> float:
-    """B: what the norm of a quantised update never exceeds.
+    """Return B, the bound on the L2 norm of a quantised update.
 
-    min(sC + √d, √(s²C² + d/4 + sC + √d/2)): rounding adds at most √d for certain, and less with probability
-    1 - e^(-1/2), so that a few draws meet it (Kairouz et al. 2021, proposition 22 with β = e^(-1/2)).
+    B = min(sC + √d, √(s²C² + d/4 + sC + √d/2)). The first bound always holds. The second holds with probability at
+    least 1 - e^(-1/2), so a few draws suffice (Kairouz et al. 2021, proposition 22 with β = e^(-1/2)).
     """
     steps, root = scale * clip_norm, math.sqrt(num_coordinates)
     return min(steps + root, math.sqrt(steps**2 + num_coordinates / 4 + steps + root / 2))
@@ -38,7 +38,7 @@ def norm_bound(scale: float, clip_norm: float, num_coordinates: int) -> float:
 def fits_ring(
     ring: Ring, num_sites: int, scale: float, clip_norm: float, *, weighted: bool, noise_deviation: float = 0.0
 ) -> bool:
-    """Whether no sum of so many sites can wrap around: n · x_max · weight + 8σ <= 2^(w-1) - 1.
+    """Return whether the sum over all sites fits the ring: n · x_max · weight + 8σ <= 2^(w-1) - 1.
 
     Args:
         noise_deviation: σ, the standard deviation of the noise of all sites together, in steps.
@@ -50,7 +50,7 @@ def fits_ring(
 def choose_ring(
     num_sites: int, scale: float, clip_norm: float, *, weighted: bool, noise_deviation: float = 0.0
 ) -> Ring | None:
-    """The ring with the shortest words that holds the sum, arguments as in ``fits``; None where none does."""
+    """Return the smallest ring that satisfies ``fits_ring``, or None."""
 
     def holds(ring: Ring) -> bool:
         return fits_ring(ring, num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise_deviation)
@@ -59,12 +59,12 @@ def choose_ring(
 
 
 def choose_scale(num_sites: int, clip_norm: float, *, weighted: bool, ring: Ring = Ring.W32) -> float:
-    """The largest power of two of steps per unit, up to 2^40, with which a sum of so many sites fits the ring."""
-    room = ring.largest // num_sites // (MAX_WEIGHT if weighted else 1)
+    """Return the largest power-of-two scale, from 1 to 2^40, at which the sum fits the ring."""
+    site_range = ring.largest // num_sites // (MAX_WEIGHT if weighted else 1)
     scale = 2.0 ** min(
-        40, math.floor(math.log2(max(room, 2) / clip_norm)), math.floor(math.log2(MAX_STEPS / clip_norm))
+        40, math.floor(math.log2(max(site_range, 2) / clip_norm)), math.floor(math.log2(MAX_STEPS / clip_norm))
     )
-    while scale > 1 and largest_coordinate(scale, clip_norm) > room:
+    while scale > 1 and largest_coordinate(scale, clip_norm) > site_range:
         scale /= 2
     return max(1.0, scale)
 
@@ -79,24 +79,23 @@ def quantise(
     weight: int | None = None,
     discount: float = 1.0,
 ) -> Words:
-    """x = weight · ⌊s · v + u⌋ with v the update clipped to L2 norm C and u uniform in [0, 1), as words of the ring.
+    """Return weight · ⌊s · discount · v + u⌋, with v the update clipped to L2 norm C and u uniform in [0, 1).
 
-    With a ``discount`` of at most 1, v is multiplied by it once it is clipped.
-
-    The rounding is drawn from ``seed`` alone, so that the same seed gives the same words; it is drawn again
-    until the norm is within ``norm_bound``. With a weight, the words are one longer and end with it.
+    ``discount`` must be at most 1. The rounding is determined by ``seed`` and is redrawn until the norm is within
+    ``norm_bound``. If a weight is given, it is appended as one extra word.
 
     Raises:
-        InvalidUpdate: the update is no float32 vector, holds a value that is not finite, or the weight is no whole
-            number from 1 to 1024.
-        ValueError: a coordinate may not fit into a word; no session is that large.
+        InvalidUpdate: the update is not a finite float32 vector, or the weight is not an integer from 1 to 1024.
+        ValueError: a coordinate could overflow a word, which no valid session allows.
     """
-    _require(update_D, weight)
+    _validate_input(update_D, weight)
     if largest_coordinate(scale, clip_norm) > ring.largest:
-        raise ValueError(f"{scale} steps per unit of norm {clip_norm} do not fit into words of {ring.value} bits")
+        raise ValueError(
+            f"updates with scale {scale} and clip norm {clip_norm} do not fit into words of {ring.value} bits"
+        )
     norm = l2_norm(update_D)
     if not math.isfinite(norm):
-        raise InvalidUpdate("the update holds values that are not finite; nothing leaves this site")
+        raise InvalidUpdate("the update contains values that are not finite, so it was not sent")
     factor = discount * (scale if norm <= clip_norm else scale * clip_norm / norm)
     bound = norm_bound(scale, clip_norm, len(update_D))
     words_D = np.empty(len(update_D) + (weight is not None), ring.unsigned)
@@ -109,36 +108,35 @@ def quantise(
 
 
 def encode_integers(counters_D: npt.NDArray[np.int64], *, largest: int, ring: Ring) -> Words:
-    """Whole numbers as words of the ring, each exactly itself.
+    """Encode integers as ring elements, without scaling or rounding.
 
     Raises:
         InvalidUpdate: not a flat int64 vector, or a magnitude above ``largest``.
     """
     if counters_D.dtype != np.int64 or counters_D.ndim != 1:
         raise InvalidUpdate(
-            f"the counters are {counters_D.dtype} of shape {counters_D.shape}; a sum of whole numbers is of a flat "
-            "int64 vector"
+            f"the counters are {counters_D.dtype} of shape {counters_D.shape}, expected a flat int64 vector"
         )
     if len(counters_D) and max(-int(counters_D.min()), int(counters_D.max())) > largest:
         raise InvalidUpdate(f"a counter's magnitude is above {largest}, the most that one site may add")
     return counters_D.astype(ring.unsigned)
 
 
-def _require(update_D: npt.NDArray[Any], weight: int | None) -> None:
+def _validate_input(update_D: npt.NDArray[Any], weight: int | None) -> None:
     if update_D.dtype != np.float32 or update_D.ndim != 1:
         raise InvalidUpdate(
-            f"the update is {update_D.dtype} of shape {update_D.shape}; masks are put on a flat float32 vector",
-            hint="integer tensors are no part of a secure sum: keep them local",
+            f"the update is {update_D.dtype} of shape {update_D.shape}, expected a flat float32 vector",
+            hint="secure aggregation does not cover integer tensors: keep them local",
         )
     if weight is not None and (isinstance(weight, bool) or not 1 <= weight <= MAX_WEIGHT or int(weight) != weight):
         raise InvalidUpdate(
-            f"the weight is {weight!r}, expected a whole number from 1 to {MAX_WEIGHT}",
+            f"the weight is {weight!r}, expected an integer from 1 to {MAX_WEIGHT}",
             hint="divide every site's number of examples by the same number, and round",
         )
 
 
 def l2_norm(update_D: npt.NDArray[np.float32]) -> float:
-    """‖update‖₂, summed in float64; not finite where a value is not."""
+    """Return the L2 norm, accumulated in float64. It is not finite if any value is not."""
     value_B, squared = np.empty(_BLOCK, np.float64), 0.0
     for start in range(0, len(update_D), _BLOCK):
         part_B = update_D[start : start + _BLOCK]
@@ -151,12 +149,12 @@ def l2_norm(update_D: npt.NDArray[np.float32]) -> float:
 def _round_all(
     update_D: npt.NDArray[np.float32], factor: float, stream: Keystream, words_D: Words, weight: int
 ) -> float:
-    """Write the rounded update into ``words_D``, one draw of the rounding; its norm, without the weight."""
+    """Write one stochastic rounding of the update to ``words_D``, and return its norm before weighting."""
     buffer, squared = make_keystream_buffer(), 0.0
-    room_2B, signed_D = np.empty((2, _BLOCK)), words_D.view(f"<i{words_D.itemsize}")
+    scratch_2B, signed_D = np.empty((2, _BLOCK)), words_D.view(f"<i{words_D.itemsize}")
     for start in range(0, len(update_D), _BLOCK):
         part_B = update_D[start : start + _BLOCK]
-        value_B, draw_B = room_2B[:, : len(part_B)]
+        value_B, draw_B = scratch_2B[:, : len(part_B)]
         stream.read_into(buffer, 4 * len(part_B))
         draw_B[:] = buffer[: 4 * len(part_B)].view("<u4")
         draw_B *= 2.0**-32
@@ -167,5 +165,5 @@ def _round_all(
         squared += float(np.dot(value_B, value_B))
         np.copyto(signed_D[start : start + len(part_B)], value_B, casting="unsafe")
         if weight != 1:
-            words_D[start : start + len(part_B)] *= weight  # modulo 2^w, as the ring counts
+            words_D[start : start + len(part_B)] *= weight  # wraps modulo 2^w
     return math.sqrt(squared)

@@ -1,9 +1,4 @@
-"""A site's secret from shares, some of which may be wrong.
-
-Which shares lie on one polynomial, when some are wrong: Reed-Solomon decoding after Gao (2003).
-
-A polynomial is a list of its coefficients, the constant first, without zeros at the end; [] is 0.
-"""
+"""Robust reconstruction of a Shamir secret from shares of which some may be wrong."""
 
 from __future__ import annotations
 
@@ -18,9 +13,9 @@ Polynomial = list[int]
 
 
 def find_consistent_shares(shares: Mapping[int, Secret], threshold: int) -> tuple[int, ...]:
-    """The x of the shares on the one polynomial of degree below t that all but ⌊(m - t)/2⌋ of m shares lie on.
+    """Return the x of the shares on the unique polynomial of degree < t that fits all but ⌊(m - t)/2⌋ of m shares.
 
-    Empty where there is no such polynomial, so that more shares are wrong than can be told apart.
+    The result is empty if there is no such polynomial, that is, if there are too many errors to correct.
     """
     values = {x: int.from_bytes(share.reveal_bytes(), "big") for x, share in shares.items()}
     product: Polynomial = [1]
@@ -100,20 +95,20 @@ def recover(
     colluders: int = 0,
     distrusted: frozenset[int] = frozenset(),
 ) -> tuple[Secret, frozenset[int]] | None:
-    """The secret that ``is_right``, and at which x a share is wrong; None if no subset that was tried gives it.
+    """Return the secret that satisfies ``is_right`` and the x of the wrong shares, or None if none is found.
 
-    Tried are the first t holders, whom decoding finds to agree, and then other subsets: decoding is certain up to
-    half as many liars as there are shares to spare, subsets may go beyond. ``distrusted`` holders, who lied before,
-    come last.
+    The candidates are the first t shares, then the result of Reed-Solomon decoding, then other subsets, up to
+    ``MAX_TRIES`` in all. Decoding corrects half as many errors as there are spare shares; the subset search may correct
+    more. ``distrusted`` holders, which sent a wrong share earlier, are tried last.
 
-    The right secret does not prove every share behind it right: the errors of two liars can cancel at 0. So shares
-    are called wrong only once t - 1 + c agree. At least t - 1 of those are honest, and with the secret itself they
-    fix the polynomial: liars cannot put the blame on somebody else. Short of that, nobody is blamed.
+    A correct secret does not prove that the shares used were correct, because two errors can cancel at 0. Shares are
+    therefore reported as wrong only if t - 1 + c shares agree. At least t - 1 of those are honest, and together with
+    the secret they determine the polynomial, so malicious holders cannot frame an honest one.
     """
     needed = threshold - 1 + colluders
-    places = sorted(shares, key=lambda x: (x in distrusted, x))
+    points = sorted(shares, key=lambda x: (x in distrusted, x))
     found = None
-    for chosen in islice(_candidates(shares, places, threshold), MAX_TRIES):
+    for chosen in islice(_candidates(shares, points, threshold), MAX_TRIES):
         good = {x: shares[x] for x in chosen}
         secret = combine(good)
         if secret is None or not is_right(secret):
@@ -122,27 +117,27 @@ def recover(
         if not wrong or len(shares) - len(wrong) >= needed:
             return secret, wrong
         found = secret
-        if len(shares) - 1 < needed:  # no subset will tell
+        if len(shares) - 1 < needed:  # too few shares to attribute the error
             break
     return (found, frozenset()) if found else None
 
 
 def can_blame_dealer(num_shares: int, threshold: int, colluders: int) -> bool:
-    """Whether a ``recover`` that found nothing proves the dealer wrong: the honest holders alone would be enough."""
+    """Return whether a failed ``recover`` implicates the dealer: it would have found the honest holders' shares."""
     spare = num_shares - threshold
     return colluders <= spare and (2 * colluders <= spare or comb(num_shares, threshold) < MAX_TRIES)
 
 
-def _candidates(shares: Mapping[int, Secret], places: Sequence[int], threshold: int) -> Iterator[tuple[int, ...]]:
-    subsets = _subsets(places, threshold)
+def _candidates(shares: Mapping[int, Secret], points: Sequence[int], threshold: int) -> Iterator[tuple[int, ...]]:
+    subsets = _subsets(points, threshold)
     yield next(subsets)
     if found := find_consistent_shares(shares, threshold):
         yield found
     yield from subsets
 
 
-def _subsets(places: Sequence[int], size: int) -> Iterator[tuple[int, ...]]:
-    """Every subset of ``size`` once, those of the first places first, so that few liars are soon left out."""
-    for last in range(size - 1, len(places)):
-        for others in combinations(places[:last], size - 1):
-            yield (*others, places[last])
+def _subsets(points: Sequence[int], size: int) -> Iterator[tuple[int, ...]]:
+    """Yield every subset of ``size`` in colexicographic order, which soon avoids a small set of faulty holders."""
+    for last in range(size - 1, len(points)):
+        for others in combinations(points[:last], size - 1):
+            yield (*others, points[last])

@@ -1,4 +1,4 @@
-"""The roster: which Ed25519 key belongs to which site, signed by a key that the server does not have."""
+"""Roster of the sites' Ed25519 keys (the protocol's PKI), signed by an operator key that the server does not hold."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from .signing import SIGNATURE_BYTES, site_id
 
 @dataclass(frozen=True, slots=True)
 class Roster:
-    """The sites of a federation at one version.
+    """One version of a federation's list of sites.
 
     Attributes:
-        federation: its name.
-        version: counts up; a site never goes back to a lower one.
-        public_keys: each site's Ed25519 key, sorted by the id that follows from it, each once.
+        federation: the federation's name.
+        version: increases with each change. A site never accepts a version lower than one it has seen.
+        public_keys: the sites' Ed25519 keys, distinct and sorted by site id.
         signature: the operator's, over "fl-sa/v1/roster" ‖ 0 ‖ SHA-256(fields).
 
     Raises:
@@ -38,16 +38,16 @@ class Roster:
     def __post_init__(self) -> None:
         ids = [site_id(key) for key in self.public_keys]
         if any(len(key) != KEY_BYTES for key in self.public_keys) or ids != sorted(set(ids)):
-            raise ConfigError("a roster lists Ed25519 keys of 32 bytes, each once, sorted by site id")
+            raise ConfigError("a roster must list Ed25519 keys of 32 bytes, each once, sorted by site id")
 
     @property
     def by_id(self) -> Mapping[bytes, bytes]:
-        """The key of each site id."""
+        """Public keys by site id."""
         return {site_id(key): key for key in self.public_keys}
 
     @property
     def digest(self) -> bytes:
-        """SHA-256 of all of it, the signature included."""
+        """SHA-256 of the encoded roster, including the signature."""
         return hashlib.sha256(self.to_bytes()).digest()
 
     def _fields(self) -> bytes:
@@ -57,16 +57,12 @@ class Roster:
         return PROTOCOL + b"roster\0" + hashlib.sha256(self._fields()).digest()
 
     def to_bytes(self) -> bytes:
-        """federation ‖ version 8 ‖ count 4 ‖ keys 32 each ‖ signature 64."""
+        """Encode as federation ‖ version (8) ‖ count (4) ‖ keys (32 each) ‖ signature (64)."""
         return self._fields() + self.signature
 
     @staticmethod
     def from_bytes(data: bytes) -> Roster:
-        """Read what ``to_bytes`` wrote; the signature is not checked yet.
-
-        Raises:
-            SecureSumFailed: "bad-message".
-        """
+        """Decode a roster without verifying its signature. Raises SecureSumFailed("bad-message")."""
         reader = Reader(data, "a roster")
         federation, version = reader.text(), reader.number(8)
         keys = tuple(reader.take(KEY_BYTES) for _ in range(reader.count(KEY_BYTES)))
@@ -90,13 +86,13 @@ class Roster:
                 AbortCode.BAD_SIGNATURE, "the roster is not signed by the operator key pinned at enrolment"
             ) from None
         if self.federation != federation:
-            raise abort(AbortCode.POLICY, f"the roster is of federation {self.federation!r}, expected {federation!r}")
+            raise abort(AbortCode.POLICY, f"the roster is for federation {self.federation!r}, expected {federation!r}")
         if self.version < at_least:
-            reason = f"the roster has version {self.version}, and version {at_least} has been seen"
+            reason = f"the roster has version {self.version}, but version {at_least} has been seen"
             raise abort(AbortCode.POLICY, reason)
 
 
 def create_roster(operator: Ed25519PrivateKey, federation: str, version: int, public_keys: tuple[bytes, ...]) -> Roster:
-    """A roster of these keys, in any order, signed by the operator."""
+    """Sort the keys into a roster and sign it with the operator's key."""
     unsigned = Roster(federation, version, tuple(sorted(public_keys, key=site_id)))
     return Roster(federation, version, unsigned.public_keys, operator.sign(unsigned._signed_bytes()))

@@ -1,4 +1,4 @@
-"""Signed messages of a site: who says what, in which session."""
+"""Signed site messages, bound to their kind, session and sender."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HEADER_BYTES = 1 + DIGEST_BYTES + SITE_ID_BYTES + 4
 
 
 class Kind(IntEnum):
-    """The messages: of a sum, in their order; then those of computing on shares (see ``sharing_messages``)."""
+    """Message kinds: 1-11 are the masking protocol in order; the rest belong to the sketch and shares modes."""
 
     OFFER = 1
     KEYS = 2
@@ -43,7 +43,7 @@ class Kind(IntEnum):
 
     @property
     def label(self) -> str:
-        """The name under which it is signed."""
+        """Domain separation label in signatures. Renaming a member would change the signed bytes."""
         return self.name.lower().replace("_", "-")
 
 
@@ -51,19 +51,17 @@ KINDS = frozenset(Kind)
 
 
 def site_id(public: bytes) -> bytes:
-    """The id of a site: the first 16 bytes of the SHA-256 of its Ed25519 key."""
+    """Return a site's id: the first 16 bytes of the SHA-256 of its Ed25519 key."""
     return hashlib.sha256(public).digest()[:SITE_ID_BYTES]
 
 
 @dataclass(frozen=True, slots=True)
 class SignedMessage:
-    """One message of one site.
+    """A protocol message signed by a site.
 
     Attributes:
-        kind: which message.
-        sid: the session.
         sender: the site's id.
-        body: the message's own bytes; may hold shares, so it does not print.
+        body: the payload. It may contain shares, so it is omitted from ``repr``.
         signature: Ed25519 over "fl-sa/v1/sig/" ‖ label ‖ 0 ‖ sid ‖ sender ‖ SHA-256(body).
     """
 
@@ -74,17 +72,13 @@ class SignedMessage:
     signature: bytes
 
     def to_bytes(self) -> bytes:
-        """kind 1 ‖ sid 32 ‖ sender 16 ‖ length 4 ‖ body ‖ signature 64."""
+        """Encode as kind (1) ‖ sid (32) ‖ sender (16) ‖ length (4) ‖ body ‖ signature (64)."""
         head = encode_uint(self.kind, 1) + self.sid + self.sender + encode_uint(len(self.body), 4)
         return head + self.body + self.signature
 
     @staticmethod
     def read(reader: Reader) -> SignedMessage:
-        """Read one from a list of them.
-
-        Raises:
-            SecureSumFailed: "bad-message": it is cut short, or of no known kind.
-        """
+        """Read the next message. Raises SecureSumFailed("bad-message") if it is truncated or of unknown kind."""
         code = reader.number(1)
         if code not in KINDS:
             raise abort(AbortCode.BAD_MESSAGE, f"there is no message of kind {code}")
@@ -94,11 +88,7 @@ class SignedMessage:
 
     @staticmethod
     def from_bytes(data: bytes) -> SignedMessage:
-        """Read what ``to_bytes`` wrote, and nothing more.
-
-        Raises:
-            SecureSumFailed: "bad-message".
-        """
+        """Decode exactly one message. Raises SecureSumFailed("bad-message")."""
         reader = Reader(data, "a signed message")
         message = SignedMessage.read(reader)
         reader.end()
@@ -110,7 +100,7 @@ def _signed_bytes(kind: Kind, sid: bytes, sender: bytes, body: bytes) -> bytes:
 
 
 def sign(key: Ed25519PrivateKey, kind: Kind, sid: bytes, body: bytes) -> SignedMessage:
-    """A message of the site that holds ``key``."""
+    """Sign a message with a site's identity key."""
     sender = site_id(key.public_key().public_bytes_raw())
     return SignedMessage(kind, sid, sender, body, key.sign(_signed_bytes(kind, sid, sender, body)))
 

@@ -1,6 +1,6 @@
-"""What is long is sealed chunk by chunk: written and opened in order, with one chunk of it in memory.
+"""Streaming authenticated encryption of large messages, with one chunk in memory at a time.
 
-A message of one chunk has the very bytes that it had without chunks.
+A single-chunk message has the same ciphertext as a plain call to ``encrypt``.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from ...secrets import Secret
 from ...sharing.field import ELEMENT_BYTES, Elements, from_bytes
 from .keys import TAG_BYTES, decrypt, encrypt
 
-CHUNK_BYTES = 1 << 20  # of what is sealed; whole field elements
+CHUNK_BYTES = 1 << 20  # plaintext per chunk; a multiple of the field element size
 CHUNK_ELEMENTS = CHUNK_BYTES // ELEMENT_BYTES
 
 
 def count_chunks(num_bytes: int) -> int:
-    """In how many chunks so many bytes are sealed; one at least."""
+    """Return the number of chunks, at least 1, for a plaintext of this size."""
     return max(1, -(-num_bytes // CHUNK_BYTES))
 
 
 def ciphertext_size(num_bytes: int) -> int:
-    """How long so many bytes are once they are sealed."""
+    """Return the ciphertext size for a plaintext of this size."""
     return num_bytes + TAG_BYTES * count_chunks(num_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """Who seals something for whom: one key for one message of so many bytes."""
+    """Encryption context of one message: its single-use key, associated data and plaintext size."""
 
     key: Secret
     sid: bytes
@@ -41,7 +41,7 @@ class Envelope:
     num_bytes: int
 
     def encrypt_chunk(self, plain: bytes, chunk: int) -> bytes:
-        """One chunk, sealed."""
+        """Encrypt the chunk with this index."""
         return encrypt(
             self.key,
             plain,
@@ -53,11 +53,11 @@ class Envelope:
             chunks=count_chunks(self.num_bytes),
         )
 
-    def decrypt_chunk(self, sealed: bytes, chunk: int) -> Secret | None:
-        """One chunk, opened; None where it is another one."""
+    def decrypt_chunk(self, ciphertext: bytes, chunk: int) -> Secret | None:
+        """Decrypt the chunk with this index. Return None if authentication fails."""
         return decrypt(
             self.key,
-            sealed,
+            ciphertext,
             sid=self.sid,
             kind=self.kind,
             sender=self.sender,
@@ -68,7 +68,7 @@ class Envelope:
 
 
 class StreamEncryptor:
-    """Seals what is written to it, in order, and passes each chunk on when it is full."""
+    """Writer that encrypts a message and passes each completed chunk to ``out``."""
 
     __slots__ = ("_chunk", "_envelope", "_out", "_pending", "_written")
 
@@ -80,11 +80,11 @@ class StreamEncryptor:
         self._chunk = 0
 
     def write(self, plain: bytes) -> None:
-        """Seal some more. The last chunk is passed on with the last byte."""
+        """Append plaintext. The final chunk is flushed when the message's last byte is written."""
         self._pending += plain
         self._written += len(plain)
-        whole = self._envelope.num_bytes
-        while len(self._pending) >= CHUNK_BYTES or (self._written == whole and self._chunk < count_chunks(whole)):
+        total = self._envelope.num_bytes
+        while len(self._pending) >= CHUNK_BYTES or (self._written == total and self._chunk < count_chunks(total)):
             part = bytes(self._pending[:CHUNK_BYTES])
             del self._pending[:CHUNK_BYTES]
             self._out(self._envelope.encrypt_chunk(part, self._chunk))
@@ -92,49 +92,44 @@ class StreamEncryptor:
 
 
 class StreamDecryptor:
-    """Opens in order what a ``Sealer`` has sealed.
+    """Reader for the output of ``StreamEncryptor``. ``read(n)`` must return the next n bytes, or fewer at the end."""
 
-    Args:
-        envelope: who has sealed it for whom.
-        read: the next so many sealed bytes, or fewer where they end.
-    """
-
-    __slots__ = ("_chunk", "_envelope", "_opened", "_read")
+    __slots__ = ("_chunk", "_envelope", "_plaintext", "_read")
 
     def __init__(self, envelope: Envelope, read: Callable[[int], bytes]) -> None:
         self._envelope = envelope
         self._read = read
         self._chunk = 0
-        self._opened = b""
+        self._plaintext = b""
 
     def read_chunk(self) -> Secret | None:
-        """The next chunk; None where it does not open."""
-        left = self._envelope.num_bytes - CHUNK_BYTES * self._chunk
-        found = self._envelope.decrypt_chunk(self._read(min(left, CHUNK_BYTES) + TAG_BYTES), self._chunk)
+        """Decrypt the next chunk. Return None if authentication fails."""
+        remaining = self._envelope.num_bytes - CHUNK_BYTES * self._chunk
+        found = self._envelope.decrypt_chunk(self._read(min(remaining, CHUNK_BYTES) + TAG_BYTES), self._chunk)
         self._chunk += 1
         return found
 
     def read_elements(self, count: int) -> Elements:
-        """The next field elements; zeros for every chunk that does not open, or holds something else.
+        """Read the next field elements, substituting zeros for any chunk that fails to decrypt or decode.
 
-        That costs nobody a secret: the chunk is what its dealer has signed, and whoever deals so is found out by the
-        tests as by any other wrong share.
+        The substitution leaks nothing: the dealer signed that ciphertext, and the dealer checks detect the zeros like
+        any other wrong share.
         """
         found = np.empty(count, np.uint64)
         done = 0
         while done < count:
-            if not self._opened:
-                self._opened = self._chunk_of_elements()
-            part = self._opened[: ELEMENT_BYTES * (count - done)]
+            if not self._plaintext:
+                self._plaintext = self._read_element_chunk()
+            part = self._plaintext[: ELEMENT_BYTES * (count - done)]
             found[done : done + len(part) // ELEMENT_BYTES] = np.frombuffer(part, "<u8")
-            self._opened = self._opened[len(part) :]
+            self._plaintext = self._plaintext[len(part) :]
             done += len(part) // ELEMENT_BYTES
         return found
 
-    def _chunk_of_elements(self) -> bytes:
+    def _read_element_chunk(self) -> bytes:
         num_bytes = min(self._envelope.num_bytes - CHUNK_BYTES * self._chunk, CHUNK_BYTES)
         if num_bytes <= 0:
-            raise ValueError("more elements are asked for than were sealed")
+            raise ValueError("read past the end of the encrypted message")
         chunk = self.read_chunk()
         plain = chunk.reveal_bytes() if chunk else b""
         try:

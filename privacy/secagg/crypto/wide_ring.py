@@ -49,7 +49,7 @@ def add_limbs(total_DL: Words, other_DL: Words) -> None:
 
 
 def apply_limb_masks(limbs_DL: Words, *, add: Sequence[Secret], subtract: Sequence[Secret], suite: Suite) -> None:
-    """Add and subtract the masks of seeds in place, as ``prg.fold`` does for machine words."""
+    """Add and subtract the masks of seeds in place, as ``prg.apply_masks`` does for machine words."""
     buffer = make_keystream_buffer()
     operations = [(seed, np.add) for seed in add] + [(seed, np.subtract) for seed in subtract]
     for first in range(0, len(operations), MAX_OPEN_STREAMS):  # also keeps the limb sums within int32

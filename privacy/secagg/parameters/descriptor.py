@@ -1,4 +1,4 @@
-"""What a session is about, in bytes that everybody hashes alike: the hash is the session's id."""
+"""Session descriptor: the public parameters of a session, whose canonical encoding hashes to the session id."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from .fixed_point import FixedPoint
 from .thresholds import majority, share_threshold
 
 VERSION = 1
-STALE_VERSION = 2  # of sessions whose updates start from different models
-FIXED_POINT_VERSION = 3  # of sessions with a fixed-point format
-FRESH_WEIGHT = MAX_WEIGHT  # what an update of the newest model weighs
+STALE_VERSION = 2  # adds staleness weights
+FIXED_POINT_VERSION = 3  # adds the fixed-point format
+FRESH_WEIGHT = MAX_WEIGHT  # staleness weight of an update trained from the newest model
 MAX_SITES = 10_000
-INTEGER_SUM = "sum"  # the rule of sessions that add up whole numbers, as analytics do
+INTEGER_SUM = "sum"  # rule name of sessions that sum integers, as federated analytics does
 NUM_DEADLINES = 5  # for Keys, Shares, Masked, Ack, Unmask
 
 
 class Mode(IntEnum):
-    """What is protected, and how."""
+    """Secure aggregation mode, set by a plan's ``protection``."""
 
     MASKS = 1
     GROUPS = 2
@@ -45,7 +45,7 @@ class Mode(IntEnum):
 
 
 class Noise(IntEnum):
-    """What each site adds to its update, so that their sum is differentially private."""
+    """Distribution of the noise that each site adds for distributed DP."""
 
     NONE = 0
     SKELLAM = 1
@@ -54,52 +54,48 @@ class Noise(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionDescriptor:
-    """All that a server may choose about a session.
+    """Parameters that the server proposes for a session. Each site checks them against its ``SumPolicy``.
 
     Attributes:
-        suite: the cipher of the masks.
-        federation: its name.
+        suite: the PRG cipher.
+        federation: the federation's name.
         run: the run's name.
         round: the round, from 0.
-        attempt: from 1; a round that is tried again has a higher one.
-        mode: what is protected.
+        attempt: starts at 1 and increases when a round is retried.
+        mode: the secure aggregation mode.
         roster_digest: SHA-256 of the signed roster.
-        participants: the ids of the sites asked, sorted, each once.
+        participants: the ids of the invited sites, sorted and distinct.
         num_coordinates: length of the update.
         layout_digest: SHA-256 of the tensors' names, shapes and order.
         model_digest: SHA-256 of the model that the sites start from.
         config_digest: SHA-256 of the run's configuration for the sites.
-        ring: words of the sum.
-        clip_norm: C, to which each update is clipped; with the rule "sum", whose vectors are whole numbers that are
-            taken as they are, the largest magnitude of one of them.
-        scale: s, steps per unit; 1 with the rule "sum".
-        weighted: whether each update is multiplied by an integer weight, which is summed as well.
-        degree: k, neighbours of each site; 0 for all.
-        threshold: t, shares that recover a secret if every participant sends its keys; in the smallest group, where
-            the sums are over groups.
-        dropouts: D, how many sites may be lost.
-        colluders: c, how many sites may collude with the server.
-        rule: how the updates are combined.
-        min_sites: fewest sites at any stage, in every group where the sums are over groups.
-        min_survivors: fewest sites in a sum.
-        deadlines_seconds: for Keys, Shares, Masked, Ack and Unmask.
-        group_size: g, the fewest sites of a group; 0 where the sum is over all. With shares, those selected are
-            summed in groups.
-        regroups: whether the groups are drawn anew in every round, and not once in a run.
-        byzantine: f, so many sites may send any update.
-        privacy_threshold: T, so many holders together learn nothing from shares of an update; 0 where none are made.
-        packing: K, blocks of an update in one polynomial.
-        wrong_holders: E, so many holders may answer wrongly.
-        strict: whether sketches come with a proof that they are short.
-        noise: what each site adds.
-        noise_multiplier: z, the sum's noise in units of the clip norm; 0 without noise.
-        staleness: where updates start from models of different age, what each participant's weighs for that, in
-            1024ths; empty where all start from this one.
+        ring: the ring in which vectors are summed.
+        clip_norm: C, the L2 bound on each update. With the rule "sum", the largest magnitude of an input integer.
+        scale: s, quantisation steps per unit; 1 with the rule "sum".
+        weighted: whether each update is multiplied by an integer weight, which is also summed.
+        degree: k, the number of neighbours in the masking graph; 0 for the complete graph.
+        threshold: t, the Shamir threshold if every participant sends keys. In groups mode, that of the smallest group.
+        dropouts: D, the number of tolerated dropouts.
+        colluders: c, the number of sites that may collude with the server.
+        rule: the name of the aggregation rule.
+        min_sites: minimum number of sites in any phase; per group in groups mode.
+        min_survivors: minimum number of sites in a sum.
+        deadlines_seconds: deadlines of the Keys, Shares, Masked, Ack and Unmask phases.
+        group_size: g, the minimum group size; 0 without groups. In shares mode, the selected sites are grouped.
+        regroups: whether groups are drawn every round instead of once per run.
+        byzantine: f, the number of sites that may send arbitrary updates.
+        privacy_threshold: T. Any T holders learn nothing about a shared vector; 0 if no vectors are shared.
+        packing: K, the number of blocks packed into one polynomial.
+        wrong_holders: E, the number of tolerated faulty holders.
+        strict: whether shared vectors come with a norm proof.
+        noise: the distribution of each site's noise.
+        noise_multiplier: z, the standard deviation of the sum's noise divided by the clip norm; 0 without noise.
+        staleness: each participant's staleness weight in 1024ths; empty if all start from the session's model.
         fixed_point: format of the masked vectors. If None, updates are clipped, rounded and then multiplied by a weight
             of at most 1024, in words of ``ring``.
 
     Raises:
-        ConfigError: a field is out of range by itself; what fields mean for a site's secrecy is the policy's matter.
+        ConfigError: a field is out of range. Privacy conditions are checked by ``SumPolicy``, not here.
     """
 
     suite: Suite
@@ -139,16 +135,16 @@ class SessionDescriptor:
     fixed_point: FixedPoint | None = None
 
     def __post_init__(self) -> None:
-        people = self.participants
+        sites = self.participants
         counts = (
             *(self.degree, self.threshold, self.dropouts, self.colluders, self.min_sites, self.min_survivors),
             *(self.group_size, self.byzantine, self.privacy_threshold, self.packing, self.wrong_holders),
         )
         digests = (self.roster_digest, self.layout_digest, self.model_digest, self.config_digest)
-        for wrong, what in (
-            (list(people) != sorted(set(people)), "the participants are not sorted, or one is named twice"),
-            (any(len(site) != SITE_ID_BYTES for site in people), "a participant's id is not 16 bytes long"),
-            (not 1 <= len(people) <= MAX_SITES, f"there are {len(people)} participants, expected 1 to {MAX_SITES}"),
+        for wrong, reason in (
+            (list(sites) != sorted(set(sites)), "the participants are not sorted, or one is named twice"),
+            (any(len(site) != SITE_ID_BYTES for site in sites), "a participant's id is not 16 bytes long"),
+            (not 1 <= len(sites) <= MAX_SITES, f"there are {len(sites)} participants, expected 1 to {MAX_SITES}"),
             (any(len(digest) != DIGEST_BYTES for digest in digests), "a digest is not 32 bytes long"),
             (not 0 <= self.round < 2**63, f"the round is {self.round}"),
             (not 1 <= self.attempt < 2**32, f"the attempt is {self.attempt}, expected 1 or more"),
@@ -160,7 +156,7 @@ class SessionDescriptor:
             (not 1 <= self.num_coordinates < 2**40, f"the update has {self.num_coordinates} coordinates"),
             (not (math.isfinite(self.clip_norm) and self.clip_norm > 0), f"the clip norm is {self.clip_norm}"),
             (not (math.isfinite(self.scale) and self.scale > 0), f"the scale is {self.scale}"),
-            (self.degree % 2 == 1, f"the degree {self.degree} is odd; half the neighbours are on either side"),
+            (self.degree % 2 == 1, f"the degree {self.degree} is odd, expected an even number of neighbours"),
             (
                 not (math.isfinite(self.noise_multiplier) and self.noise_multiplier >= 0),
                 f"the noise multiplier is {self.noise_multiplier}",
@@ -170,15 +166,15 @@ class SessionDescriptor:
                 f"the noise is {self.noise.name.lower()}, its multiplier {self.noise_multiplier}",
             ),
             (
-                len(self.staleness) not in (0, len(people))
+                len(self.staleness) not in (0, len(sites))
                 or any(not 1 <= part <= FRESH_WEIGHT for part in self.staleness),
-                f"what updates weigh for their age is not a number from 1 to {FRESH_WEIGHT} for each site",
+                f"each site needs a staleness weight from 1 to {FRESH_WEIGHT}",
             ),
             (
                 bool(self.staleness) and (self.mode not in (Mode.MASKS, Mode.SKETCH) or self.whole),
-                "updates that start from different models are summed under masks, all together",
+                "staleness weights are only for model updates under masks or sketch",
             ),
-            (len(self.deadlines_seconds) != NUM_DEADLINES, f"there are not {NUM_DEADLINES} deadlines"),
+            (len(self.deadlines_seconds) != NUM_DEADLINES, f"expected {NUM_DEADLINES} deadlines"),
             (
                 self.fixed_point is not None
                 and (self.mode not in (Mode.MASKS, Mode.GROUPS) or self.noise is not Noise.NONE or self.whole),
@@ -190,18 +186,18 @@ class SessionDescriptor:
             ),
         ):
             if wrong:
-                raise ConfigError(f"the session cannot be: {what}")
+                raise ConfigError(f"invalid session: {reason}")
         if self.fixed_point is None and self.scale * self.clip_norm > MAX_STEPS:
-            raise ConfigError(f"the session cannot be: scale times clip norm is above {MAX_STEPS}")
+            raise ConfigError(f"invalid session: scale times clip norm is above {MAX_STEPS}")
 
     @property
     def num_sites(self) -> int:
-        """n."""
+        """Number of participants, n."""
         return len(self.participants)
 
     @property
     def num_words(self) -> int:
-        """Words of an update as it is masked or shared: its coordinates, its blinds, and its weight if there is one."""
+        """Length of a masked or shared vector, including any padding, weight or trailer."""
         if self.fixed_point is not None:
             return self.fixed_point.count_words(self.num_coordinates)
         return self.num_coordinates + self.num_blinds + self.weighted
@@ -218,45 +214,45 @@ class SessionDescriptor:
 
     @property
     def version(self) -> int:
-        """The lowest descriptor version that can express this session."""
+        """Lowest descriptor version that can express this session."""
         return FIXED_POINT_VERSION if self.fixed_point else STALE_VERSION if self.staleness else VERSION
 
     @property
     def num_blinds(self) -> int:
-        """Random values behind an update that is compared with others, if it is short."""
+        """Number of random padding values; see ``crypto.padding``."""
         return count_padding(self.num_coordinates) if self.mode in (Mode.SKETCH, Mode.SHARES) else 0
 
     def discount(self, site: bytes) -> float:
-        """By what a participant multiplies its update before it makes it whole numbers: s(δ), 1 at the most."""
+        """Return the staleness factor, at most 1, that a participant applies before quantising its update."""
         return self.staleness[self.participants.index(site)] / FRESH_WEIGHT if self.staleness else 1.0
 
     @property
     def needed_acks(self) -> int:
-        """t_ack: over all participants, whose number no site needs to be told."""
+        """Quorum of the consistency check. It counts all participants, so it relies on no list from the server."""
         return majority(self.num_sites, self.colluders)
 
     @property
     def needed_survivors(self) -> int:
-        """Fewest sites in the sum."""
+        """Minimum number of sites in the sum."""
         return max(self.min_sites, self.min_survivors)
 
     def share_threshold(self, num_sites: int) -> int:
-        """t, once ``num_sites`` have sent keys."""
+        """Return the Shamir threshold t if ``num_sites`` sites sent keys."""
         return share_threshold(num_sites, self.colluders, self.degree)
 
     @property
     def in_groups(self) -> bool:
-        """Whether those who are selected are summed in groups."""
+        """Whether the selected updates are summed in groups (Bulyan over shares)."""
         return self.mode is Mode.SHARES and self.group_size > 0
 
     @property
     def whole(self) -> bool:
-        """Whether the sites send whole numbers (int64), and not updates (float32)."""
+        """Whether the sites send int64 counters instead of float32 updates."""
         return self.rule == INTEGER_SUM
 
     @property
     def honest_survivors(self) -> int:
-        """n_min - c: of so many sites at least the server cannot tell the noise from the sum."""
+        """Minimum number of survivors whose noise the server does not know: n_min - c."""
         return self.needed_survivors - self.colluders
 
     @property
@@ -272,16 +268,16 @@ class SessionDescriptor:
 
     @property
     def largest_coordinate(self) -> int:
-        """x_max of one update."""
+        """Bound on the magnitude of a quantised coordinate, x_max."""
         return largest_coordinate(self.scale, self.clip_norm)
 
     @property
     def sid(self) -> bytes:
-        """The session's id: SHA-256("fl-sa/v1/sid" ‖ descriptor)."""
+        """Session id: SHA-256("fl-sa/v1/sid" ‖ descriptor)."""
         return hashlib.sha256(PROTOCOL + b"sid" + self.to_bytes()).digest()
 
     def to_bytes(self) -> bytes:
-        """Every field in the order of the class; integers big-endian, reals IEEE doubles, lists after their count."""
+        """Encode the version, then every field in declaration order; see ``crypto.encoding``."""
         return b"".join(
             (
                 encode_uint(self.version, 2),
@@ -323,16 +319,15 @@ class SessionDescriptor:
 
     @staticmethod
     def from_bytes(data: bytes) -> SessionDescriptor:
-        """Read what ``to_bytes`` wrote.
+        """Decode a descriptor.
 
         Raises:
-            SecureSumFailed: "bad-message"; "policy" for a version, suite, mode or ring that does not exist here, and
-                for fields out of range.
+            SecureSumFailed: "bad-message"; "policy" for an unknown version, suite, mode or ring, or an invalid field.
         """
         reader = Reader(data, "a session descriptor")
         try:
             if (version := reader.number(2)) not in (VERSION, STALE_VERSION, FIXED_POINT_VERSION):
-                reason = f"the session speaks version {version}, expected {VERSION} to {FIXED_POINT_VERSION}"
+                reason = f"the session uses version {version}, expected {VERSION} to {FIXED_POINT_VERSION}"
                 raise abort(AbortCode.POLICY, reason)
             return _read(reader, version)
         except (ConfigError, ValueError) as error:
@@ -356,7 +351,7 @@ def _read(reader: Reader, version: int) -> SessionDescriptor:
         ring=Ring(reader.number(1)),
         clip_norm=reader.real(),
         scale=reader.real(),
-        weighted=_flag(reader.number(1)),
+        weighted=_to_flag(reader.number(1)),
         degree=reader.number(4),
         threshold=reader.number(4),
         dropouts=reader.number(4),
@@ -366,12 +361,12 @@ def _read(reader: Reader, version: int) -> SessionDescriptor:
         min_survivors=reader.number(4),
         deadlines_seconds=tuple(reader.number(4) for _ in range(reader.count(4))),
         group_size=reader.number(4),
-        regroups=_flag(reader.number(1)),
+        regroups=_to_flag(reader.number(1)),
         byzantine=reader.number(4),
         privacy_threshold=reader.number(4),
         packing=reader.number(4),
         wrong_holders=reader.number(4),
-        strict=_flag(reader.number(1)),
+        strict=_to_flag(reader.number(1)),
         noise=Noise(reader.number(1)),
         noise_multiplier=reader.real(),
         staleness=tuple(reader.number(2) for _ in range(reader.count(2))) if version >= STALE_VERSION else (),
@@ -392,11 +387,14 @@ def _write_fixed_point(form: FixedPoint) -> bytes:
 
 def _read_fixed_point(reader: Reader) -> FixedPoint:
     return FixedPoint(
-        bits=reader.number(1), max_weight=reader.number(8), num_buffers=reader.number(8), clips=_flag(reader.number(1))
+        bits=reader.number(1),
+        max_weight=reader.number(8),
+        num_buffers=reader.number(8),
+        clips=_to_flag(reader.number(1)),
     )
 
 
-def _flag(value: int) -> bool:
+def _to_flag(value: int) -> bool:
     if value > 1:
         raise abort(AbortCode.BAD_MESSAGE, f"a flag is {value}, expected 0 or 1")
     return value == 1

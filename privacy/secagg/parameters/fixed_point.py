@@ -55,7 +55,7 @@ class FixedPoint:
 
     @property
     def ring(self) -> Ring:
-        """The machine words that hold the vector: 16-bit limbs above 64 bits."""
+        """Word type that stores the vector: 16-bit limbs above 64 bits."""
         return Ring(self.bits) if self.bits <= Ring.W64 else Ring.W16
 
     def count_words(self, num_coordinates: int) -> int:

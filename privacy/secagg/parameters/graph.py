@@ -1,4 +1,4 @@
-"""Who masks with whom, and who holds whose shares: all with all up to 256 sites, a ring above (Bell et al. 2020)."""
+"""Masking graph: complete up to 256 sites, and a random Harary graph on a circle above that (Bell et al. 2020)."""
 
 from __future__ import annotations
 
@@ -15,47 +15,47 @@ _DRAWN_BYTES = 4096
 
 
 def is_complete(num_sites: int, degree: int) -> bool:
-    """Whether every two of so many sites are neighbours: few sites, no degree, or one that leaves nobody out."""
+    """Return whether a session of this size and degree uses the complete graph."""
     return num_sites <= COMPLETE_UP_TO or degree == 0 or degree >= num_sites - 1
 
 
 def num_holders(num_sites: int, degree: int) -> int:
-    """m: how many hold shares of one site, itself among them."""
+    """Return m, the number of holders of a site's shares, including the site itself."""
     return num_sites if is_complete(num_sites, degree) else degree + 1
 
 
 @dataclass(frozen=True, slots=True)
 class MaskingGraph:
-    """The neighbours of each site.
+    """Graph whose neighbours exchange pairwise masks and hold each other's shares.
 
     Attributes:
-        order: the sites around the ring.
-        degree: neighbours of each, half on either side; 0 for all.
+        order: the sites in circular order.
+        degree: neighbours per site, half on either side; 0 for the complete graph.
     """
 
     order: tuple[bytes, ...]
     degree: int
 
     def neighbours(self, site: bytes) -> tuple[bytes, ...]:
-        """The sites that ``site`` masks with, sorted, without itself."""
+        """Return the sorted neighbours of a site, excluding itself."""
         if self.degree == 0:
             return tuple(sorted(set(self.order) - {site}))
-        at, n = self.order.index(site), len(self.order)
+        position, n = self.order.index(site), len(self.order)
         steps = range(1, self.degree // 2 + 1)
-        return tuple(sorted({self.order[(at + sign * step) % n] for step in steps for sign in (1, -1)} - {site}))
+        return tuple(sorted({self.order[(position + sign * step) % n] for step in steps for sign in (1, -1)} - {site}))
 
     def holders(self, site: bytes) -> tuple[bytes, ...]:
-        """The sites that hold shares of ``site``, itself among them, sorted: the rank from 1 is the share's x."""
+        """Return the site and its neighbours, sorted. A holder's 1-based position is the x of its share."""
         return tuple(sorted((*self.neighbours(site), site)))
 
 
 def build_graph(sites: Sequence[bytes], sid: bytes, key_bodies: Sequence[bytes], degree: int) -> MaskingGraph:
-    """The graph that everybody finds who has seen the same keys.
+    """Derive the graph deterministically from the key list.
 
     Args:
         sites: the ids, sorted.
-        key_bodies: the body of each one's Keys message, in the same order; no site chooses its place, since
-            its own keys are but a part of what the order hangs on.
+        key_bodies: the bodies of their Keys messages, in the same order. The permutation depends on all of them, so no
+            site can choose its position.
     """
     if is_complete(len(sites), degree):
         return MaskingGraph(tuple(sites), 0)
@@ -64,7 +64,7 @@ def build_graph(sites: Sequence[bytes], sid: bytes, key_bodies: Sequence[bytes],
 
 
 def shuffle_sites(sites: Sequence[bytes], seed: bytes) -> tuple[bytes, ...]:
-    """Fisher-Yates from the last place down; a draw is a 32-bit little-endian word, drawn again where it is uneven."""
+    """Shuffle by Fisher-Yates from the last index down, with rejection sampling on little-endian 32-bit words."""
     buffer, stream = make_keystream_buffer(), Keystream(Secret(seed))
     order, words = list(sites), iter(tuple[int, ...]())
     for last in range(len(order) - 1, 0, -1):
@@ -76,6 +76,6 @@ def shuffle_sites(sites: Sequence[bytes], seed: bytes) -> tuple[bytes, ...]:
                 words = iter(buffer[:_DRAWN_BYTES].view("<u4").tolist())
             elif word < limit:
                 break
-        place = word % (last + 1)
-        order[last], order[place] = order[place], order[last]
+        index = word % (last + 1)
+        order[last], order[index] = order[index], order[last]
     return tuple(order)

@@ -1,9 +1,9 @@
-"""What a site adds to its own words before they are masked, so that the sum is differentially private.
+"""Distributed DP: integer noise that each site adds to its quantised update before masking.
 
-Each site adds integer noise of variance (z·s·C)² / (n_min - c); a sum then holds at least (z·s·C)² that no coalition
-of c sites and the server knows (Kairouz et al. 2021; Agarwal et al. 2021).
+Each site adds noise of variance (z·s·C)² / (n_min - c). A sum of n_min or more updates then has noise of variance at
+least (z·s·C)² that is unknown to the server and c colluders (Kairouz et al. 2021; Agarwal et al. 2021).
 
-Shape suffixes: D words, B a piece of them.
+Shape suffixes: D words, B a chunk of them.
 """
 
 from __future__ import annotations
@@ -22,37 +22,37 @@ from ..crypto.prg import KEYSTREAM_BYTES, Keystream, Ring, Words, make_keystream
 from ..crypto.quantise import choose_scale, fits_ring
 from .descriptor import Noise, SessionDescriptor
 
-_PER_PIECE = KEYSTREAM_BYTES // 8
+_CHUNK_WORDS = KEYSTREAM_BYTES // 8
 
 
 def total_variance(session: SessionDescriptor) -> Fraction:
-    """μ = (z·s·C)², exactly: the variance that the honest survivors' noise has at least, in squared steps."""
+    """Return μ = (z·s·C)², the guaranteed variance of the honest survivors' noise, in squared steps."""
     return _variance(session.noise_multiplier, session.scale, session.clip_norm)
 
 
 def site_variance(session: SessionDescriptor) -> Fraction:
-    """What each site adds: μ / (n_min - c), with at least one honest survivor."""
+    """Return the variance that each site adds, μ / (n_min - c). Requires at least one honest survivor."""
     return total_variance(session) / session.honest_survivors
 
 
 def check_noise(session: SessionDescriptor) -> str:
-    """Why the sum of a session cannot have the noise that it asks for; "" if it can."""
+    """Return why the session cannot provide its configured noise, or "" if it can."""
     if session.noise is Noise.NONE:
         return ""
     if session.honest_survivors < 1:
-        return f"{session.colluders} of {session.needed_survivors} sites may collude: nobody's noise would be left"
+        return f"{session.colluders} of {session.needed_survivors} sites may collude, so no honest noise would remain"
     variance = site_variance(session)
-    least = inverse.MIN_DEVIATION if session.noise is Noise.SKELLAM else events.MIN_DEVIATION
-    if least**2 <= variance <= inverse.MAX_DEVIATION**2:
+    minimum = inverse.MIN_DEVIATION if session.noise is Noise.SKELLAM else events.MIN_DEVIATION
+    if minimum**2 <= variance <= inverse.MAX_DEVIATION**2:
         return ""
-    expected = f"expected {least} to {inverse.MAX_DEVIATION:.0f}"
+    expected = f"expected {minimum} to {inverse.MAX_DEVIATION:.0f}"
     return f"the noise of one site has a standard deviation of {math.sqrt(variance):.6g} steps, {expected}"
 
 
 def choose_noisy_scale(num_sites: int, honest_survivors: int, clip_norm: float, noise_multiplier: float) -> float:
-    """The largest power of two of steps per unit with which the noise can be drawn, and a sum fits 32-bit words.
+    """Return the largest power-of-two scale at which the noise can be sampled and the sum fits 32-bit words.
 
-    1 where none does: then ``noise_fault`` or the ring says so.
+    If there is none, return 1; ``check_noise`` or the ring check then reports the problem.
     """
     scale = choose_scale(num_sites, clip_norm, weighted=False)
 
@@ -72,10 +72,10 @@ def _variance(noise_multiplier: float, scale: float, clip_norm: float) -> Fracti
 
 
 def noise_table(session: SessionDescriptor) -> InverseTable | None:
-    """The table that a site's noise is drawn from; None in a session without noise.
+    """Return the sampling table for a site's noise, or None in a session without noise.
 
     Raises:
-        ConfigError: ``noise_fault`` has something to say.
+        ConfigError: the session fails ``check_noise``.
     """
     if session.noise is Noise.NONE:
         return None
@@ -84,10 +84,10 @@ def noise_table(session: SessionDescriptor) -> InverseTable | None:
 
 
 def add_noise(words_D: Words, session: SessionDescriptor, seed: Secret) -> None:
-    """Add this site's noise to its words, in place, modulo 2^w; nothing in a session without.
+    """Add this site's noise, if the session has any, in place and modulo 2^w.
 
-    All of it follows from ``seed`` and the session, so that a site that restarts adds the same noise again.
-    Fresh noise on the same update would be a second release.
+    The noise is determined by ``seed`` and the session, so a restarted site adds the same noise. Fresh noise on the
+    same update would be a second release.
     """
     table = noise_table(session)
     if table is None:
@@ -99,8 +99,8 @@ def add_noise(words_D: Words, session: SessionDescriptor, seed: Secret) -> None:
         ties.read_into(tie_buffer, 8 * count)
         return tie_buffer[: 8 * count].view("<u8")
 
-    for start in range(0, len(words_D), _PER_PIECE):
-        words_B = words_D[start : start + _PER_PIECE]
+    for start in range(0, len(words_D), _CHUNK_WORDS):
+        words_B = words_D[start : start + _CHUNK_WORDS]
         stream.read_into(buffer, 8 * len(words_B))
         noise_B = table.values(buffer[: 8 * len(words_B)].view("<u8"), tie_words)
         np.add(words_B, noise_B.astype(words_D.dtype), out=words_B)

@@ -1,25 +1,21 @@
-"""How many holders of shares may collude, vanish or lie, in whole numbers: what computing on shares asks of a session.
+"""Thresholds of the sketch and shares modes, which need n >= 2(T + K - 1) + 1 + D + 2E sites.
 
-n sites share their vectors among themselves, K blocks of each in one polynomial. T together learn nothing, D may not
-answer, E may lie, whether in what they deal or in what they answer; f of the n may send any update.
+Each site shares a vector among all n, packing K blocks into one polynomial. Any T holders learn nothing, D may drop
+out, and E may be faulty as dealers or as holders. A Byzantine site can also send wrong shares, so f <= E is required.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ...sharing.packing import describe_shortfall
+
 MAX_HOLDERS = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Tolerances:
-    """What a session of sketches or shares holds in reserve.
-
-    Attributes:
-        privacy_threshold: T.
-        dropouts: D.
-        wrong_holders: E.
-    """
+    """Numbers of colluding (T), dropped (D) and faulty (E) sites that a session tolerates."""
 
     privacy_threshold: int
     dropouts: int
@@ -27,15 +23,12 @@ class Tolerances:
 
 
 def answers_needed(privacy_threshold: int, wrong_holders: int, packing: int = 1) -> int:
-    """2(T + K - 1) + 1 + 2E, which for one block are 2T + 1 + 2E.
-
-    So many answers fix a product of two shares although E of them are wrong (Reed and Solomon 1960).
-    """
+    """Return the number of responses that determine a product of shares despite E errors (Reed and Solomon 1960)."""
     return 2 * (privacy_threshold + packing - 1) + 1 + 2 * wrong_holders
 
 
 def max_packing(num_sites: int, reserves: Tolerances) -> int:
-    """The largest K with n >= 2(T + K - 1) + 1 + D + 2E; below 1 if there is none."""
+    """Return the largest packing factor K that this many sites support, or a value below 1 if there is none."""
     room = num_sites + 1 - reserves.dropouts - 2 * reserves.wrong_holders
     return room // 2 - reserves.privacy_threshold
 
@@ -49,30 +42,16 @@ def check_tolerances(
     wrong_holders: int,
     packing: int = 1,
 ) -> str | None:
-    """What keeps so many sites from computing on shares with these reserves, in one sentence, or None.
-
-    Args:
-        num_sites: n; the fewest that a run may have.
-        byzantine: f.
-        privacy_threshold: T.
-        dropouts: D.
-        wrong_holders: E. Whoever sends a false update may as well deal or answer falsely, so that E bounds f.
-        packing: K.
-    """
+    """Return why this many sites cannot compute on shares with these tolerances, or None if they can."""
     n, f, t, d, e, k = num_sites, byzantine, privacy_threshold, dropouts, wrong_holders, packing
     if k < 1:
-        return f"the packing K is {k}, expected at least 1: an update has that many blocks"
+        return f"secure.packing is {k}, expected at least 1"
     if t < 1:
-        return f"the privacy threshold T is {t}, expected at least 1: a single holder would have what is shared itself"
+        return f"the privacy threshold is {t}, expected at least 1: otherwise a single share reveals the secret"
     if n > MAX_HOLDERS:
-        return f"{n} sites are too many to share with one another, expected at most {MAX_HOLDERS}"
+        return f"Supports at most {MAX_HOLDERS} sites per round; you have {n}."
     if f > e:
-        return f"f = {f} sites may lie, but only E = {e} wrong answers could be found: raise E to {f}, or lower f"
+        return f"aggregator.f is {f}, but secure.wrong_holders is only {e}: raise it to {f}, or lower aggregator.f"
     if n < (needed := answers_needed(t, e, k) + d):
-        if k == 1:
-            return (
-                f"n >= 2T + 1 + D + 2E does not hold: T = {t}, D = {d} and E = {e} need {needed} sites, there are {n}"
-            )
-        numbers = f"T = {t}, K = {k}, D = {d} and E = {e}"
-        return f"n >= 2(T + K - 1) + 1 + D + 2E does not hold: {numbers} need {needed} sites, there are {n}"
+        return describe_shortfall(needed, n, t, d, e, k)
     return None

@@ -1,4 +1,4 @@
-"""What a session of sketches fixes, and what it must fulfil for sketches to be shared."""
+"""Parameters of the sketch mode, and the conditions that its sessions must meet."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ MAX_BOUND = 1 << 20
 
 
 def update_norm_bound(session: SessionDescriptor) -> int:
-    """B, the greatest norm that an update has in steps, with its blinds."""
+    """Return B, the norm bound of a quantised and padded update, in steps."""
     bound = math.ceil(norm_bound(session.scale, session.clip_norm, session.num_coordinates))
     return padded_norm_bound(bound, session.num_coordinates)
 
 
 def check_sketch_scale(scale: float, clip_norm: float, num_coordinates: int) -> str | None:
-    """Why updates of so many values are too long for sketches with this scale, in one sentence, or None."""
+    """Return why this scale is too large for sketches, or None if it is not."""
     bound = padded_norm_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
     return (
-        f"updates may be {bound} steps long, expected at most {MAX_BOUND}: lower the scale"
+        f"the quantised norm can reach {bound}, expected at most {MAX_BOUND}: lower the scale"
         if bound > MAX_BOUND
         else None
     )
 
 
 def choose_sketch_scale(clip_norm: float, num_coordinates: int) -> float:
-    """The largest power of two of steps per unit with which no update is longer than sketches allow; 1 at least."""
+    """Return the largest power-of-two scale, at least 1, that keeps the norm bound within ``MAX_BOUND``."""
     scale = 2.0 ** math.floor(math.log2(MAX_BOUND / clip_norm))
     while scale > 1 and check_sketch_scale(scale, clip_norm, num_coordinates):
         scale /= 2
@@ -43,12 +43,12 @@ def choose_sketch_scale(clip_norm: float, num_coordinates: int) -> float:
 
 
 def sketch_shift(session: SessionDescriptor) -> int:
-    """r, the bits that every sketch loses."""
+    """Return r, the number of low bits dropped from every sketch value."""
     return choose_shift(update_norm_bound(session))
 
 
 def check_sketch_session(session: SessionDescriptor) -> str | None:
-    """The first condition that this session does not fulfil, in one sentence, or None."""
+    """Return the first condition of the sketch mode that the session violates, or None."""
     fault = check_tolerances(
         session.num_sites,
         byzantine=session.byzantine,
@@ -60,9 +60,9 @@ def check_sketch_session(session: SessionDescriptor) -> str | None:
     too_fine = check_sketch_scale(session.scale, session.clip_norm, session.num_coordinates)
     conditions = (
         (fault is None, f"sketches cannot be shared: {fault}"),
-        (c <= t, f"{c} sites may collude, and the privacy threshold T is {t}: together they could see a sketch"),
-        (session.packing == 1, f"the packing K is {session.packing}, expected 1 for sketches"),
-        (not session.weighted, "sums of selected updates are not weighted"),
+        (c <= t, f"{c} sites may collude, but the privacy threshold is {t}: together they could see a sketch"),
+        (session.packing == 1, f"secure.packing is {session.packing}, expected 1 for sketches"),
+        (not session.weighted, "the sketch mode does not support example weights"),
         (session.degree == 0, f"each site has {session.degree} neighbours, expected all (0) for sketches"),
         (session.ring is Ring.W32, f"sums have words of {session.ring.value} bits, expected 32 for sketches"),
         (too_fine is None, f"{too_fine}"),
@@ -71,6 +71,6 @@ def check_sketch_session(session: SessionDescriptor) -> str | None:
 
 
 def sketch_update(session: SessionDescriptor, view: bytes, words_D: Words) -> Integers:
-    """Jx, S whole numbers; J from SHA-256("fl-sa/v1/J" ‖ sid ‖ view), so from everybody's masked update."""
+    """Compute Jx. J is seeded by SHA-256("fl-sa/v1/J" ‖ sid ‖ view), so it depends on every masked update."""
     seed = Secret(hashlib.sha256(PROTOCOL + b"J" + session.sid + view).digest())
     return sketch(words_D.view(session.ring.signed), stream(seed))

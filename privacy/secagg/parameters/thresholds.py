@@ -1,6 +1,6 @@
-"""How many must answer: the inequalities that keep a server from opening more than one sum, in whole numbers.
+"""Thresholds that prevent a malicious server from unmasking more than one sum, in exact integer arithmetic.
 
-n sites take part, of whom c may collude with the server; each has m holders of its shares, itself among them.
+Of n sites, c may collude with the server. Each site's shares have m holders, including itself.
 """
 
 from __future__ import annotations
@@ -10,24 +10,24 @@ from math import comb
 
 from .graph import is_complete
 
-TAIL_BITS = 80  # a server can try many orders of the ring, so the bounds hold for all but 2^-80 of them
+TAIL_BITS = 80  # a server can try many permutations of the graph, so the bounds hold for all but 2^-80 of them
 LIVENESS_BITS = 20
 
 
 def majority(num_sites: int, colluders: int) -> int:
-    """⌊(n + c)/2⌋ + 1: two sets of that size share a site that does not collude, which answers for one of them only."""
+    """Return ⌊(n + c)/2⌋ + 1. Any two sets of this size share an honest site, which responds for only one of them."""
     return (num_sites + colluders) // 2 + 1
 
 
 def share_threshold(num_sites: int, colluders: int, degree: int) -> int:
-    """t: shares that recover a secret.
+    """Return the Shamir threshold t.
 
-    Complete graph: ``majority`` of all. Ring of k neighbours, m = k + 1 holders:
+    On the complete graph, t is the ``majority`` of all sites. With k neighbours and m = k + 1 holders, it must meet:
 
-    - 2t > m + c_m, or else two halves of the holders, shown two lists, give away both secrets of a site;
-    - t >= k/2 + 2 + c_h, or else a server that drops the sites around an arc cuts it off and learns its sum.
+    - 2t > m + c_m. Otherwise two halves of the holders, shown different survivor lists, reveal both secrets of a site.
+    - t >= k/2 + 2 + c_h. Otherwise the server can isolate an arc by dropping the sites around it, and learn its sum.
 
-    c_m and c_h are the most colluders among k neighbours and among k/2 in a row, but for a chance of 2^-80.
+    c_m and c_h bound the colluders among k neighbours and among k/2 consecutive sites, except with probability 2^-80.
     """
     if is_complete(num_sites, degree):
         return majority(num_sites, colluders)
@@ -38,24 +38,27 @@ def share_threshold(num_sites: int, colluders: int, degree: int) -> int:
 
 @lru_cache(maxsize=1024)
 def max_colluders(num_sites: int, colluders: int, draws: int) -> int:
-    """The least m with n · P(more than m of c colluders among ``draws`` of n - 1 sites) < 2^-80, exactly."""
+    """Return the smallest m with n · P(more than m colluders among ``draws`` of the other n - 1 sites) < 2^-80."""
     return hypergeometric_bound(num_sites, colluders, draws, TAIL_BITS)
 
 
 def hypergeometric_bound(num_sites: int, marked: int, draws: int, bits: int) -> int:
-    """The least m with n · P(X > m) < 2^-bits, X hypergeometric: ``marked`` among ``draws`` of n - 1."""
+    """Return the smallest m with n · P(X > m) < 2^-bits, where X counts ``marked`` sites in ``draws`` of n - 1."""
     others = num_sites - 1
     marked = min(marked, others)
-    whole, tail = comb(others, draws), 0
+    total, tail = comb(others, draws), 0
     for m in range(min(marked, draws), 0, -1):
         tail += comb(marked, m) * comb(others - marked, draws - m)
-        if (num_sites * tail) << bits >= whole:
+        if (num_sites * tail) << bits >= total:
             return m
     return 0
 
 
 def ring_degree(num_sites: int, colluders: int, dropouts: int) -> int:
-    """The least even k that is safe, and live but for a chance of 2^-20; 0 where everybody must be a neighbour."""
+    """Return the smallest secure even degree k >= 8 that survives the dropouts except with probability 2^-20.
+
+    Return 0 if the complete graph is needed.
+    """
     for degree in range(8, num_sites - 1, 2):
         threshold = share_threshold(num_sites, colluders, degree)
         if (

@@ -1,4 +1,4 @@
-"""A run's plan for a round that some sites are left out of: what it asks for is asked of those that are left."""
+"""Plans for retries and fallback rounds, from which some sites are excluded."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from .session import MIN_HONEST, resolve_colluders
 
 
 def replace_mode(plan: Plan, protection: Protection) -> Plan:
-    """The plan with another protection, and no fallback."""
+    """Return the plan with another secure aggregation mode and no fallback."""
     secure = plan.secure.model_copy(update={"fallback": None})
     return plan.model_copy(update={"protection": protection, "secure": secure})
 
 
 def make_fallback_plan(plan: Plan) -> Plan | None:
-    """The plan for a round after a spent one with no more sites than it asks for; None where it names no fallback."""
+    """Return the plan that follows an abort after unmasking, for the smallest cohort, or None without a fallback."""
     fallback = plan.secure.fallback
     if fallback is None or fallback == "none":
         return None
@@ -21,36 +21,35 @@ def make_fallback_plan(plan: Plan) -> Plan | None:
 
 
 def count_held_out(plan: Plan, num_sites: int) -> int:
-    """How many of the sites in a sum over some of so many must be in no later sum of updates of the same model."""
+    """Return how many sites of an unmasked sum must stay out of all later sums of updates from the same model."""
     return resolve_colluders(plan, num_sites) + MIN_HONEST
 
 
 def shrink_plan(plan: Plan, *, spoilers: int, resting: int) -> Plan:
-    """The plan with its numbers of sites lowered.
+    """Lower the plan's cohort sizes by the number of excluded sites.
 
-    With sketches and shares at least every other site that has spoilt an attempt has lied (``contradictions``), so that
-    so many fewer liars are expected among the others. Whether that is still a plan is for ``require_protectable``.
+    In the sketch and shares modes, at least half of the blamed sites are faulty (see ``resolve_disputes``), so f and E
+    are lowered by that number. Check the result with ``validate_secagg_plan``.
 
     Args:
-        plan: the run's.
-        spoilers: how many are left out since they have spoilt an attempt.
-        resting: how many are left out for nothing that they have done.
+        spoilers: the number of sites excluded because they were blamed for an abort.
+        resting: the number of sites held out only to prevent a differencing attack.
     """
-    cohort, out = plan.cohort, spoilers + resting
-    fewer = {
-        "minimum": max(1, cohort.minimum - out),
-        "count": None if cohort.count is None else max(1, cohort.count - out),
-        "quorum": None if cohort.quorum is None else max(1, cohort.quorum - out),
+    cohort, excluded = plan.cohort, spoilers + resting
+    sizes = {
+        "minimum": max(1, cohort.minimum - excluded),
+        "count": None if cohort.count is None else max(1, cohort.count - excluded),
+        "quorum": None if cohort.quorum is None else max(1, cohort.quorum - excluded),
     }
-    lowered = plan.model_copy(update={"cohort": cohort.model_copy(update=fewer)})
+    lowered = plan.model_copy(update={"cohort": cohort.model_copy(update=sizes)})
     if plan.protection not in ("sketch", "shares"):
         return lowered
-    gone, expected, holders = -(-spoilers // 2), plan.aggregator.f, plan.secure.wrong_holders
-    f = None if expected is None else max(0, expected - gone)
-    lying = None if holders is None else max(0, holders - gone)
+    known_faulty, expected, holders = -(-spoilers // 2), plan.aggregator.f, plan.secure.wrong_holders
+    f = None if expected is None else max(0, expected - known_faulty)
+    faulty = None if holders is None else max(0, holders - known_faulty)
     return lowered.model_copy(
         update={
             "aggregator": plan.aggregator.model_copy(update={"f": f}),
-            "secure": plan.secure.model_copy(update={"wrong_holders": lying}),
+            "secure": plan.secure.model_copy(update={"wrong_holders": faulty}),
         }
     )

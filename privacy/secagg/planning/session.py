@@ -1,6 +1,6 @@
-"""From a run's plan and how many sites there are to the session of a round: what every site then checks.
+"""Construction of a round's session descriptor from the plan and the cohort.
 
-Pure, so that whoever wants to know beforehand what would be offered works it out as the server does.
+These functions are pure, so a preview computes the same session that the server would offer.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from ..parameters.staleness import balance_weights
 from ..parameters.thresholds import ring_degree, share_threshold
 from ..protocol.share_sizes import GROUPED_RULES, choose_shares_scale
 
-COMPLETE_UP_TO = 256  # sites; above, each has neighbours on a ring
-EXPECTED_DROPOUTS = 0.1  # of the sites, for which a ring has neighbours enough
+COMPLETE_UP_TO = 256  # larger sessions use a sparse masking graph
+EXPECTED_DROPOUTS = 0.1  # fraction of dropouts that a sparse graph is sized for
 MIN_HONEST = 3
 MODES = {"masks": Mode.MASKS, "groups": Mode.GROUPS, "sketch": Mode.SKETCH, "shares": Mode.SHARES}
 NOISES = {"none": Noise.NONE, "skellam": Noise.SKELLAM, "discrete-gaussian": Noise.DISCRETE_GAUSSIAN}
@@ -34,7 +34,7 @@ NOISES = {"none": Noise.NONE, "skellam": Noise.SKELLAM, "discrete-gaussian": Noi
 
 @dataclass(frozen=True, slots=True)
 class ModeParameters:
-    """What hangs on the protection."""
+    """Fields of a ``SessionDescriptor`` that depend on the secure aggregation mode."""
 
     degree: int
     threshold: int
@@ -65,31 +65,28 @@ def build_session(
     num_buffers: int = 0,
     version: int = FIXED_POINT_VERSION,
 ) -> SessionDescriptor:
-    """The session of one attempt at a round.
+    """Build the descriptor for one attempt at a round. Arguments not listed here are copied into it.
 
     Args:
-        plan: the run's.
-        quorum: with so many updates the round may close.
+        quorum: the minimum number of updates with which the round may finish.
         participants: the ids of the cohort's sites, in any order.
-        staleness: what each one's update weighs for its age, in 1024ths, where they start from different models. Where
-            one would stand out, it weighs less.
+        staleness: each site's staleness weight in 1024ths, in an asynchronous run. Dominant weights are capped.
         num_buffers: floating buffer values to average, which needs the fixed-point format.
         version: the highest descriptor version that all participants support.
-        run, round, attempt, roster, num_coordinates, layout_digest, model_digest, config_digest: as of the session.
 
     Raises:
-        ConfigError: there can be no such session; the reason says which of its numbers is out of range.
+        ConfigError: a parameter is out of range.
     """
-    wanted, n, d = plan.secure, len(participants), num_coordinates
+    secure, n, d = plan.secure, len(participants), num_coordinates
     colluders = resolve_colluders(plan, n)
-    terms = _terms(plan, n, colluders, quorum)
+    params = _choose_parameters(plan, n, colluders, quorum)
     weighted, fixed_point = is_example_weighted(plan), None
     if version >= FIXED_POINT_VERSION and supports_fixed_point(plan):
         fixed_point, scale = choose_fixed_point(
             plan, num_sites=n, num_coordinates=d, num_buffers=num_buffers, weighted=weighted
         )
     else:
-        scale = wanted.scale or _scale(plan, terms, n, d)
+        scale = secure.scale or _select_scale(plan, params, n, d)
     deadline = math.ceil(plan.cohort.deadline_seconds)
     return SessionDescriptor(
         suite=Suite.AES_256_CTR,
@@ -104,38 +101,38 @@ def build_session(
         layout_digest=layout_digest,
         model_digest=model_digest,
         config_digest=config_digest,
-        ring=fixed_point.ring if fixed_point else _ring(plan, terms, n, scale),
+        ring=fixed_point.ring if fixed_point else _select_ring(plan, params, n, scale),
         fixed_point=fixed_point,
-        clip_norm=wanted.clip_norm,
+        clip_norm=secure.clip_norm,
         scale=scale,
         weighted=weighted,
-        degree=terms.degree,
-        threshold=terms.threshold,
-        dropouts=terms.dropouts,
+        degree=params.degree,
+        threshold=params.threshold,
+        dropouts=params.dropouts,
         colluders=colluders,
         rule=plan.aggregator.name,
-        min_sites=max(wanted.min_sites, terms.min_sites),
-        min_survivors=terms.min_survivors,
+        min_sites=max(secure.min_sites, params.min_sites),
+        min_survivors=params.min_survivors,
         deadlines_seconds=(deadline,) * 5,
-        group_size=terms.group_size,
-        regroups=terms.regroups,
+        group_size=params.group_size,
+        regroups=params.regroups,
         byzantine=plan.aggregator.f or 0,
-        privacy_threshold=terms.privacy_threshold,
-        packing=terms.packing,
-        wrong_holders=terms.wrong_holders,
-        strict=plan.protection == "shares" or (plan.protection == "sketch" and wanted.strict),
-        noise=NOISES[wanted.noise],
-        noise_multiplier=wanted.noise_multiplier,
+        privacy_threshold=params.privacy_threshold,
+        packing=params.packing,
+        wrong_holders=params.wrong_holders,
+        strict=plan.protection == "shares" or (plan.protection == "sketch" and secure.strict),
+        noise=NOISES[secure.noise],
+        noise_multiplier=secure.noise_multiplier,
         staleness=balance_weights(
             [staleness[site] for site in sorted(staleness)],
             colluders + MIN_HONEST,
-            n if plan.protection == "masks" else terms.min_survivors,  # a rule may select so few
+            n if plan.protection == "masks" else params.min_survivors,  # the fewest that a rule may select
         ),
     )
 
 
 def choose_masking_parameters(num_sites: int, colluders: int, least: int) -> ModeParameters:
-    """Those of one sum over all sites, of whom so many may collude with the server; ``least`` are in it."""
+    """Choose the parameters for one masked sum over all sites, with at least ``least`` survivors."""
     dropouts = math.ceil(EXPECTED_DROPOUTS * num_sites)
     degree = ring_degree(num_sites, colluders, dropouts) if num_sites > COMPLETE_UP_TO else 0
     return ModeParameters(
@@ -147,46 +144,45 @@ def choose_masking_parameters(num_sites: int, colluders: int, least: int) -> Mod
 
 
 def default_colluders(num_sites: int) -> int:
-    """How many of so many sites are taken to collude with the server, unless somebody says otherwise."""
+    """Return the default number of sites assumed to collude with the server: a fifth, rounded up."""
     return math.ceil(num_sites / 5)
 
 
 def resolve_colluders(plan: Plan, num_sites: int) -> int:
-    """The same, as a plan says."""
+    """Return ``secure.colluders``, or its default for this many sites."""
     return default_colluders(num_sites) if plan.secure.colluders is None else plan.secure.colluders
 
 
 def resolve_tolerances(plan: Plan, num_sites: int) -> Tolerances:
-    """How many of the sites that share sketches or updates may collude, lie or vanish.
+    """Return the plan's tolerances for the sketch or shares mode, with defaults filled in.
 
-    Unless the plan says otherwise, as many may lie as its rule withstands, one at least, and all but those that are
-    needed may vanish. Of those that share whole updates that is a twentieth, since each that may vanish or lie makes
-    the shares longer.
+    By default, E is the rule's f, and at least 1. With sketches, D is as large as the cohort allows. With full updates
+    D is 5% of the sites, because more tolerance means less packing and so larger shares.
     """
-    wanted, colluding = plan.secure, max(1, resolve_colluders(plan, num_sites))
-    lying = max(1, plan.aggregator.f or 0) if wanted.wrong_holders is None else wanted.wrong_holders
+    secure, colluding = plan.secure, max(1, resolve_colluders(plan, num_sites))
+    faulty = max(1, plan.aggregator.f or 0) if secure.wrong_holders is None else secure.wrong_holders
     shares = plan.protection == "shares"
-    spare = -(-num_sites // 20) if shares else max(0, num_sites - answers_needed(colluding, lying))
-    return Tolerances(colluding, spare if wanted.dropouts is None else wanted.dropouts, lying)
+    spare = -(-num_sites // 20) if shares else max(0, num_sites - answers_needed(colluding, faulty))
+    return Tolerances(colluding, spare if secure.dropouts is None else secure.dropouts, faulty)
 
 
 def resolve_packing(plan: Plan, num_sites: int) -> int:
-    """Into how many blocks a shared update is cut: as many as there is room for, unless the plan says otherwise."""
+    """Return ``secure.packing``, or by default the largest packing factor that the cohort allows."""
     return plan.secure.packing or max(1, max_packing(num_sites, resolve_tolerances(plan, num_sites)))
 
 
 def selected_group_size(plan: Plan, num_sites: int) -> int:
-    """The fewest sites in a group of those selected: all that collude may meet in one. 0 where there are none."""
+    """Return the size of a group of selected sites, allowing for all colluders in one group; 0 without groups."""
     if plan.protection != "shares" or plan.aggregator.name not in GROUPED_RULES:
         return 0
-    wanted = plan.secure
-    return max(wanted.group_size, wanted.min_sites, resolve_colluders(plan, num_sites) + MIN_HONEST)
+    secure = plan.secure
+    return max(secure.group_size, secure.min_sites, resolve_colluders(plan, num_sites) + MIN_HONEST)
 
 
 def is_example_weighted(plan: Plan) -> bool:
-    """Whether the sum is weighted by numbers of examples, which it then hides as well."""
-    alike = plan.aggregator.weighting == "uniform" or plan.secure.noise != "none" or plan.site_privacy is not None
-    return plan.protection == "masks" and not alike
+    """Return whether updates are weighted by example counts, which are then masked too."""
+    uniform = plan.aggregator.weighting == "uniform" or plan.secure.noise != "none" or plan.site_privacy is not None
+    return plan.protection == "masks" and not uniform
 
 
 def count_averaged_buffers(plan: Plan, layout: Layout) -> int:
@@ -194,76 +190,78 @@ def count_averaged_buffers(plan: Plan, layout: Layout) -> int:
     return layout.num_buffers if plan.aggregator.buffers == "average" else 0
 
 
-def _honest(plan: Plan, terms: ModeParameters, num_sites: int) -> int:
-    """How many sites' noise is in a sum for certain, beside what colluders say of theirs."""
+def _count_honest(plan: Plan, params: ModeParameters, num_sites: int) -> int:
+    """Return the minimum number of non-colluding sites whose noise is in a sum."""
     colluders = resolve_colluders(plan, num_sites)
     if plan.protection == "groups":
         colluders = colluders_in_group(num_sites, colluders, plan.secure.group_size)
-    return max(1, max(plan.secure.min_sites, terms.min_sites, terms.min_survivors) - colluders)
+    return max(1, max(plan.secure.min_sites, params.min_sites, params.min_survivors) - colluders)
 
 
-def _noise(plan: Plan, terms: ModeParameters, num_sites: int, scale: float) -> float:
-    """The standard deviation of all sites' noise together, in steps."""
-    one = plan.secure.noise_multiplier * scale * plan.secure.clip_norm / math.sqrt(_honest(plan, terms, num_sites))
-    return one * math.sqrt(num_sites)
+def _noise_deviation(plan: Plan, params: ModeParameters, num_sites: int, scale: float) -> float:
+    """Return the standard deviation of all sites' combined noise, in steps."""
+    per_site = (
+        plan.secure.noise_multiplier * scale * plan.secure.clip_norm / math.sqrt(_count_honest(plan, params, num_sites))
+    )
+    return per_site * math.sqrt(num_sites)
 
 
-def _ring(plan: Plan, terms: ModeParameters, num_sites: int, scale: float) -> Ring:
+def _select_ring(plan: Plan, params: ModeParameters, num_sites: int, scale: float) -> Ring:
     if plan.protection in ("sketch", "shares"):
         return Ring.W32
     clip_norm, weighted, noise = (
         plan.secure.clip_norm,
         is_example_weighted(plan),
-        _noise(plan, terms, num_sites, scale),
+        _noise_deviation(plan, params, num_sites, scale),
     )
     return choose_ring(num_sites, scale, clip_norm, weighted=weighted, noise_deviation=noise) or Ring.W64
 
 
-def _scale(plan: Plan, terms: ModeParameters, num_sites: int, num_coordinates: int) -> float:
-    wanted = plan.secure
+def _select_scale(plan: Plan, params: ModeParameters, num_sites: int, num_coordinates: int) -> float:
+    secure = plan.secure
     if plan.protection == "sketch":
-        return choose_sketch_scale(wanted.clip_norm, num_coordinates)
+        return choose_sketch_scale(secure.clip_norm, num_coordinates)
     if plan.protection == "shares":
-        return choose_shares_scale(wanted.clip_norm, num_coordinates, terms.packing)
-    if wanted.noise != "none":
-        honest = _honest(plan, terms, num_sites)
-        return choose_noisy_scale(num_sites, honest, wanted.clip_norm, wanted.noise_multiplier)
-    ring = Ring.W64 if supports_fixed_point(plan) and wanted.max_word_bits != 32 else Ring.W32
-    return choose_scale(num_sites, wanted.clip_norm, weighted=is_example_weighted(plan), ring=ring)
+        return choose_shares_scale(secure.clip_norm, num_coordinates, params.packing)
+    if secure.noise != "none":
+        honest = _count_honest(plan, params, num_sites)
+        return choose_noisy_scale(num_sites, honest, secure.clip_norm, secure.noise_multiplier)
+    ring = Ring.W64 if supports_fixed_point(plan) and secure.max_word_bits != 32 else Ring.W32
+    return choose_scale(num_sites, secure.clip_norm, weighted=is_example_weighted(plan), ring=ring)
 
 
-def _terms(plan: Plan, n: int, colluders: int, quorum: int) -> ModeParameters:
-    wanted = plan.secure
-    least = max(wanted.min_sites, colluders + MIN_HONEST)
+def _choose_parameters(plan: Plan, n: int, colluders: int, quorum: int) -> ModeParameters:
+    secure = plan.secure
+    minimum = max(secure.min_sites, colluders + MIN_HONEST)
     match plan.protection:
         case "groups":
-            least = min_group_survivors(n, wanted.group_size, colluders, min_sites=wanted.min_sites)
+            minimum = min_group_survivors(n, secure.group_size, colluders, min_sites=secure.min_sites)
             return ModeParameters(
                 degree=0,
-                threshold=group_threshold(n, colluders, 0, wanted.group_size),
+                threshold=group_threshold(n, colluders, 0, secure.group_size),
                 dropouts=0,
-                min_sites=least,
-                min_survivors=least,
-                group_size=wanted.group_size,
-                regroups=wanted.regroup == "round",
+                min_sites=minimum,
+                min_survivors=minimum,
+                group_size=secure.group_size,
+                regroups=secure.regroup == "round",
             )
         case "sketch" | "shares":
-            reserves = resolve_tolerances(plan, n)
+            tolerances = resolve_tolerances(plan, n)
             return ModeParameters(
                 degree=0,
                 threshold=share_threshold(n, colluders, 0),
-                dropouts=reserves.dropouts,
-                min_sites=least,
-                min_survivors=max(least, math.ceil(n / 2)),
-                privacy_threshold=reserves.privacy_threshold,
+                dropouts=tolerances.dropouts,
+                min_sites=minimum,
+                min_survivors=max(minimum, math.ceil(n / 2)),
+                privacy_threshold=tolerances.privacy_threshold,
                 packing=resolve_packing(plan, n) if plan.protection == "shares" else 1,
                 group_size=(size := selected_group_size(plan, n)),
                 regroups=size > 0,
-                wrong_holders=reserves.wrong_holders,
+                wrong_holders=tolerances.wrong_holders,
             )
         case _:
             # Up to the quorum, meeting the limits of sites that require protection costs no dropout tolerance.
-            strict = min(quorum, max(DEFAULT_MIN_SITES, least))
-            least = max(wanted.min_sites, colluders + wanted.min_honest, strict)
-            survivors = max(least, quorum, math.ceil(n / 2))
-            return replace(choose_masking_parameters(n, colluders, least), min_sites=least, min_survivors=survivors)
+            strict = min(quorum, max(DEFAULT_MIN_SITES, minimum))
+            minimum = max(secure.min_sites, colluders + secure.min_honest, strict)
+            survivors = max(minimum, quorum, math.ceil(n / 2))
+            return replace(choose_masking_parameters(n, colluders, minimum), min_sites=minimum, min_survivors=survivors)

@@ -1,7 +1,4 @@
-"""Whether a run can be done with updates that the server does not see: asked of a plan before anything begins.
-
-Whether those who are selected make enough groups, in every cohort that a plan may draw: Bulyan over shares.
-"""
+"""Validation of a plan and its model against the secure aggregation mode, before a run starts."""
 
 from __future__ import annotations
 
@@ -21,82 +18,35 @@ from ..protocol.share_sizes import GROUPED_RULES, MAX_COORDINATES, UNEQUAL_RULES
 from .fallback import make_fallback_plan
 from .session import MIN_HONEST, resolve_colluders, resolve_packing, resolve_tolerances, selected_group_size
 
-
-def check_selected_grouping(plan: Plan) -> str | None:
-    """What is wrong with the first cohort that may have too few groups of those selected, in one sentence, or None."""
-    f = plan.aggregator.f or 0
-    for size, asked in _cohorts(plan):
-        selected, group = _selected(plan, asked, plan.cohort.quorum or size), selected_group_size(plan, asked)
-        if selected < min_selected_groups(f) * group:
-            return (
-                f"aggregator {plan.aggregator.name!r} selects {selected} updates where {asked} are asked, and needs "
-                f"{min_selected_groups(f)} groups of {group} that hide an update each, with f = {f}: {_mend(plan)}"
-            )
-    return None
-
-
-def count_bulyan_selected(plan: Plan, num_updates: int) -> int:
-    """How many of so many updates Bulyan's first stage selects."""
-    return num_updates - 2 * (plan.aggregator.f or 0) - (0 if plan.aggregator.selections == "n-2f" else 2)
-
-
-def _cohorts(plan: Plan) -> Iterator[tuple[int, int]]:
-    """How many updates a round may want, and how many sites it then asks; no more than can share."""
-    cohort = plan.cohort
-    for size in [cohort.count] if cohort.count else range(cohort.sites_needed, MAX_HOLDERS + 1):
-        yield size, max(size, min(MAX_HOLDERS, math.ceil(size * (1 + cohort.over_selection))))
-
-
-def _selected(plan: Plan, asked: int, quorum: int) -> int:
-    """The fewest that a round may select: of its quorum, and of as many as it takes to decode products."""
-    reserves = resolve_tolerances(plan, asked)
-    needed = answers_needed(reserves.privacy_threshold, reserves.wrong_holders, resolve_packing(plan, asked))
-    return count_bulyan_selected(plan, min(asked, max(quorum, needed)))
-
-
-def _mend(plan: Plan) -> str:
-    """The fewest sites that would do, with as many of them away."""
-    away, groups = plan.cohort.sites_needed - plan.cohort.fewest_updates, min_selected_groups(plan.aggregator.f or 0)
-    for n in range(plan.cohort.sites_needed, MAX_HOLDERS + 1):
-        if _selected(plan, n, n - away) >= groups * selected_group_size(plan, n):
-            return f"set cohort.count to {n}" + (f" and cohort.quorum to {n - away}" if away else "")
-    return "lower f, or assume fewer to collude"
-
-
-# What decides by distances alone, and whose decision is a plain mean of those it selects.
+# Rules that need only distances, and output the unweighted mean of the selected updates.
 SKETCH_RULES = ("multi-krum", "bulyan-selection", "mda", "mean")
-# What decides by distances alone, though it weighs one more than another; or by those, and then by means of groups.
+# The shares mode also supports distance-based weights, and a second stage on group means.
 SHARES_RULES = (*SKETCH_RULES, *UNEQUAL_RULES, *GROUPED_RULES)
 
 
 def validate_secagg_plan(plan: Plan) -> None:
-    """Refuse what cannot be done under the plan's protection.
+    """Check that the plan, and its fallback if it has one, is compatible with its secure aggregation mode.
 
     Raises:
-        ConfigError: with the first such thing, and what to do about it.
+        ConfigError: describes the first conflict.
     """
     plan = to_round_plan(plan)
-    for wrong, reason in (*_always(plan), *_by_mode(plan)):
+    for wrong, reason in (*_common_conflicts(plan), *_mode_conflicts(plan)):
         if wrong:
             raise ConfigError(f"protection {plan.protection!r}: {reason}")
     if (fallback := make_fallback_plan(plan)) is not None:
-        with _saying_that_sites_rest(plan, fallback):
+        with _explain_fallback(plan, fallback):
             validate_secagg_plan(fallback)
 
 
 def validate_secagg_model(plan: Plan, layout: Layout) -> None:
-    """Refuse a model of which a secure sum would leave something out, or whose updates are too long for it.
-
-    Args:
-        plan: the run's.
-        layout: of the model.
+    """Check that the plan's secure aggregation mode can aggregate the whole model.
 
     Raises:
-        ConfigError: it has buffers that the mode cannot average, or too many values; or the plan's scale is too
-            fine for its updates.
+        ConfigError: the model has buffers that the mode cannot average or too many values, or the scale is too large.
     """
     if (fallback := make_fallback_plan(plan)) is not None:
-        with _saying_that_sites_rest(plan, fallback):
+        with _explain_fallback(plan, fallback):
             validate_secagg_model(fallback, layout)
     others = layout.num_buffers + layout.num_counters
     if plan.protection != "none" and others and plan.aggregator.buffers != "local" and not supports_fixed_point(plan):
@@ -108,157 +58,157 @@ def validate_secagg_model(plan: Plan, layout: Layout) -> None:
     if plan.protection == "shares" and layout.num_trainable > MAX_COORDINATES:
         raise ConfigError(
             f"protection 'shares': the model has {layout.num_trainable} trainable values, expected at most "
-            f"{MAX_COORDINATES}: of a longer update so few steps fit into the field that rounding would drown it",
-            hint="take protection 'sketch', or a smaller model",
+            f"{MAX_COORDINATES}: rounding error would dominate the updates of a larger model",
+            hint="use protection 'sketch', or a smaller model",
         )
-    if (fault := _scale_fault(plan, layout.num_trainable)) is not None:
+    if (fault := _check_scale(plan, layout.num_trainable)) is not None:
         raise ConfigError(
             f"protection {plan.protection!r}: with secure.scale {plan.secure.scale:g} {fault}",
-            hint="leave secure.scale out: the finest that fits is taken then",
+            hint="remove secure.scale to use the largest scale that fits",
         )
 
 
-def _scale_fault(plan: Plan, num_coordinates: int) -> str | None:
-    wanted, protection = plan.secure, plan.protection
-    if wanted.scale is None or protection not in ("sketch", "shares"):
+def _check_scale(plan: Plan, num_coordinates: int) -> str | None:
+    secure, protection = plan.secure, plan.protection
+    if secure.scale is None or protection not in ("sketch", "shares"):
         return None
     if protection == "sketch":
-        return check_sketch_scale(wanted.scale, wanted.clip_norm, num_coordinates)
+        return check_sketch_scale(secure.scale, secure.clip_norm, num_coordinates)
     packing = resolve_packing(plan, plan.cohort.sites_needed)
-    return check_shares_scale(wanted.scale, wanted.clip_norm, num_coordinates, packing)
+    return check_shares_scale(secure.scale, secure.clip_norm, num_coordinates, packing)
 
 
 @contextmanager
-def _saying_that_sites_rest(plan: Plan, fallback: Plan) -> Iterator[None]:
+def _explain_fallback(plan: Plan, fallback: Plan) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        asked, left = plan.cohort.sites_needed, fallback.cohort.sites_needed
-        reason = f"after a spent round {asked - left} of {asked} sites rest, and with {left} left: {error}"
-        hint = 'ask more sites (cohort.minimum or count), or set secure.fallback to "none"'
+        invited, left = plan.cohort.sites_needed, fallback.cohort.sites_needed
+        reason = f"an abort after unmasking excludes {invited - left} of {invited} sites, leaving {left}: {error}"
+        hint = 'raise cohort.minimum or cohort.count, or set secure.fallback to "none"'
         raise ConfigError(f"secure.fallback {plan.secure.fallback!r}: {reason}", hint=hint) from None
 
 
 def min_rule_inputs(plan: Plan) -> int:
-    """How many updates, or means of groups, the rule may be given at the least."""
-    fewest, asked = plan.fewest_updates, plan.cohort.sites_needed
+    """Return the minimum number of updates, or group means, that the aggregation rule receives."""
+    fewest, invited = plan.fewest_updates, plan.cohort.sites_needed
     if plan.protection != "groups":
         return fewest
     return count_surviving_groups(
-        asked,
+        invited,
         plan.secure.group_size,
-        resolve_colluders(plan, asked),
-        away=asked - fewest,
+        resolve_colluders(plan, invited),
+        away=invited - fewest,
         min_sites=plan.secure.min_sites,
     )
 
 
-def _always(plan: Plan) -> tuple[tuple[bool, str], ...]:
-    wanted, fewest = plan.aggregator, plan.cohort.fewest_updates
+def _common_conflicts(plan: Plan) -> tuple[tuple[bool, str], ...]:
+    rule, fewest = plan.aggregator, plan.cohort.fewest_updates
     return (
         (
             plan.secure.fallback in ("groups", "shares") and plan.protection != "sketch",
-            "a spent round is made up for with the same protection: leave secure.fallback out",
+            "only protection 'sketch' can fall back to another mode: remove secure.fallback",
         ),
         (
             plan.secure.fallback == "groups" and plan.secure.regroup == "run",
-            'sites that rest change the groups: set secure.regroup to "round", which every site must allow',
+            'a fallback round changes the groups: set secure.regroup to "round", which every site must allow',
         ),
         (
             plan.secure.packing is not None and plan.protection != "shares",
-            "whole updates alone are packed: leave secure.packing out",
+            "only protection 'shares' uses packing: remove secure.packing",
         ),
-        (wanted.reference is not None, f"aggregator {wanted.name!r} would show the server {wanted.reference}'s update"),
+        (rule.reference is not None, f"aggregator {rule.name!r} would show the server {rule.reference}'s update"),
         (
-            wanted.clip_norm is not None,
-            "the server sees no update to clip: set secure.clip_norm, which every site keeps to",
+            rule.clip_norm is not None,
+            "the server cannot clip hidden updates: set secure.clip_norm instead of aggregator.clip_norm",
         ),
-        (plan.cohort.late != "drop", "a late update is in no sum: set cohort.late to drop"),
+        (plan.cohort.late != "drop", "late updates cannot be aggregated: set cohort.late to drop"),
         (
             fewest < plan.secure.min_sites,
-            f"a round may close with {fewest} updates, and secure.min_sites is {plan.secure.min_sites}: "
-            "raise cohort.quorum (or minimum)",
+            f"a round may close with {fewest} updates, but secure.min_sites is {plan.secure.min_sites}: raise "
+            "cohort.quorum (or minimum)",
         ),
         (
             plan.secure.noise != "none" and plan.protection not in ("masks", "groups"),
-            "noise would drown the distances that the rule decides by: leave secure.noise out",
+            "noise would distort the distances that the rule uses: remove secure.noise",
         ),
         (
-            wanted.weighting == "examples" and (plan.protection != "masks" or plan.secure.noise != "none"),
-            "all updates weigh the same: leave aggregator.weighting out",
+            rule.weighting == "examples" and (plan.protection != "masks" or plan.secure.noise != "none"),
+            "example weights need protection 'masks' without noise: remove aggregator.weighting",
         ),
     )
 
 
-def _by_mode(plan: Plan) -> tuple[tuple[bool, str], ...]:
-    wanted, n = plan.aggregator, plan.cohort.fewest_updates
+def _mode_conflicts(plan: Plan) -> tuple[tuple[bool, str], ...]:
+    rule, n = plan.aggregator, plan.cohort.fewest_updates
     match plan.protection:
         case "masks":
-            sees = f"aggregator {wanted.name!r} looks at single updates, and masks show the server their sum alone"
-            asked = plan.cohort.sites_needed
-            colluding = resolve_colluders(plan, asked)
+            conflict = f"aggregator {rule.name!r} needs individual updates, but masking reveals only their sum"
+            invited = plan.cohort.sites_needed
+            colluding = resolve_colluders(plan, invited)
             return (
-                (wanted.name != "mean", f"{sees}: take sketch or groups"),
-                (bool(wanted.pre), "aggregator.pre mixes single updates, which the server does not see"),
-                (wanted.reject_norm is not None, "the server sees no update's norm: leave aggregator.reject_norm out"),
+                (rule.name != "mean", f"{conflict}: use protection 'sketch' or 'groups'"),
+                (bool(rule.pre), "aggregator.pre needs individual updates, which are hidden: remove it"),
+                (rule.reject_norm is not None, "update norms are hidden: remove aggregator.reject_norm"),
                 (
-                    asked < colluding + plan.secure.min_honest,
-                    f"{asked} sites are asked, of whom {colluding} may collude, and sites expect "
-                    f"{plan.secure.min_honest} others: lower secure.colluders, or ask more sites",
+                    invited < colluding + plan.secure.min_honest,
+                    f"Needs {colluding + plan.secure.min_honest} sites for {colluding} colluding and "
+                    f"{plan.secure.min_honest} honest; you have {invited}. Add sites or lower secure.colluders.",
                 ),
             )
         case "groups":
-            asked = plan.cohort.sites_needed
+            invited = plan.cohort.sites_needed
             fault = check_grouping(
-                asked,
+                invited,
                 plan.secure.group_size,
-                byzantine=wanted.f or 0,
-                colluders=resolve_colluders(plan, asked),
-                rule=wanted.name,
-                away=asked - n,
+                byzantine=rule.f or 0,
+                colluders=resolve_colluders(plan, invited),
+                rule=rule.name,
+                away=invited - n,
                 min_sites=plan.secure.min_sites,
             )
             return ((fault is not None, f"{fault}"),)
         case _:
             shares = plan.protection == "shares"
             n = plan.cohort.sites_needed if shares else n
-            reserves = resolve_tolerances(plan, n)
-            allowed, grouped = SHARES_RULES if shares else SKETCH_RULES, wanted.name in GROUPED_RULES
+            tolerances = resolve_tolerances(plan, n)
+            allowed, grouped = SHARES_RULES if shares else SKETCH_RULES, rule.name in GROUPED_RULES
             fault = check_tolerances(
                 n,
-                byzantine=wanted.f or 0,
-                privacy_threshold=reserves.privacy_threshold,
-                dropouts=reserves.dropouts,
-                wrong_holders=reserves.wrong_holders,
+                byzantine=rule.f or 0,
+                privacy_threshold=tolerances.privacy_threshold,
+                dropouts=tolerances.dropouts,
+                wrong_holders=tolerances.wrong_holders,
                 packing=resolve_packing(plan, n) if shares else 1,
             )
             return (
                 (
-                    wanted.name == "krum",
-                    "aggregator 'krum' selects one update, and the sum of one is that update: take multi-krum",
+                    rule.name == "krum",
+                    "aggregator 'krum' selects one update, which would reveal it: use multi-krum",
                 ),
                 (
                     grouped and not shares,
-                    f"aggregator {wanted.name!r} needs several sums of those selected, and their masks leave one: take "
-                    "bulyan-selection, which is its first stage, or protection shares or groups",
+                    f"aggregator {rule.name!r} needs several sums, but only one can be unmasked: use "
+                    "bulyan-selection (its first stage), or protection 'shares' or 'groups'",
                 ),
                 (
-                    wanted.name not in allowed,
-                    f"aggregator {wanted.name!r} does more than {'weigh' if shares else 'select whom to average'}: "
-                    f"take {', '.join(allowed)}",
+                    rule.name not in allowed,
+                    f"aggregator {rule.name!r} does more than {'weight' if shares else 'select'} updates by "
+                    f"distance: use one of {', '.join(allowed)}",
                 ),
-                (bool(wanted.pre), "aggregator.pre mixes updates, and a sum of selected ones has none mixed"),
+                (bool(rule.pre), "aggregator.pre needs individual updates, which are hidden: remove it"),
                 (
-                    (selected := _fewest_selected(plan, n)) < (least := _fewest_in_sum(plan, n)),
-                    f"aggregator {wanted.name!r} selects {selected} of {n} updates, and sites expect {least} in a sum: "
-                    "raise cohort.quorum (or minimum), or lower f",
+                    (selected := _min_selected(plan, n)) < (least := _min_sum_size(plan, n)),
+                    f"aggregator {rule.name!r} selects {selected} of {n} updates, but sites require {least} in a "
+                    "sum: raise cohort.quorum (or minimum), or lower aggregator.f",
                 ),
                 (fault is not None, f"{fault}"),
                 ((small := check_selected_grouping(plan) if grouped and shares else None) is not None, f"{small}"),
             )
 
 
-def _fewest_selected(plan: Plan, n: int) -> int:
+def _min_selected(plan: Plan, n: int) -> int:
     f = plan.aggregator.f or 0
     match plan.aggregator.name:
         case "multi-krum":
@@ -271,6 +221,53 @@ def _fewest_selected(plan: Plan, n: int) -> int:
             return n
 
 
-def _fewest_in_sum(plan: Plan, n: int) -> int:
-    """What a site's usual policy asks for."""
+def _min_sum_size(plan: Plan, n: int) -> int:
+    """Return the minimum number of updates in a sum under the default ``SumPolicy``."""
     return max(plan.secure.min_sites, resolve_colluders(plan, n) + MIN_HONEST, -(-n // 2))
+
+
+def check_selected_grouping(plan: Plan) -> str | None:
+    """Return why some possible cohort yields too few groups for Bulyan over shares, or None if none does."""
+    f = plan.aggregator.f or 0
+    for size, invited in _iter_cohorts(plan):
+        selected, group = (
+            _min_bulyan_selected(plan, invited, plan.cohort.quorum or size),
+            selected_group_size(plan, invited),
+        )
+        if selected < min_selected_groups(f) * group:
+            return (
+                f"aggregator {plan.aggregator.name!r} selects {selected} of {invited} updates, but needs "
+                f"{min_selected_groups(f)} groups of {group} to tolerate {f} Byzantine: {_suggest_cohort(plan)}"
+            )
+    return None
+
+
+def count_bulyan_selected(plan: Plan, num_updates: int) -> int:
+    """Return the number of updates that Bulyan's first stage selects."""
+    return num_updates - 2 * (plan.aggregator.f or 0) - (0 if plan.aggregator.selections == "n-2f" else 2)
+
+
+def _iter_cohorts(plan: Plan) -> Iterator[tuple[int, int]]:
+    """Yield each possible cohort size, and the number of sites invited for it with over-selection."""
+    cohort = plan.cohort
+    for size in [cohort.count] if cohort.count else range(cohort.sites_needed, MAX_HOLDERS + 1):
+        yield size, max(size, min(MAX_HOLDERS, math.ceil(size * (1 + cohort.over_selection))))
+
+
+def _min_bulyan_selected(plan: Plan, invited: int, quorum: int) -> int:
+    """Return the size of the smallest selection, given the quorum and the responses needed to decode products."""
+    tolerances = resolve_tolerances(plan, invited)
+    needed = answers_needed(tolerances.privacy_threshold, tolerances.wrong_holders, resolve_packing(plan, invited))
+    return count_bulyan_selected(plan, min(invited, max(quorum, needed)))
+
+
+def _suggest_cohort(plan: Plan) -> str:
+    """Suggest the smallest valid cohort that tolerates the same number of dropouts."""
+    dropouts, groups = (
+        plan.cohort.sites_needed - plan.cohort.fewest_updates,
+        min_selected_groups(plan.aggregator.f or 0),
+    )
+    for n in range(plan.cohort.sites_needed, MAX_HOLDERS + 1):
+        if _min_bulyan_selected(plan, n, n - dropouts) >= groups * selected_group_size(plan, n):
+            return f"set cohort.count to {n}" + (f" and cohort.quorum to {n - dropouts}" if dropouts else "")
+    return "lower aggregator.f or secure.colluders"

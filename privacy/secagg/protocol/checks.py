@@ -1,4 +1,4 @@
-"""What is checked alike at a site and at the server: lists of sites' messages, and the one view of a session."""
+"""Validation of message lists, and the digest of a session's view, used by both client and server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .messages import Keys, encode_signed_list, read_messages
 
 
 def require_signed(messages: Sequence[SignedMessage], public_keys: Mapping[bytes, bytes]) -> None:
-    """Every message is of a participant and signed by it.
+    """Check that every message comes from a participant and has a valid signature.
 
     Raises:
         SecureSumFailed: "not-in-roster" or "bad-signature".
@@ -30,7 +30,7 @@ def require_signed(messages: Sequence[SignedMessage], public_keys: Mapping[bytes
 
 
 def require_group(session: SessionDescriptor, key_list: bytes) -> None:
-    """Where sums are over groups, a key list has the group that everybody works out, and no site of another one.
+    """Check that, in groups mode, a key list contains only members of this site's group.
 
     Raises:
         SecureSumFailed: "bad-grouping", or "bad-message".
@@ -43,10 +43,10 @@ def require_group(session: SessionDescriptor, key_list: bytes) -> None:
 
 
 def require_distinct_keys(messages: Sequence[SignedMessage]) -> None:
-    """No X25519 key is used twice, by whomever.
+    """Check that no X25519 key appears twice.
 
     Raises:
-        SecureSumFailed: "bad-key", blaming everybody who has sent it.
+        SecureSumFailed: "bad-key", blaming every site that sent the duplicate.
     """
     owners: dict[bytes, list[bytes]] = {}
     for message in messages:
@@ -55,7 +55,7 @@ def require_distinct_keys(messages: Sequence[SignedMessage]) -> None:
             owners.setdefault(key, []).append(message.sender)
     for sites in owners.values():
         if len(sites) > 1:
-            raise abort(AbortCode.BAD_KEY, "a public key is there twice", sorted(set(sites)))
+            raise abort(AbortCode.BAD_KEY, "a public key appears twice", sorted(set(sites)))
 
 
 def require_enough(count: int, needed: int, what: str) -> None:
@@ -65,14 +65,14 @@ def require_enough(count: int, needed: int, what: str) -> None:
 
 
 def require_effective_size(weights: Collection[int], least: int) -> None:
-    """Raise SecureSumFailed("selection-too-small") unless a sum with these weights mixes as much as ``least`` alike."""
+    """Raise SecureSumFailed("selection-too-small") unless the weights satisfy ``has_effective_size``."""
     if not has_effective_size(np.array(list(weights), np.int64), least):
-        reason = f"the selection of {len(weights)} sites does not hide an update as {least} alike do"
+        reason = f"the selection of {len(weights)} sites hides an update less well than {least} equally weighted sites"
         raise abort(AbortCode.SELECTION_TOO_SMALL, reason)
 
 
 def session_graph(session: SessionDescriptor, keys: Sequence[SignedMessage]) -> MaskingGraph:
-    """Who masks with whom, given everybody's keys."""
+    """Build the session's masking graph from the key list."""
     sites = [message.sender for message in keys]
     return build_graph(sites, session.sid, [message.body for message in keys], session.degree)
 
@@ -80,9 +80,9 @@ def session_graph(session: SessionDescriptor, keys: Sequence[SignedMessage]) -> 
 def view_digest(
     sid: bytes, keys: Sequence[SignedMessage], dealers: Sequence[bytes], masked: Sequence[SignedMessage]
 ) -> bytes:
-    """What an acknowledgement is for: SHA-256 over the keys (U1), the dealers (U2) and the masked updates (U3).
+    """Hash the view that sites sign in the consistency check: keys (U1), dealers (U2) and masked updates (U3).
 
-    So all who give shares agree on every list, and not on the last one only.
+    All sites that reveal shares thus agree on all three lists, not only on the survivors.
     """
     parts = (encode_signed_list(keys), b"".join(dealers), encode_signed_list(masked))
     return hashlib.sha256(PROTOCOL + b"ack" + sid + b"".join(hashlib.sha256(part).digest() for part in parts)).digest()

@@ -1,14 +1,17 @@
-"""What a dealer puts into each holder's box, and what a holder makes of the boxes: field elements, no messages.
+"""Dealer and holder computations of the sketch and shares modes, on field elements.
 
-A box holds, in this order, the holder's shares of the dealer's vector, of a mask for the test of its degree, of one for
-the test of its shortness if that is proved, and, from a mask dealer, of a mask for each pair of dealers and of one that
-hides the test of those. A proof holds its shares of the bits of the vector's projections, which are drawn from all the
-deals. All survivors are dealers and holders alike, and each knows all the others.
+Every survivor is both a dealer and a holder. A dealer sends each holder a bundle with shares of, in order:
 
-Long vectors are taken ``PART`` columns of their blocks after the other, and everything random is drawn in that order.
+1. the dealer's vector;
+2. a mask for the degree check and, with norm proofs, one for the norm check;
+3. from mask dealers only, one mask per pair of survivors and one that hides the check of those masks.
 
-Shape suffixes: N dealers, B elements of a box, L of a vector, K blocks, C columns of a part, A pairs of survivors,
-Z mask dealers, R projections.
+A norm proof follows separately: shares of the bits of the vector's projections, which are derived from all deals.
+Vectors are processed in chunks of ``PART`` columns, and randomness is drawn in that order. ``draw`` is always the
+dealer's private randomness.
+
+Shape suffixes: N dealers, B elements of a bundle or proof, L of a vector, K blocks, C columns of a chunk, A pairs of
+survivors, Z mask dealers, R projections.
 """
 
 from __future__ import annotations
@@ -42,20 +45,20 @@ from .checks import require_enough
 from .share_messages import Products
 from .share_sizes import proof_width, shared_length
 
-PART = CHUNK_ELEMENTS  # columns that are computed on at a time
-ElementReader: TypeAlias = Callable[[int], Elements]  # the next so many elements of a box
+PART = CHUNK_ELEMENTS  # columns per chunk
+ElementReader: TypeAlias = Callable[[int], Elements]  # returns the next n elements of a bundle
 
 
 @dataclass(frozen=True, slots=True)
 class SharingScheme:
-    """Who deals to whom, and how: the same for all who have the same survivors.
+    """Sharing parameters of a session. All parties with the same survivor list derive the same ones.
 
     Attributes:
         members: the survivors, sorted: dealers and holders.
         packing: how a vector is shared among them.
-        length: L, values of a vector.
-        mask_dealers: who deals masks as well, sorted.
-        width: w, projections of a vector being within ±2^w; 0 where vectors are not proved short.
+        length: L, the length of a shared vector.
+        mask_dealers: the members that also deal product masks, sorted.
+        width: w, such that valid projections are within ±2^w; 0 without norm proofs.
     """
 
     members: tuple[bytes, ...]
@@ -66,41 +69,37 @@ class SharingScheme:
 
     @property
     def columns(self) -> int:
-        """How many elements a share of a vector has."""
+        """Number of elements in one share of a vector."""
         return self.packing.columns(self.length)
 
     @property
     def num_tests(self) -> int:
-        """Masks for tests in every box: of the degree, and of the shortness if that is proved."""
+        """Number of check masks per bundle: one for the degree, and one for the norm if it is proved."""
         return 2 if self.width else 1
 
     @property
     def num_masks(self) -> int:
-        """A: one mask for each pair of members."""
+        """Number of product masks, A: one per pair of members."""
         return pair_count(len(self.members))
 
     def num_elements(self, dealer: bytes) -> int:
-        """B, of a box of this dealer."""
+        """Return the length of a bundle from this dealer."""
         return self.columns + self.num_tests + (self.num_masks + 1) * (dealer in self.mask_dealers)
 
     def indices(self, sites: Sequence[bytes]) -> list[int]:
-        """The places of some members among all."""
+        """Return the indices of these sites in ``members``."""
         return [self.members.index(site) for site in sites]
 
     def require_masks(self, dealers: Sequence[bytes]) -> None:
-        """Of the mask dealers T + 1 are among the dealers, so that one does not collude.
-
-        Raises:
-            SecureSumFailed: "too-few".
-        """
-        masking = set(self.mask_dealers) & set(dealers)
-        require_enough(len(masking), self.packing.colluders + 1, "sites have dealt masks")
+        """Raise SecureSumFailed("too-few") unless T + 1 mask dealers dealt, so that one does not collude."""
+        mask_dealers = set(self.mask_dealers) & set(dealers)
+        require_enough(len(mask_dealers), self.packing.colluders + 1, "sites have dealt masks")
 
 
 def build_scheme(session: SessionDescriptor, survivors: Sequence[bytes]) -> SharingScheme:
-    """How these survivors share their sketches, or these members their updates.
+    """Build the scheme by which the survivors share their sketches or updates.
 
-    Masks come from the T + 1 + D of them with the lowest SHA-256(sid ‖ id): D may vanish, T collude.
+    The mask dealers are the T + 1 + D survivors with the lowest SHA-256(sid ‖ id), since D may drop out and T collude.
 
     Raises:
         SecureSumFailed: "too-few" survivors for the session's T and E.
@@ -110,25 +109,18 @@ def build_scheme(session: SessionDescriptor, survivors: Sequence[bytes]) -> Shar
     require_enough(n, needed, "sites are left to share vectors")
     sid = session.sid
     drawn = sorted(survivors, key=lambda site: hashlib.sha256(sid + site).digest())
-    masking = tuple(sorted(drawn[: t + 1 + session.dropouts]))
+    mask_dealers = tuple(sorted(drawn[: t + 1 + session.dropouts]))
     packing = Packing(n, k, t, n - needed, e)
-    return SharingScheme(tuple(survivors), packing, shared_length(session), masking, proof_width(session))
+    return SharingScheme(tuple(survivors), packing, shared_length(session), mask_dealers, proof_width(session))
 
 
 def deal_shares(dealing: SharingScheme, dealer: bytes, vector_L: Integers, draw: Stream) -> Elements:
-    """The boxes of a dealer, one row for each member.
-
-    Args:
-        draw: private randomness, of the operating system.
-
-    Raises:
-        InvalidUpdate: a value is too large to be shared.
-    """
+    """Return a dealer's bundles, one row per member. See ``deal_share_chunks``."""
     return np.hstack(list(deal_share_chunks(dealing, dealer, vector_L, draw)))
 
 
 def deal_share_chunks(dealing: SharingScheme, dealer: bytes, vector_L: Integers, draw: Stream) -> Iterator[Elements]:
-    """The same, ``PART`` columns after the other, and in the end the masks.
+    """Yield a dealer's bundles in column chunks: first the vector's shares, then the masks.
 
     Raises:
         InvalidUpdate: a value is too large to be shared.
@@ -144,14 +136,13 @@ def deal_share_chunks(dealing: SharingScheme, dealer: bytes, vector_L: Integers,
 
 
 def deal_norm_proof(dealing: SharingScheme, vector_L: Integers, agreement: bytes, draw: Stream) -> Elements:
-    """The proofs of a dealer that its vector is short, one row for each member.
+    """Return the shares of a dealer's norm proof, one row per member.
 
     Args:
-        agreement: the deals agreed on, from which the projections are drawn.
-        draw: private randomness, of the operating system.
+        agreement: the digest of the agreed deals, which seeds the projections.
 
     Raises:
-        InvalidUpdate: the vector is not short.
+        InvalidUpdate: the vector exceeds the norm bound.
     """
     packing, drawn = dealing.packing, challenge_stream(agreement, b"projections")
     projected_KR = np.zeros((packing.blocks, PROJECTIONS), np.uint64)
@@ -161,7 +152,7 @@ def deal_norm_proof(dealing: SharingScheme, vector_L: Integers, agreement: bytes
 
 
 def iter_block_chunks(packing: Packing, vector_L: Integers) -> Iterator[Elements]:
-    """The K blocks of a vector, the last one filled up with zeros, ``PART`` columns after the other."""
+    """Yield the K blocks of a vector in column chunks, padding the end with zeros."""
     columns = packing.columns(len(vector_L))
     for start in range(0, columns, PART):
         stop = min(start + PART, columns)
@@ -172,52 +163,56 @@ def iter_block_chunks(packing: Packing, vector_L: Integers) -> Iterator[Elements
         yield from_integers(part_KC)
 
 
-def extract_vector_share(dealing: SharingScheme, box_B: Elements) -> Secret:
-    """The part of a box that is still needed for the sum."""
-    return Secret(to_bytes(box_B[: dealing.columns]))
+def extract_vector_share(dealing: SharingScheme, bundle_B: Elements) -> Secret:
+    """Return the part of a bundle that is still needed for the sum."""
+    return Secret(to_bytes(bundle_B[: dealing.columns]))
 
 
 def compute_products(
     dealing: SharingScheme,
-    boxes: Mapping[bytes, Elements],
+    bundles: Mapping[bytes, Elements],
     proofs: Mapping[bytes, Elements],
     agreement: bytes,
     challenge: bytes,
 ) -> Products:
-    """What a holder answers, given its boxes from all dealers; as ``products_read``."""
+    """Apply ``stream_products`` to in-memory bundles."""
     return stream_products(
-        dealing, {dealer: make_element_reader(box_B) for dealer, box_B in boxes.items()}, proofs, agreement, challenge
+        dealing,
+        {dealer: make_element_reader(bundle_B) for dealer, bundle_B in bundles.items()},
+        proofs,
+        agreement,
+        challenge,
     )
 
 
 def stream_products(
     dealing: SharingScheme,
-    boxes: Mapping[bytes, ElementReader],
+    bundles: Mapping[bytes, ElementReader],
     proofs: Mapping[bytes, Elements],
     agreement: bytes,
     challenge: bytes,
 ) -> Products:
-    """What a holder answers, reading its boxes once, ``PART`` columns of all after the other.
+    """Compute a holder's masked products and check responses in one pass over its bundles.
 
     Args:
-        boxes: by dealer, where its box is read from.
-        proofs: of the same dealers; none where nothing is proved.
-        agreement: the deals agreed on.
+        bundles: a reader for each dealer's bundle.
+        proofs: each dealer's proof shares; empty without norm proofs.
+        agreement: the digest of the agreed deals.
         challenge: 32 public bytes that no dealer knew when it dealt or proved.
     """
-    dealers = sorted(boxes)
+    dealers = sorted(bundles)
     n = len(dealers)
-    masking = [dealer for dealer in dealing.mask_dealers if dealer in boxes]
+    mask_dealers = [dealer for dealer in dealing.mask_dealers if dealer in bundles]
     gram_NN, degrees_N = np.zeros((n, n), np.uint64), np.zeros(n, np.uint64)
     projected_NR = np.zeros((n, PROJECTIONS), np.uint64)
     projecting, degrees = challenge_stream(agreement, b"projections"), challenge_stream(challenge, b"degrees")
-    for shares_NC in iter_share_chunks(boxes, dealers, dealing.columns):
+    for shares_NC in iter_share_chunks(bundles, dealers, dealing.columns):
         gram_NN = add(gram_NN, inner_products(shares_NC, shares_NC))
         degrees_N = add(degrees_N, combine_randomly(shares_NC, degrees))
         if dealing.width:
             projected_NR = add(projected_NR, project_rows(shares_NC, projecting))
-    tests_NT = np.stack([boxes[dealer](dealing.num_tests) for dealer in dealers])
-    masks_ZA = np.stack([boxes[dealer](dealing.num_masks + 1) for dealer in masking])
+    tests_NT = np.stack([bundles[dealer](dealing.num_tests) for dealer in dealers])
+    masks_ZA = np.stack([bundles[dealer](dealing.num_masks + 1) for dealer in mask_dealers])
     bits_NB = np.stack([proofs[dealer] for dealer in dealers]) if proofs else np.zeros((n, 0), np.uint64)
     short_S = np.zeros(0, np.uint64)
     if dealing.width:
@@ -232,23 +227,23 @@ def stream_products(
 
 
 def compute_sum_share(dealing: SharingScheme, shares: Mapping[bytes, Secret], weights: Mapping[bytes, int]) -> Elements:
-    """What a holder answers for the sum of the selected vectors, L elements."""
+    """Return a holder's share of the weighted sum of the selected vectors."""
     held = {site: make_element_reader(from_bytes(shares[site].reveal_bytes(), dealing.columns)) for site in weights}
     return np.hstack(list(stream_sum_share(dealing, held, weights)))
 
 
 def stream_sum_share(
-    dealing: SharingScheme, boxes: Mapping[bytes, ElementReader], weights: Mapping[bytes, int]
+    dealing: SharingScheme, bundles: Mapping[bytes, ElementReader], weights: Mapping[bytes, int]
 ) -> Iterator[Elements]:
-    """The same, ``PART`` columns after the other."""
+    """Yield a holder's share of the weighted sum in column chunks."""
     sites = sorted(weights)
     weights_N = np.array([weights[site] for site in sites])
-    for shares_NC in iter_share_chunks(boxes, sites, dealing.columns):
+    for shares_NC in iter_share_chunks(bundles, sites, dealing.columns):
         yield sum_shares(shares_NC, weights_N)
 
 
 def make_element_reader(elements: Elements) -> ElementReader:
-    """Reads elements that are in memory."""
+    """Return a sequential reader over an in-memory array."""
     at = 0
 
     def take(count: int) -> Elements:
@@ -260,20 +255,20 @@ def make_element_reader(elements: Elements) -> ElementReader:
 
 
 def iter_share_chunks(
-    boxes: Mapping[bytes, ElementReader], dealers: Sequence[bytes], columns: int
+    bundles: Mapping[bytes, ElementReader], dealers: Sequence[bytes], columns: int
 ) -> Iterator[Elements]:
-    """The shares in the boxes of these dealers, N x C: ``PART`` columns of all after the other."""
+    """Yield the shares of these dealers' vectors in N x C chunks."""
     for start in range(0, columns, PART):
-        yield np.stack([boxes[dealer](min(PART, columns - start)) for dealer in dealers])
+        yield np.stack([bundles[dealer](min(PART, columns - start)) for dealer in dealers])
 
 
 def pair_indices(dealing: SharingScheme, dealers: Sequence[bytes]) -> list[int]:
-    """Where the pairs of these dealers are among the pairs of all members, both as ``np.triu_indices`` has them."""
-    places, n = dealing.indices(dealers), len(dealing.members)
+    """Return the indices of these dealers' pairs among all members' pairs, both in ``np.triu_indices`` order."""
+    indices, n = dealing.indices(dealers), len(dealing.members)
     rows = [a * n - a * (a - 1) // 2 - a for a in range(n)]
-    return [rows[a] + b for i, a in enumerate(places) for b in places[i:]]
+    return [rows[a] + b for i, a in enumerate(indices) for b in indices[i:]]
 
 
 def challenge_stream(challenge: bytes, what: bytes) -> Stream:
-    """The public stream of one test."""
+    """Return the public randomness of the check labelled ``what``."""
     return stream(Secret(hashlib.sha256(challenge + what).digest()))

@@ -1,4 +1,7 @@
-"""The messages of a session and their bytes. The sites' are signed (``signing``), the server's framed here."""
+"""Messages of the masking protocol and their encoding. Site messages are signed; server messages are only framed.
+
+Every decoder raises SecureSumFailed("bad-message") on malformed input.
+"""
 
 from __future__ import annotations
 
@@ -22,25 +25,21 @@ MAX_ROSTER_BYTES = 1 << 20
 
 
 def max_message_bytes(num_sites: int) -> int:
-    """No message but an offer is longer in a session of so many sites; to be checked before one is read.
+    """Return the size limit to check before parsing any message other than an offer.
 
-    Twice what is needed, so that a list with a site too many is read, and refused as what it is.
+    The limit is twice the valid size, so that a list with an extra site is parsed and rejected with a precise reason.
     """
     return HEADER_BYTES + SIGNATURE_BYTES + 8 + 2 * num_sites * _ENTRY_BYTES
 
 
 def frame(kind: Kind, sid: bytes, body: bytes) -> bytes:
-    """A message of the server: kind 1 ‖ sid 32 ‖ body."""
+    """Encode a server message as kind (1) ‖ sid (32) ‖ body."""
     return encode_uint(kind, 1) + sid + body
 
 
 def unframe(data: bytes) -> tuple[Kind, bytes, bytes]:
-    """Kind, sid and body of a message of the server.
-
-    Raises:
-        SecureSumFailed: "bad-message".
-    """
-    reader = Reader(data[:_FRAME_BYTES], "a message of the server")
+    """Split a server message into kind, sid and body."""
+    reader = Reader(data[:_FRAME_BYTES], "a server message")
     code, sid = reader.number(1), reader.take(DIGEST_BYTES)
     if code not in KINDS:
         raise abort(AbortCode.BAD_MESSAGE, f"there is no message of kind {code}")
@@ -49,42 +48,44 @@ def unframe(data: bytes) -> tuple[Kind, bytes, bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """Server to site: the session and who is who. Descriptor and roster are bytes, so that they hash as sent."""
+    """Server to site: the session descriptor and the roster, kept as bytes so that they hash as sent."""
 
     descriptor: bytes
     roster: bytes
 
     def to_bytes(self) -> bytes:
-        """Each after its length in four bytes."""
+        """Encode each part with a four-byte length prefix."""
         return b"".join(encode_uint(len(part), 4) + part for part in (self.descriptor, self.roster))
 
     @staticmethod
     def from_bytes(body: bytes) -> Offer:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         reader = Reader(body, "an offer")
         descriptor = reader.take(reader.number(4))
         roster = reader.take(reader.number(4))
         reader.end()
         if len(roster) > MAX_ROSTER_BYTES:
-            raise abort(AbortCode.BAD_MESSAGE, f"the roster has {len(roster)} bytes, at most {MAX_ROSTER_BYTES}")
+            raise abort(
+                AbortCode.BAD_MESSAGE, f"the roster has {len(roster)} bytes, expected at most {MAX_ROSTER_BYTES}"
+            )
         return Offer(descriptor, roster)
 
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """Site: its two X25519 keys of this session, and the commitment to the seed of its own mask."""
+    """Site to server: X25519 keys for share encryption and pairwise masks, and a commitment to its self-mask seed."""
 
     seal_key: bytes
     mask_key: bytes
     commitment: bytes
 
     def to_bytes(self) -> bytes:
-        """32 bytes each."""
+        """Concatenate the three 32-byte fields."""
         return self.seal_key + self.mask_key + self.commitment
 
     @staticmethod
     def from_bytes(body: bytes) -> Keys:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         reader = Reader(body, "a keys message")
         found = Keys(reader.take(KEY_BYTES), reader.take(KEY_BYTES), reader.take(DIGEST_BYTES))
         reader.end()
@@ -93,74 +94,74 @@ class Keys:
 
 @dataclass(frozen=True, slots=True)
 class EncryptedPair:
-    """Two shares for one holder, or from one dealer: who the other is, and 82 bytes that only the two can read."""
+    """Encrypted shares of a dealer's two secrets. ``other`` is the holder on upload and the dealer on delivery."""
 
     other: bytes
     ciphertext: bytes = field(repr=False)
 
     def to_bytes(self) -> bytes:
-        """id ‖ ciphertext."""
+        """Encode as id (16) ‖ ciphertext (82)."""
         return self.other + self.ciphertext
 
     @staticmethod
     def read(reader: Reader) -> EncryptedPair:
-        """Read one from a list of them."""
+        """Read the next list entry."""
         return EncryptedPair(reader.take(SITE_ID_BYTES), reader.take(ENCRYPTED_PAIR_BYTES))
 
 
 @dataclass(frozen=True, slots=True)
 class Shares:
-    """Site: sealed shares of its two secrets for each of its holders but itself, sorted by holder."""
+    """Site to server: encrypted shares of its self-mask seed and mask key for each neighbour, sorted by holder."""
 
     sealed: tuple[EncryptedPair, ...]
 
     def to_bytes(self) -> bytes:
-        """A list."""
+        """Encode as a list."""
         return encode_list(item.to_bytes() for item in self.sealed)
 
     @staticmethod
     def from_bytes(body: bytes) -> Shares:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         reader = Reader(body, "a shares message")
-        sealed = _read_sealed(reader)
+        pairs = _read_pairs(reader)
         reader.end()
-        return Shares(sealed)
+        return Shares(pairs)
 
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """Server to site: who has dealt shares (U2, sorted), and the sealed shares that are for this site."""
+    """Server to site: the sorted dealers (U2), and the encrypted shares addressed to this site."""
 
     dealers: tuple[bytes, ...]
     sealed: tuple[EncryptedPair, ...]
 
     def to_bytes(self) -> bytes:
-        """Two lists."""
+        """Encode as two lists."""
         return encode_list(self.dealers) + encode_list(item.to_bytes() for item in self.sealed)
 
     @staticmethod
     def from_bytes(body: bytes) -> Deliver:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         reader = Reader(body, "a delivery")
         dealers = _read_ids(reader)
-        sealed = _read_sealed(reader)
+        pairs = _read_pairs(reader)
         reader.end()
-        return Deliver(dealers, sealed)
+        return Deliver(dealers, pairs)
 
 
 @dataclass(frozen=True, slots=True)
 class Complaint:
-    """Site: the dealers whose sealed shares do not open, sorted."""
+    """Site to server: the sorted dealers whose shares failed to decrypt or were invalid."""
 
     dealers: tuple[bytes, ...]
 
     def to_bytes(self) -> bytes:
-        """A list."""
+        """Encode as a list."""
         return encode_list(self.dealers)
 
     @staticmethod
     def from_bytes(body: bytes) -> Complaint:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         reader = Reader(body, "a complaint")
         dealers = _read_ids(reader)
         reader.end()
@@ -168,7 +169,7 @@ class Complaint:
 
 
 class SecretKind(IntEnum):
-    """Which of a site's two secrets a share belongs to."""
+    """Secret that a share belongs to: the self-mask seed, or the private key behind the pairwise masks."""
 
     SEED = 1
     MASK_KEY = 2
@@ -176,30 +177,30 @@ class SecretKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RevealedShare:
-    """A share that a holder gives away: of whom, of which secret, and the share."""
+    """A share of one of ``owner``'s secrets, revealed by its holder for unmasking."""
 
     owner: bytes
     which: SecretKind
     share: Secret
 
     def to_bytes(self) -> bytes:
-        """id ‖ which 1 ‖ share 33."""
+        """Encode as id (16) ‖ secret kind (1) ‖ share (33)."""
         return self.owner + encode_uint(self.which, 1) + self.share.reveal_bytes()
 
 
 @dataclass(frozen=True, slots=True)
 class Unmask:
-    """Site: one share of each dealer whose shares it holds, sorted by dealer."""
+    """Site to server: one share for each dealer whose shares it holds, sorted by dealer."""
 
     shares: tuple[RevealedShare, ...]
 
     def to_bytes(self) -> bytes:
-        """A list."""
+        """Encode as a list."""
         return encode_list(item.to_bytes() for item in self.shares)
 
     @staticmethod
     def from_bytes(body: bytes) -> Unmask:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         reader = Reader(body, "an unmask message")
         shares = []
         for _ in range(reader.count(SITE_ID_BYTES + 1 + SHARE_BYTES)):
@@ -212,16 +213,12 @@ class Unmask:
 
 
 def encode_signed_list(messages: Sequence[SignedMessage]) -> bytes:
-    """The body of a key list, a survivors list or an ack list: the sites' messages as they signed them."""
+    """Encode the sites' signed messages as the body of a key, survivor or acknowledgement list."""
     return encode_list(message.to_bytes() for message in messages)
 
 
 def read_signed_list(body: bytes, kind: Kind, sid: bytes) -> tuple[SignedMessage, ...]:
-    """Messages of one kind and session, sorted by sender, each sender once.
-
-    Raises:
-        SecureSumFailed: "bad-message" or "bad-list".
-    """
+    """Decode a body that consists of one list; see ``read_signed``."""
     reader = Reader(body, f"a list of {kind.label} messages")
     found = read_signed(reader, kind, sid)
     reader.end()
@@ -229,7 +226,7 @@ def read_signed_list(body: bytes, kind: Kind, sid: bytes) -> tuple[SignedMessage
 
 
 def read_signed(reader: Reader, kind: Kind, sid: bytes) -> tuple[SignedMessage, ...]:
-    """The same where more follows."""
+    """Read a list of messages. Abort with "bad-list" unless kind and sid match and senders are sorted and distinct."""
     found = _read_messages(reader)
     if any(message.kind is not kind or message.sid != sid for message in found):
         raise abort(AbortCode.BAD_LIST, f"the list of {kind.label} messages holds one of another kind or session")
@@ -238,7 +235,7 @@ def read_signed(reader: Reader, kind: Kind, sid: bytes) -> tuple[SignedMessage, 
 
 
 def read_messages(body: bytes, what: str) -> tuple[SignedMessage, ...]:
-    """Signed messages of any kind and session, in any order. Raises SecureSumFailed("bad-message")."""
+    """Decode a list of signed messages without checking their kind, session or order."""
     reader = Reader(body, what)
     found = _read_messages(reader)
     reader.end()
@@ -250,15 +247,15 @@ def _read_messages(reader: Reader) -> tuple[SignedMessage, ...]:
 
 
 def require_sorted(ids: Sequence[bytes], what: str) -> None:
-    """Raise SecureSumFailed("bad-list") unless the ids are sorted and each is there once."""
+    """Raise SecureSumFailed("bad-list") unless the ids are sorted and distinct."""
     if list(ids) != sorted(set(ids)):
-        twice = sorted(site for site, times in Counter(ids).items() if times > 1)
-        raise abort(AbortCode.BAD_LIST, f"{what} is not sorted, or names a site twice", twice)
+        duplicates = sorted(site for site, times in Counter(ids).items() if times > 1)
+        raise abort(AbortCode.BAD_LIST, f"{what} is not sorted, or names a site twice", duplicates)
 
 
 def _read_ids(reader: Reader) -> tuple[bytes, ...]:
     return tuple(reader.take(SITE_ID_BYTES) for _ in range(reader.count(SITE_ID_BYTES)))
 
 
-def _read_sealed(reader: Reader) -> tuple[EncryptedPair, ...]:
+def _read_pairs(reader: Reader) -> tuple[EncryptedPair, ...]:
     return tuple(EncryptedPair.read(reader) for _ in range(reader.count(SITE_ID_BYTES + ENCRYPTED_PAIR_BYTES)))

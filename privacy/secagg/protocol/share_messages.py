@@ -1,7 +1,9 @@
-"""The messages of computing on shares: what is dealt, what holders answer, what is selected.
+"""Messages of the sketch and shares modes: deals, the holders' responses and the selection.
 
-What a site deals is signed with the digests of its sealed boxes; the boxes follow it, and go on to their holders one by
-one. So nobody can pass on another box than was dealt, and whoever cannot open one knows that it is the dealer's fault.
+A dealer signs the digests of its encrypted shares, and the server forwards each share to its holder. The server
+therefore cannot substitute a share, and a holder that cannot decrypt one knows that the dealer is at fault.
+
+Every decoder raises SecureSumFailed: "bad-message" on malformed input, "bad-list" on an invalid list.
 """
 
 from __future__ import annotations
@@ -25,17 +27,16 @@ from .share_sizes import SHARE_HEADER_BYTES, is_out_of_band, max_share_bytes, pr
 
 _WEIGHT_BYTES = 4
 
-# The messages of a site that have boxes behind them.
-_WITH_BOXES = frozenset({Kind.DEAL, Kind.AGREE})
+# Site messages that are followed by encrypted shares.
+_KINDS_WITH_SHARES = frozenset({Kind.DEAL, Kind.AGREE})
 
 
 def max_session_message_bytes(session: SessionDescriptor) -> int:
-    """No message but an offer is longer in this session; to be checked before one is read.
+    """Return the session's size limit, to check before parsing any message other than an offer.
 
-    With sketches, beside what a sum needs: n boxes of 8 (2048 + n (n + 1) / 2 + 2) + 16 bytes, and a signed deal of
-    each site with n digests. That is 0.2 MB for 10 sites, 0.4 MB for 20 and 2.4 MB for 64. A proof that they are short
-    takes 8 (128 (w + 1) + 1) + 36 bytes more for each of n: 0.4 MB, 0.9 MB and 3.9 MB. With whole updates there are
-    ⌈d/K⌉ elements in place of 2048, or none in messages where boxes travel apart.
+    The sketch mode adds n encrypted shares of 8 (2048 + n (n + 1) / 2 + 2) + 16 bytes, and n signed deals with n
+    digests each, to the limit for masking. Norm proofs add 8 (128 (w + 1) + 1) + 36 bytes per site. The shares mode has
+    ⌈d/K⌉ elements instead of 2048, or none if shares travel out of band.
     """
     longest = max_message_bytes(session.num_sites)
     if session.mode not in (Mode.SKETCH, Mode.SHARES):
@@ -45,20 +46,20 @@ def max_session_message_bytes(session: SessionDescriptor) -> int:
 
 
 def deal_bytes(num_members: int, num_elements: int) -> int:
-    """How long a Deal message with its boxes is, each of so many elements."""
+    """Return the size of a Deal message with its encrypted shares, each of ``num_elements`` elements."""
     return share_offset(num_members, num_elements, num_members - 1) - SHARE_HEADER_BYTES
 
 
 def share_offset(num_members: int, num_elements: int, place: int) -> int:
-    """Where in a Deal message with its boxes the sealed bytes of a box begin, by its place among them."""
+    """Return the byte offset, within a Deal message, of the ciphertext with index ``place``."""
     signed = HEADER_BYTES + DIGEST_BYTES + 4 + (num_members - 1) * (SITE_ID_BYTES + DIGEST_BYTES) + SIGNATURE_BYTES
-    one = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * num_elements)
-    return signed + 4 + place * one + SHARE_HEADER_BYTES
+    stride = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * num_elements)
+    return signed + 4 + place * stride + SHARE_HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class EncryptedShare:
-    """What a dealer has sealed for a holder: who the other of the two is, and bytes that only they can read."""
+    """A dealer's encrypted shares for one holder. ``other`` is the holder on upload and the dealer on delivery."""
 
     other: bytes
     ciphertext: bytes = field(repr=False)
@@ -69,43 +70,43 @@ class EncryptedShare:
         return hashlib.sha256(self.ciphertext).digest()
 
     def to_bytes(self) -> bytes:
-        """id ‖ length 4 ‖ ciphertext."""
+        """Encode as id (16) ‖ length (4) ‖ ciphertext."""
         return self.other + encode_uint(len(self.ciphertext), 4) + self.ciphertext
 
 
-def hash_shares(boxes: Sequence[EncryptedShare]) -> dict[bytes, bytes]:
-    """The digest of each box, by who the other is."""
-    return {box.other: box.digest for box in boxes}
+def hash_shares(shares: Sequence[EncryptedShare]) -> dict[bytes, bytes]:
+    """Return the digest of each encrypted share, keyed by ``other``."""
+    return {share.other: share.digest for share in shares}
 
 
 def read_shares(reader: Reader) -> tuple[EncryptedShare, ...]:
-    """A list of boxes, sorted by who the other is. Raises SecureSumFailed("bad-message" or "bad-list")."""
+    """Read a list of encrypted shares, which must be sorted by ``other``."""
     count = reader.count(SITE_ID_BYTES + 4)
     if count > MAX_HOLDERS:
-        raise abort(AbortCode.BAD_MESSAGE, f"there are {count} boxes, expected one a site: at most {MAX_HOLDERS}")
+        raise abort(AbortCode.BAD_MESSAGE, f"received {count} encrypted shares, expected at most {MAX_HOLDERS}")
     found = tuple(EncryptedShare(reader.take(SITE_ID_BYTES), reader.take(reader.number(4))) for _ in range(count))
-    require_sorted([box.other for box in found], "the list of boxes")
+    require_sorted([share.other for share in found], "the list of encrypted shares")
     return found
 
 
 @dataclass(frozen=True, slots=True)
 class Deal:
-    """Site: what it deals after, and the digest of its box for each other survivor.
+    """Site to server: a view digest, and the digest of its encrypted share for each other survivor.
 
-    As a deal message, after the view in which it has sent its masked update. As an agree message, after the deals
-    agreed on: boxes of proofs, or none where nothing is proved.
+    In a DEAL message, ``view`` is the session view that fixed the survivors. In an AGREE message it is the digest of
+    the agreed deals, and the shares are those of the norm proof, if there is one.
     """
 
     view: bytes
     digests: Mapping[bytes, bytes]
 
     def to_bytes(self) -> bytes:
-        """view 32 ‖ list of holder 16 ‖ SHA-256 of its box 32, sorted."""
+        """Encode as view (32) ‖ sorted list of holder (16) ‖ SHA-256 of its share (32)."""
         return self.view + encode_list(holder + self.digests[holder] for holder in sorted(self.digests))
 
     @staticmethod
     def from_bytes(body: bytes) -> Deal:
-        """Read it. Raises SecureSumFailed("bad-message" or "bad-list")."""
+        """Decode a message body."""
         reader = Reader(body, "a deal")
         view, count = reader.take(DIGEST_BYTES), reader.count(SITE_ID_BYTES + DIGEST_BYTES)
         found = [(reader.take(SITE_ID_BYTES), reader.take(DIGEST_BYTES)) for _ in range(count)]
@@ -115,54 +116,54 @@ class Deal:
 
 
 def hash_deals(sid: bytes, view: bytes, deals: Sequence[SignedMessage]) -> bytes:
-    """What everybody agrees on before answering: SHA-256("fl-sa/v1/deals" ‖ sid ‖ view ‖ the deals).
+    """Return the digest that holders agree on before responding: SHA-256("fl-sa/v1/deals" ‖ sid ‖ view ‖ deals).
 
-    It is the challenge of every test as well: nobody knew it when dealing.
+    No dealer knew it when dealing, so it also serves as the challenge for checks of the deals.
     """
     return hashlib.sha256(PROTOCOL + b"deals" + sid + view + encode_signed_list(deals)).digest()
 
 
 def hash_proofs(sid: bytes, agreement: bytes, proofs: Sequence[SignedMessage]) -> bytes:
-    """The same for proofs: SHA-256("fl-sa/v1/proofs" ‖ sid ‖ agreement on the deals ‖ the agree messages)."""
+    """Return the digest of the proofs: SHA-256("fl-sa/v1/proofs" ‖ sid ‖ agreement ‖ AGREE messages)."""
     return hashlib.sha256(PROTOCOL + b"proofs" + sid + agreement + encode_signed_list(proofs)).digest()
 
 
 def hash_selection(sid: bytes, agreement: bytes, selection: Selection) -> bytes:
-    """What an acknowledgement of a selection is for: SHA-256("fl-sa/v1/select" ‖ sid ‖ agreement ‖ selection)."""
+    """Return the digest that sites acknowledge: SHA-256("fl-sa/v1/select" ‖ sid ‖ agreement ‖ selection)."""
     return hashlib.sha256(PROTOCOL + b"select" + sid + agreement + selection.to_bytes()).digest()
 
 
-def attach_shares(deal: SignedMessage, boxes: Sequence[EncryptedShare]) -> bytes:
-    """A deal or an agreement as it is sent: the signed message, then the boxes."""
-    return deal.to_bytes() + encode_list(box.to_bytes() for box in boxes)
+def attach_shares(deal: SignedMessage, shares: Sequence[EncryptedShare]) -> bytes:
+    """Encode a signed DEAL or AGREE message followed by its encrypted shares."""
+    return deal.to_bytes() + encode_list(share.to_bytes() for share in shares)
 
 
 def detach_shares(data: bytes) -> tuple[SignedMessage, tuple[EncryptedShare, ...]]:
-    """A site's message and the boxes behind it, if its kind has any. Raises SecureSumFailed("bad-message")."""
-    reader = Reader(data, "a message of a site")
+    """Decode a site message and the encrypted shares that follow it, if its kind has any."""
+    reader = Reader(data, "a site message")
     message = SignedMessage.read(reader)
-    boxes = read_shares(reader) if message.kind in _WITH_BOXES else ()
+    shares = read_shares(reader) if message.kind in _KINDS_WITH_SHARES else ()
     reader.end()
-    return message, boxes
+    return message, shares
 
 
 @dataclass(frozen=True, slots=True)
 class ShareDelivery:
-    """Server to site: who has agreed to what was dealt, and each dealer's box and proof for this site."""
+    """Server to site (``Kind.BOXES``): the signed agreements, and this site's encrypted shares and proof shares."""
 
     agreements: tuple[SignedMessage, ...]
     boxes: tuple[EncryptedShare, ...]
     proofs: tuple[EncryptedShare, ...] = ()
 
     def to_bytes(self) -> bytes:
-        """Three lists."""
-        boxes, proofs = (encode_list(box.to_bytes() for box in those) for those in (self.boxes, self.proofs))
-        return encode_signed_list(self.agreements) + boxes + proofs
+        """Encode as three lists."""
+        shares, proofs = (encode_list(share.to_bytes() for share in items) for items in (self.boxes, self.proofs))
+        return encode_signed_list(self.agreements) + shares + proofs
 
     @staticmethod
     def from_bytes(body: bytes, kind: Kind, sid: bytes) -> ShareDelivery:
-        """Read it; the agreements are of a kind. Raises SecureSumFailed("bad-message" or "bad-list")."""
-        reader = Reader(body, "boxes")
+        """Decode a message body whose agreements must be of the given kind."""
+        reader = Reader(body, "a share delivery")
         found = ShareDelivery(read_signed(reader, kind, sid), read_shares(reader), read_shares(reader))
         reader.end()
         return found
@@ -170,13 +171,13 @@ class ShareDelivery:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Products:
-    """Site: what it answers of the shares it holds, as field elements.
+    """Site to server: a holder's shares of the inner products and of the dealer checks.
 
     Attributes:
         products_A: the masked product of each pair of dealers.
-        degrees_N: of each dealer's shares, the test of their degree.
-        masks_Z: of each mask dealer's masks, the test of their sum.
-        short_S: of each dealer's proof, the test of its shortness; none where nothing is proved.
+        degrees_N: the degree check of each dealer.
+        masks_Z: the zero-sum check of each mask dealer.
+        short_S: the norm check of each dealer; empty without norm proofs.
     """
 
     products_A: Elements = field(repr=False)
@@ -185,13 +186,13 @@ class Products:
     short_S: Elements = field(repr=False)
 
     def to_bytes(self) -> bytes:
-        """8 bytes an element, little-endian, one array after the other."""
+        """Concatenate the arrays, with eight little-endian bytes per element."""
         return b"".join(to_bytes(part) for part in (self.products_A, self.degrees_N, self.masks_Z, self.short_S))
 
     @staticmethod
     def from_bytes(body: bytes, num_dealers: int, num_mask_dealers: int, num_proofs: int) -> Products:
-        """Read it. Raises SecureSumFailed("bad-message")."""
-        reader = Reader(body, "an answer of products")
+        """Decode a message body."""
+        reader = Reader(body, "a products message")
         counts = (pair_count(num_dealers), num_dealers, num_mask_dealers, num_proofs)
         products_A, degrees_N, masks_Z, short_S = (read_elements(reader, count) for count in counts)
         reader.end()
@@ -199,7 +200,7 @@ class Products:
 
 
 def read_elements(reader: Reader, count: int) -> Elements:
-    """So many field elements. Raises SecureSumFailed("bad-message")."""
+    """Read ``count`` field elements."""
     try:
         return from_bytes(reader.take(ELEMENT_BYTES * count), count)
     except ProtocolError as error:
@@ -208,22 +209,22 @@ def read_elements(reader: Reader, count: int) -> Elements:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Server: the sites whose vectors are summed, and the whole number by which each is multiplied."""
+    """Server to site: the sites whose vectors are summed, with their integer weights."""
 
     weights: Mapping[bytes, int]
 
     @property
     def sites(self) -> tuple[bytes, ...]:
-        """The sites, sorted."""
+        """Selected sites, sorted."""
         return tuple(sorted(self.weights))
 
     def to_bytes(self) -> bytes:
-        """List of id 16 ‖ weight 4, sorted."""
+        """Encode as a sorted list of id (16) ‖ weight (4)."""
         return encode_list(site + encode_uint(self.weights[site], _WEIGHT_BYTES) for site in self.sites)
 
     @staticmethod
     def from_bytes(body: bytes) -> Selection:
-        """Read it. Raises SecureSumFailed("bad-message" or "bad-list")."""
+        """Decode a message body."""
         reader = Reader(body, "a selection")
         count = reader.count(SITE_ID_BYTES + _WEIGHT_BYTES)
         found = [(reader.take(SITE_ID_BYTES), reader.number(_WEIGHT_BYTES)) for _ in range(count)]
@@ -234,41 +235,38 @@ class Selection:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SumShares:
-    """Site: its shares of the dealers' secrets, as in an unmask message, and its share of the selected vectors' sum.
-
-    Where they are summed in groups, it is that of each group's sum, one behind the other.
-    """
+    """Site to server: its unmasking shares, and its share of the selected vectors' sum, concatenated by group."""
 
     unmask: Unmask
     sum_L: Elements = field(repr=False)
 
     def to_bytes(self) -> bytes:
-        """The unmask message's list ‖ 8 bytes an element."""
+        """Encode as the Unmask list ‖ eight bytes per element."""
         return self.unmask.to_bytes() + to_bytes(self.sum_L)
 
     @staticmethod
     def from_bytes(body: bytes, length: int) -> SumShares:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         cut = max(0, len(body) - ELEMENT_BYTES * length)
-        reader = Reader(body[cut:], "an answer of sums")
+        reader = Reader(body[cut:], "a sum message")
         sum_L = read_elements(reader, length)
         return SumShares(Unmask.from_bytes(body[:cut]), sum_L)
 
 
 @dataclass(frozen=True, slots=True)
 class SumDigest:
-    """Site: the same where the shares of sums are too long for a message: their SHA-256, and they come as a file."""
+    """Out-of-band form of ``SumShares``: the shares of the sums are uploaded as a file with this SHA-256."""
 
     unmask: Unmask
     sha256: bytes
 
     def to_bytes(self) -> bytes:
-        """The unmask message's list ‖ SHA-256 of 8 bytes an element."""
+        """Encode as the Unmask list ‖ SHA-256 (32)."""
         return self.unmask.to_bytes() + self.sha256
 
     @staticmethod
     def from_bytes(body: bytes) -> SumDigest:
-        """Read it. Raises SecureSumFailed("bad-message")."""
+        """Decode a message body."""
         cut = max(0, len(body) - DIGEST_BYTES)
-        reader = Reader(body[cut:], "an answer of sums")
+        reader = Reader(body[cut:], "a sum message")
         return SumDigest(Unmask.from_bytes(body[:cut]), reader.take(DIGEST_BYTES))

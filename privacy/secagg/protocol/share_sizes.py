@@ -1,4 +1,4 @@
-"""What is shared in a session, and how long it may be: sketches of updates, or whole updates."""
+"""Sizes of shared vectors and their messages, and the conditions of the shares mode."""
 
 from __future__ import annotations
 
@@ -21,55 +21,50 @@ from ..parameters.share_thresholds import MAX_HOLDERS, check_tolerances
 from ..parameters.sketch import update_norm_bound
 from .messages import max_message_bytes
 
-# Rules that weigh one update more than another: only where a site allows that.
+# Rules that give updates unequal weights. A site's policy must allow this.
 UNEQUAL_RULES = ("geometric-median", "centered-clipping")
-# Rules whose second stage is over means of groups of those whom the first has selected.
+# Rules whose second stage runs on group means of the updates that the first stage selected.
 GROUPED_RULES = ("bulyan",)
 MAX_COORDINATES = 10**7
-MESSAGE_BYTES = 4 << 20  # what a message may hold; boxes that are longer together travel apart, as files
-MAX_BOUND_BITS = 24  # of updates of whatever length; above, the sum of 64 is beyond 32 bits
-SHARE_HEADER_BYTES = SITE_ID_BYTES + 4  # before what is sealed
+MESSAGE_BYTES = 4 << 20  # message size limit; larger sets of shares travel out of band, as files
+MAX_BOUND_BITS = 24  # with a larger norm bound, a sum of 64 updates would overflow 32 bits
+SHARE_HEADER_BYTES = SITE_ID_BYTES + 4  # precedes each ciphertext
 
 
 def shared_length(session: SessionDescriptor) -> int:
-    """L, how many values a site shares: of a sketch, or of its whole update."""
+    """Return L, the length of the vector that a site shares: its sketch or its full update."""
     return session.num_words if session.mode is Mode.SHARES else ROWS
 
 
 def proof_width(session: SessionDescriptor) -> int:
-    """w: projections of a vector as long as is plausible lie within ±2^w. 0 where nothing is proved of vectors.
+    """Return w, such that a valid vector's projections are within ±2^w, or 0 without norm proofs.
 
     Raises:
         ConfigError: vectors that pass the proof could wrap around.
     """
     if session.mode is Mode.SHARES:
-        return choose_width(update_norm_bound(session), _padded(session.num_words, session.packing))
+        return choose_width(update_norm_bound(session), _padded_length(session.num_words, session.packing))
     return choose_width(isqrt(MAX_SQUARED_NORM), ROWS) if session.strict else 0
 
 
 def proof_elements(width: int) -> int:
-    """The bits of a proof: of each projection w + 1."""
+    """Return the number of field elements in a norm proof: w + 1 bits per projection."""
     return PROJECTIONS * (width + 1) if width else 0
 
 
 def max_share_bytes(num_sites: int, columns: int, width: int) -> int:
-    """What n boxes and proofs, and n signed deals with their digests, take at the most.
-
-    Args:
-        columns: elements of one share.
-        width: w; 0 where nothing is proved.
-    """
+    """Bound the total size of n encrypted shares of ``columns`` elements, with their proofs and signed deals."""
     n = min(num_sites, MAX_HOLDERS)
-    box = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * (columns + pair_count(n) + 2))
+    share = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * (columns + pair_count(n) + 2))
     proof = SHARE_HEADER_BYTES + ciphertext_size(ELEMENT_BYTES * (proof_elements(width) + 1)) if width else 0
     deal = HEADER_BYTES + DIGEST_BYTES + 4 + n * (SITE_ID_BYTES + DIGEST_BYTES) + SIGNATURE_BYTES
-    return n * (box + proof + deal)
+    return n * (share + proof + deal)
 
 
 def is_out_of_band(session: SessionDescriptor) -> bool:
-    """Whether boxes, and the shares of sums, are too long for messages of this session, and lie in files of their own.
+    """Return whether shares of updates and of sums are too large for messages, and are transferred as files.
 
-    Then a box goes from its dealer to its holder under its own SHA-256, which the dealer has signed.
+    A holder then downloads each encrypted share by its SHA-256, which the dealer has signed.
     """
     if session.mode is not Mode.SHARES:
         return False
@@ -79,15 +74,15 @@ def is_out_of_band(session: SessionDescriptor) -> bool:
 
 
 def check_shares_scale(scale: float, clip_norm: float, num_coordinates: int, packing: int) -> str | None:
-    """Why updates of so many values are too long to be shared with this scale, in one sentence, or None."""
+    """Return why this scale is too large for the shares mode, or None if it is not."""
     bound = padded_norm_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
-    if not _wraps(bound, _padded(num_coordinates + count_padding(num_coordinates), packing)):
+    if not _can_wrap(bound, _padded_length(num_coordinates + count_padding(num_coordinates), packing)):
         return None
-    return f"updates may be {bound} steps long, so that inner products could wrap around: lower the scale"
+    return f"the quantised norm can reach {bound}, so inner products could wrap around: lower the scale"
 
 
 def choose_shares_scale(clip_norm: float, num_coordinates: int, packing: int) -> float:
-    """The largest power of two of steps per unit with which no inner product of updates can wrap around."""
+    """Return the largest power-of-two scale at which no inner product of updates can wrap around."""
     scale = 2.0 ** math.floor(math.log2(2**MAX_BOUND_BITS / clip_norm))
     while check_shares_scale(scale, clip_norm, num_coordinates, packing):
         scale /= 2
@@ -95,7 +90,7 @@ def choose_shares_scale(clip_norm: float, num_coordinates: int, packing: int) ->
 
 
 def check_shares_session(session: SessionDescriptor) -> str | None:
-    """The first condition that a session of whole updates does not fulfil, in one sentence, or None."""
+    """Return the first condition of the shares mode that the session violates, or None."""
     fault = check_tolerances(
         session.num_sites,
         byzantine=session.byzantine,
@@ -107,18 +102,18 @@ def check_shares_session(session: SessionDescriptor) -> str | None:
     t, c, d = session.privacy_threshold, session.colluders, session.num_coordinates
     conditions = (
         (fault is None, f"updates cannot be shared: {fault}"),
-        (c <= t, f"{c} sites may collude, and the privacy threshold T is {t}: together they could see an update"),
+        (c <= t, f"{c} sites may collude, but the privacy threshold is {t}: together they could see an update"),
         (
             (session.rule in GROUPED_RULES) == session.in_groups,
-            f"the rule is {session.rule!r}, and the groups of those selected have {session.group_size} sites: "
-            f"{' and '.join(GROUPED_RULES)} alone has such groups",
+            f"the rule is {session.rule!r} with group size {session.group_size}, but groups are required for "
+            f"{' and '.join(GROUPED_RULES)} and not allowed otherwise",
         ),
         (
             session.regroups == session.in_groups,
-            "groups of those selected are others in every round, and no other groups are drawn for shares",
+            "regrouping must be on if and only if selected sites are grouped",
         ),
-        (session.strict, "updates are shared only if they are proved short: strict is expected"),
-        (not session.weighted, "sites do not weigh their own updates where a rule does"),
+        (session.strict, "the shares mode requires norm proofs (strict)"),
+        (not session.weighted, "the shares mode does not support example weights"),
         (session.degree == 0, f"each site has {session.degree} neighbours, expected all (0) for shares"),
         (session.ring is Ring.W32, f"updates have words of {session.ring.value} bits, expected 32 for shares"),
         (d <= MAX_COORDINATES, f"the update has {d} values, expected at most {MAX_COORDINATES} to be shared"),
@@ -127,12 +122,12 @@ def check_shares_session(session: SessionDescriptor) -> str | None:
     return found or check_shares_scale(session.scale, session.clip_norm, d, session.packing)
 
 
-def _padded(num_words: int, packing: int) -> int:
-    """The length of an update in whole blocks; what a dishonest dealer puts behind its end counts as well."""
+def _padded_length(num_words: int, packing: int) -> int:
+    """Round a length up to whole blocks. The padding counts, because a malicious dealer can fill it."""
     return -(-num_words // packing) * packing
 
 
-def _wraps(bound: int, length: int) -> bool:
+def _can_wrap(bound: int, length: int) -> bool:
     try:
         choose_width(bound, length)
     except ConfigError:

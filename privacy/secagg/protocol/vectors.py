@@ -29,7 +29,7 @@ _FIRST_BUFFER = 1 + len(Limit)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Trailer:
-    """The decoded sum of the sites' trailers.
+    """Decoded sum of the sites' trailers.
 
     Attributes:
         total_weight: sum of the weights.
@@ -73,7 +73,7 @@ def encode_vector(
     update_D, buffers_F = np.split(values_V, [session.num_coordinates])
     norm = l2_norm(update_D)
     if not math.isfinite(norm) or not np.isfinite(buffers_F).all():
-        raise InvalidUpdate("the update holds values that are not finite; nothing leaves this site")
+        raise InvalidUpdate("the update contains values that are not finite, so it was not sent")
 
     clip_norm, capped = session.clip_norm if form.clips else site_clip_norm, min(weight, form.max_weight)
     factor = session.scale * capped * discount * (clip_norm / norm if norm > clip_norm else 1.0)
@@ -119,7 +119,7 @@ def apply_session_masks(
 
 
 def add_vector(session: SessionDescriptor, total_W: Words, words_W: Words) -> None:
-    """Add a site's words to a running total in place, in a session of any format."""
+    """Add a site's masked vector to a running total in place, in a session of any format."""
     if session.fixed_point is None:
         np.add(total_W, words_W, out=total_W)
         return

@@ -1,1 +1,1 @@
-"""The secure aggregation server, as a state machine."""
+"""Secure aggregation server, as a state machine."""

@@ -1,6 +1,4 @@
-"""The server's half of a session over groups: a collection for each group, closed together, lost one by one.
-
-From the shares revealed in every group to a sum for each that can be opened.
+"""Server side of the groups mode: one masking session per group, advanced in lockstep and unmasked separately.
 
 Shape suffixes: D coordinates.
 """
@@ -23,17 +21,15 @@ from .unmasking import RecoveredMasks, UnmaskedSum, recover_masks, unmask_sum
 
 @dataclass(slots=True)
 class GroupServer:
-    """One session over groups at the server, used as a ``SumCollection`` is.
+    """Server state machine of the groups mode, with the interface of ``MaskingServer``.
 
-    A group that has too few sites, or a bad dealer, is lost for this attempt; the others go on, while there are
-    2f + 1 of them.
+    A group with too few sites or a bad dealer is dropped from the attempt. The rest continue while 2f + 1 remain.
 
     Attributes:
-        descriptor: the whole session.
-        roster: of its sites.
-        phase: of every group that is left.
-        groups: every group's collection, in order.
-        lost: why a group was given up, by its number.
+        descriptor: the parent session.
+        phase: the phase of all remaining groups.
+        groups: each group's state machine, in order.
+        lost: the reason for each dropped group, by index.
 
     Raises:
         ConfigError: a participant is not in the roster.
@@ -44,75 +40,75 @@ class GroupServer:
     phase: Phase = Phase.KEYS
     groups: tuple[MaskingServer, ...] = ()
     lost: dict[int, Rejection] = field(default_factory=dict)
-    _places: dict[bytes, int] = field(default_factory=dict, repr=False)
+    _index_by_sid: dict[bytes, int] = field(default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
         sessions = derive_group_sessions(self.descriptor)
         self.groups = tuple(MaskingServer(session, self.roster) for session in sessions)
-        self._places = {session.sid: place for place, session in enumerate(sessions)}
+        self._index_by_sid = {session.sid: index for index, session in enumerate(sessions)}
 
     @property
     def left(self) -> Mapping[int, MaskingServer]:
-        """The groups that are not lost, by their numbers."""
-        return {place: group for place, group in enumerate(self.groups) if place not in self.lost}
+        """Remaining groups, by index."""
+        return {index: group for index, group in enumerate(self.groups) if index not in self.lost}
 
     @property
     def revealing(self) -> bool:
-        """Whether sites of any group may have given shares away."""
+        """Whether sites in any group may have revealed shares."""
         return self.phase is Phase.UNMASK
 
     @property
     def waiting(self) -> frozenset[bytes]:
-        """The sites still expected in this phase."""
+        """Sites that have yet to respond in this phase."""
         return frozenset[bytes]().union(*(group.waiting for group in self.left.values()))
 
     @property
     def masked(self) -> frozenset[bytes]:
-        """The sites whose masked words are to be kept for ``opening``."""
+        """Sites whose masked vectors must be kept for unmasking."""
         return frozenset(site for group in self.left.values() for site in group.masked)
 
     def offer(self) -> bytes:
-        """What every participant is sent first: the whole session. A site answers in its group's."""
+        """Return the offer of the parent session. Each site replies in its group's session."""
         return encode_offer(self.descriptor, self.roster)
 
     def receive(self, message: bytes, *, words_digest: bytes | None = None, num_bytes: int = 0) -> Rejection | None:
-        """Take a message of a site, or say why it is refused; the others go on either way."""
-        place = self._places.get(message[1 : 1 + DIGEST_BYTES])
-        if place is None:
-            return Rejection(AbortCode.BAD_MESSAGE, "the message is of no group's session")
-        if place in self.lost:
-            return Rejection(AbortCode.LATE, f"the round goes on without group {place}: {self.lost[place].reason}")
-        return self.groups[place].receive(message, words_digest=words_digest, num_bytes=num_bytes)
+        """Route a site's message to its group. Return the reason if it is rejected."""
+        index = self._index_by_sid.get(message[1 : 1 + DIGEST_BYTES])
+        if index is None:
+            return Rejection(AbortCode.BAD_MESSAGE, "the message belongs to no group's session")
+        if index in self.lost:
+            return Rejection(AbortCode.LATE, f"the round continues without group {index}: {self.lost[index].reason}")
+        return self.groups[index].receive(message, words_digest=words_digest, num_bytes=num_bytes)
 
     def close(self) -> Mapping[bytes, bytes]:
-        """End the phase in every group: what each site that is still in the session is sent next.
+        """End the phase in every group, and return the next message for each remaining site.
 
         Raises:
-            SecureSumFailed: "too-few" groups are left; sites that are to blame for lost ones are named.
+            SecureSumFailed: "too-few" groups remain; see ``require_groups``.
         """
         messages: dict[bytes, bytes] = {}
-        for place, group in self.left.items():
+        for index, group in self.left.items():
             try:
                 messages |= group.close()
             except SecureSumFailed as error:
-                self.lost[place] = to_rejection(error)
+                self.lost[index] = to_rejection(error)
         require_groups(self.descriptor, self.left, self.lost)
         self.phase = next(iter(self.left.values())).phase
         return messages
 
 
 def require_groups(session: SessionDescriptor, left: Collection[int], lost: Mapping[int, Rejection]) -> None:
-    """Raise SecureSumFailed("too-few") for fewer than 2f + 1 groups, naming the sites to blame for those lost."""
+    """Raise SecureSumFailed("too-few") if fewer than 2f + 1 groups remain, with the sites blamed for the others."""
     needed = min_groups(session.byzantine)
     if len(left) < needed:
-        place, first = next(iter(lost.items()))
+        index, first = next(iter(lost.items()))
         reason = f"{len(left)} of {len(left) + len(lost)} groups are left, expected at least {needed}"
         blamed = sorted(site for refusal in lost.values() for site in refusal.blamed)
-        raise abort(AbortCode.TOO_FEW, f"{reason}; group {place} was given up first: {first.reason}", blamed)
+        raise abort(AbortCode.TOO_FEW, f"{reason}; group {index} failed first: {first.reason}", blamed)
 
 
 def create_masking_server(descriptor: SessionDescriptor, roster: Roster) -> MaskingServer | GroupServer:
-    """The server's half of a session, whatever its mode.
+    """Create the server state machine for a session in masks or groups mode.
 
     Raises:
         ConfigError: a participant is not in the roster.
@@ -122,36 +118,31 @@ def create_masking_server(descriptor: SessionDescriptor, roster: Roster) -> Mask
 
 @dataclass(frozen=True, slots=True)
 class GroupMasks:
-    """What is known of every group once the last phase is over.
-
-    Attributes:
-        opened: the masks that are left in each group's sum, by the group's number.
-        lost: why there is no sum of the other groups.
-    """
+    """Result of mask recovery, by group index: the masks of the ``opened`` groups, and why the rest were ``lost``."""
 
     opened: Mapping[int, RecoveredMasks]
     lost: Mapping[int, Rejection]
 
 
 def recover_group_masks(collection: GroupServer) -> GroupMasks:
-    """Recover the secrets that are needed, group by group; a group where that fails is lost, and named.
+    """Recover the masks of each group, and record the groups for which that fails.
 
     Raises:
-        SecureSumFailed: "too-few" groups can be opened: fewer than 2f + 1; "bad-dealer" if so many are spoilt for good
-            that no answer which is still missing would help.
+        SecureSumFailed: "too-few" if fewer than 2f + 1 groups can be unmasked, or "bad-dealer" if bad dealers have
+            corrupted so many that the outstanding responses cannot help.
     """
     opened: dict[int, RecoveredMasks] = {}
     lost = dict(collection.lost)
-    for place, group in collection.left.items():
+    for index, group in collection.left.items():
         try:
-            opened[place] = recover_masks(group)
+            opened[index] = recover_masks(group)
         except SecureSumFailed as error:
-            lost[place] = to_rejection(error)
-    hopeless = [place for place in collection.left if place in lost and lost[place].code is AbortCode.BAD_DEALER]
+            lost[index] = to_rejection(error)
+    corrupted = [index for index in collection.left if index in lost and lost[index].code is AbortCode.BAD_DEALER]
     try:
         require_groups(collection.descriptor, opened, lost)
     except SecureSumFailed as error:
-        if len(collection.left) - len(hopeless) < min_groups(collection.descriptor.byzantine):
+        if len(collection.left) - len(corrupted) < min_groups(collection.descriptor.byzantine):
             raise abort(AbortCode.BAD_DEALER, str(error), error.blamed) from None
         raise
     return GroupMasks(opened, lost)
@@ -160,16 +151,14 @@ def recover_group_masks(collection: GroupServer) -> GroupMasks:
 def unmask_groups(
     collection: GroupServer, openings: GroupMasks, words_D: Callable[[bytes], Words]
 ) -> Iterator[tuple[int, UnmaskedSum]]:
-    """Each group's number and its sum, one after another: the inputs of a rule are their means.
+    """Yield each group's index and sum. The group means are the inputs of the aggregation rule.
 
     Args:
-        collection: the session.
-        openings: from ``open_groups``.
-        words_D: a survivor's masked words; asked for once each.
+        words_D: returns a survivor's masked vector. Called once per survivor.
 
     Raises:
-        SecureSumFailed: "bad-list": the words are not of the session's length and type.
+        SecureSumFailed: "bad-list" if a vector has the wrong length or dtype.
     """
-    for place, opening in openings.opened.items():
+    for index, opening in openings.opened.items():
         rows = ((site, words_D(site)) for site in opening.survivors)
-        yield place, unmask_sum(collection.groups[place].descriptor, opening, rows)
+        yield index, unmask_sum(collection.groups[index].descriptor, opening, rows)

@@ -1,4 +1,4 @@
-"""A Deal message with its boxes, read where it lies: a piece after the other, and of any size no more than that."""
+"""Streaming parser for an uploaded deal file, with constant memory use."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from ..parameters.share_thresholds import MAX_HOLDERS
 from ..protocol.messages import require_sorted
 from ..protocol.share_sizes import SHARE_HEADER_BYTES
 
-_PIECE_BYTES = 1 << 20
-_LONGEST_BODY = DIGEST_BYTES + 4 + MAX_HOLDERS * (SITE_ID_BYTES + DIGEST_BYTES)
+_CHUNK_BYTES = 1 << 20
+_MAX_BODY_BYTES = DIGEST_BYTES + 4 + MAX_HOLDERS * (SITE_ID_BYTES + DIGEST_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
 class ShareInfo:
-    """How long a box is, and its SHA-256."""
+    """Size and SHA-256 of an encrypted share."""
 
     num_bytes: int
     sha256: bytes
@@ -28,48 +28,48 @@ class ShareInfo:
 
 @dataclass(frozen=True, slots=True)
 class DealInfo:
-    """What a file with a Deal message holds: the message as it was signed, and each box by its holder."""
+    """Summary of a deal file: the signed message, and the size and digest of each holder's encrypted share."""
 
     signed: bytes
     boxes: Mapping[bytes, ShareInfo]
 
 
 def read_deal(file: BinaryIO) -> DealInfo:
-    """Read a file from its beginning to its end.
+    """Parse a deal file and hash its encrypted shares.
 
     Raises:
-        SecureSumFailed: "bad-message" or "bad-list": it is no message with boxes.
+        SecureSumFailed: "bad-message" or "bad-list" if the file is malformed.
     """
-    head = _exactly(file, HEADER_BYTES)
+    head = _read_exactly(file, HEADER_BYTES)
     body_bytes = int.from_bytes(head[-4:], "big")
-    if body_bytes > _LONGEST_BODY:
-        raise abort(AbortCode.BAD_MESSAGE, f"a deal has {body_bytes} bytes without its boxes, at most {_LONGEST_BODY}")
-    signed = head + _exactly(file, body_bytes + SIGNATURE_BYTES)
-    count = int.from_bytes(_exactly(file, 4), "big")
+    if body_bytes > _MAX_BODY_BYTES:
+        raise abort(AbortCode.BAD_MESSAGE, f"a deal's body has {body_bytes} bytes, expected at most {_MAX_BODY_BYTES}")
+    signed = head + _read_exactly(file, body_bytes + SIGNATURE_BYTES)
+    count = int.from_bytes(_read_exactly(file, 4), "big")
     if count > MAX_HOLDERS:
-        raise abort(AbortCode.BAD_MESSAGE, f"there are {count} boxes, expected one a site: at most {MAX_HOLDERS}")
-    boxes = []
+        raise abort(AbortCode.BAD_MESSAGE, f"received {count} encrypted shares, expected at most {MAX_HOLDERS}")
+    shares = []
     for _ in range(count):
-        reader = Reader(_exactly(file, SHARE_HEADER_BYTES), "a box")
+        reader = Reader(_read_exactly(file, SHARE_HEADER_BYTES), "a share header")
         holder, num_bytes = reader.take(SITE_ID_BYTES), reader.number(4)
-        boxes.append((holder, ShareInfo(num_bytes, _sha256(file, num_bytes))))
-    require_sorted([holder for holder, _ in boxes], "the list of boxes")
+        shares.append((holder, ShareInfo(num_bytes, _sha256(file, num_bytes))))
+    require_sorted([holder for holder, _ in shares], "the list of encrypted shares")
     if file.read(1):
-        raise abort(AbortCode.BAD_MESSAGE, "a deal has bytes behind its boxes")
-    return DealInfo(signed, dict(boxes))
+        raise abort(AbortCode.BAD_MESSAGE, "a deal has trailing bytes after its shares")
+    return DealInfo(signed, dict(shares))
 
 
 def _sha256(file: BinaryIO, num_bytes: int) -> bytes:
     digest = hashlib.sha256()
     while num_bytes:
-        piece = _exactly(file, min(num_bytes, _PIECE_BYTES))
-        digest.update(piece)
-        num_bytes -= len(piece)
+        chunk = _read_exactly(file, min(num_bytes, _CHUNK_BYTES))
+        digest.update(chunk)
+        num_bytes -= len(chunk)
     return digest.digest()
 
 
-def _exactly(file: BinaryIO, num_bytes: int) -> bytes:
-    found = file.read(num_bytes)
-    if len(found) != num_bytes:
-        raise abort(AbortCode.BAD_MESSAGE, f"a deal ends {num_bytes - len(found)} bytes too early")
-    return found
+def _read_exactly(file: BinaryIO, num_bytes: int) -> bytes:
+    data = file.read(num_bytes)
+    if len(data) != num_bytes:
+        raise abort(AbortCode.BAD_MESSAGE, f"a deal ends {num_bytes - len(data)} bytes too early")
+    return data

@@ -1,9 +1,10 @@
-"""The server's half of a session of sketches: a secure sum in which, between masking and unmasking, a rule chooses.
+"""Server state machine of the sketch and shares modes.
 
-In one of shares nothing is masked: once the keys are known, whole updates are dealt as sketches are otherwise.
+In sketch mode, a robust rule selects updates between masking and unmasking. In shares mode nothing is masked: sites
+secret-share their full updates directly after the key exchange.
 
-Like ``SumCollection`` it depends on nothing but what it was made with and the messages received and phases closed, in
-order; the rule must choose alike from alike, and the private randomness follows from a secret that is stored.
+Like ``MaskingServer``, the state can be rebuilt by replaying messages and phase ends. This requires a deterministic
+rule, and private randomness that is derived from a stored secret.
 """
 
 from __future__ import annotations
@@ -50,16 +51,16 @@ from .share_files import ShareInfo
 from .share_verification import Candidates, verify_products
 from .state_machine import MaskingServer, Phase, SessionInbox
 
-# Which of the sites judged are to be in the sum, with shares also how often. It must not depend on anything else.
+# Selects the sites to sum, with integer weights in shares mode. Must be a pure function of its argument.
 SelectionRule: TypeAlias = Callable[[Candidates], Collection[bytes] | Mapping[bytes, int]]
 
-# How messages begin that are those of a secure sum.
-_OF_A_SUM = frozenset(bytes([kind]) for kind in (Kind.KEYS, Kind.SHARES, Kind.COMPLAINT, Kind.MASKED, Kind.ACK))
+# First bytes of the messages that the masking state machine handles.
+_MASKING_KINDS = frozenset(bytes([kind]) for kind in (Kind.KEYS, Kind.SHARES, Kind.COMPLAINT, Kind.MASKED, Kind.ACK))
 
 
 @dataclass(frozen=True, slots=True)
 class ShareLocation:
-    """Where a box lies: in whose file, from which byte on, and how long it is."""
+    """Byte range of an encrypted share within its dealer's file."""
 
     dealer: bytes
     offset: int
@@ -68,23 +69,20 @@ class ShareLocation:
 
 @dataclass(slots=True)
 class SharingServer:
-    """One session of sketches or shares at the server; driven as a ``SumCollection`` is.
+    """Server state of one session in sketch or shares mode, with the interface of ``MaskingServer``.
 
-    Acknowledgements that come before there is a selection are refused: they would be of the survivors.
-
-    When the last phase is over, ``sharing_opening`` gives the sum.
+    Acknowledgements are rejected until there is a selection, because they would confirm the full survivor list. After
+    the last phase, ``share_reconstruction`` computes the sum.
 
     Attributes:
-        descriptor: the session.
-        roster: who is who.
-        secret: 32 bytes of the operating system's randomness, drawn once for the session and stored with it.
-        choose: the rule.
-        masks: the secure sum around it.
-        survivors: whose masked updates, or with shares whose keys have come, once that is settled, in their ``view``.
-        deals, products, sums: what the sites have sent.
-        judged: what the rule was shown, and who was refused why; once the products are there.
-        weights: whose updates are in the sum, and what each weighs.
-        groups: whose are in each of the sums, where there are several; else one of all.
+        secret: 32 random bytes from the operating system, drawn once and stored with the session.
+        choose: the selection rule.
+        masks: the underlying masking state machine.
+        survivors, view: the sites that sent masked updates (in shares mode, keys), and the digest of that view.
+        deals, products, sums: the sites' messages, by sender.
+        candidates: the rule's input and the rejected dealers, once the products are decoded.
+        weights: the weight of each selected update.
+        groups: the sites in each sum; a single group unless the selected sites are grouped.
 
     Raises:
         ConfigError: a participant is not in the roster.
@@ -103,10 +101,10 @@ class SharingServer:
     candidates: Candidates | None = None
     weights: Mapping[bytes, int] = field(default_factory=dict)
     groups: tuple[tuple[bytes, ...], ...] = ()
-    _boxes: dict[tuple[bytes, Kind], dict[bytes, EncryptedShare]] = field(default_factory=dict, repr=False)
+    _shares: dict[tuple[bytes, Kind], dict[bytes, EncryptedShare]] = field(default_factory=dict, repr=False)
     _inbox: SessionInbox = field(init=False)
-    _between: Phase | None = None
-    _asked: frozenset[bytes] = frozenset()
+    _sharing_phase: Phase | None = None
+    _expected: frozenset[bytes] = frozenset()
     _agreement: bytes = b""
     _challenge: bytes = b""
 
@@ -117,61 +115,61 @@ class SharingServer:
 
     @property
     def phase(self) -> Phase:
-        """Which of the sites' messages is being collected."""
-        return self._between or (Phase.SUMS if self.revealing else self.masks.phase)
+        """Current phase."""
+        return self._sharing_phase or (Phase.SUMS if self.revealing else self.masks.phase)
 
     @property
     def revealing(self) -> bool:
-        """Whether sites may have given shares away: then the round is spent and must not be tried again."""
+        """Whether sites may have revealed shares, after which the round must not be retried."""
         return self.masks.revealing
 
     @property
     def waiting(self) -> frozenset[bytes]:
-        """The sites still expected in this phase."""
+        """Sites that have yet to respond in this phase."""
         if self.phase is self.masks.phase:
             return self.masks.waiting
-        return self._asked - self._inbox.senders(Kind(self.phase))
+        return self._expected - self._inbox.senders(Kind(self.phase))
 
     @property
     def selected(self) -> tuple[bytes, ...]:
-        """Whose updates are in the sum, sorted."""
+        """Selected sites, sorted."""
         return tuple(sorted(self.weights))
 
     @property
     def contributors(self) -> frozenset[bytes]:
-        """Whose updates have come: masked, or in shares."""
+        """Sites whose masked or shared updates have arrived."""
         if self.descriptor.mode is Mode.SHARES:
             return self._inbox.senders(Kind.DEAL)
         return frozenset(self.survivors or self.masks.masked)
 
     def deal_bytes(self, site: bytes) -> int:
-        """How long the Deal message of a survivor is, with its boxes."""
+        """Return the size of a survivor's Deal message, including its encrypted shares."""
         return deal_bytes(len(self.survivors), self.dealing.num_elements(site))
 
     @property
     def sum_bytes(self) -> int:
-        """How long the file is with a holder's shares of the sums; once it is known who is selected."""
+        """Size of the file with a holder's shares of the sums. Valid after the selection."""
         return ELEMENT_BYTES * self.dealing.columns * len(self.groups)
 
     def locate_share(self, holder: bytes, sha256: bytes) -> ShareLocation | None:
-        """Where the box of this digest lies, if boxes travel apart and it is for a holder that has to answer for it."""
+        """Locate an out-of-band share. Return None unless it is for this holder and the holder's products are due."""
         if not is_out_of_band(self.descriptor) or self.phase is not Phase.PRODUCTS or holder not in self.waiting:
             return None
         for dealer, deal in self.deals.items():
             digests = Deal.from_bytes(deal.body).digests
             if digests.get(holder) == sha256:
-                count, place = self.dealing.num_elements(dealer), sorted(digests).index(holder)
-                offset = share_offset(len(self.survivors), count, place)
+                count, index = self.dealing.num_elements(dealer), sorted(digests).index(holder)
+                offset = share_offset(len(self.survivors), count, index)
                 return ShareLocation(dealer, offset, ciphertext_size(ELEMENT_BYTES * count))
         return None
 
     @property
     def dealing(self) -> SharingScheme:
-        """How the survivors share their sketches or updates. Raises SecureSumFailed: "too-few" survivors."""
+        """Sharing scheme of the survivors. Raises SecureSumFailed("too-few") if there are not enough."""
         return build_scheme(self.descriptor, self.survivors)
 
     def offer(self) -> bytes:
-        """What every participant is sent first."""
+        """Return the first message for every participant."""
         return self.masks.offer()
 
     def receive(
@@ -183,55 +181,54 @@ class SharingServer:
         boxes: Mapping[bytes, ShareInfo] | None = None,
         sums: ColumnReader | None = None,
     ) -> Rejection | None:
-        """Take a message of a site, or say why it is refused; as ``SumCollection.receive``.
-
-        Where boxes travel apart, a file has come with a Deal or a Sum message.
+        """Handle a site's message, like ``MaskingServer.receive``. Out of band, Deal and Sum come with a file.
 
         Args:
-            message: of the site, with its boxes where these do not travel apart.
-            words_digest: SHA-256 of the file with masked words, or with shares of sums.
-            num_bytes: its size.
-            boxes: what is in the file with a Deal message.
-            sums: reads the shares of sums, which are field elements.
+            message: the signed message, followed by any inline shares.
+            words_digest, num_bytes: SHA-256 and size of the uploaded masked vector or shares of sums.
+            boxes: the encrypted shares in an uploaded deal file, by holder.
+            sums: a reader of the uploaded shares of sums, which must be valid field elements.
         """
-        if message[:1] in _OF_A_SUM and not (self._between and message[:1] == bytes([Kind.ACK])):
+        if message[:1] in _MASKING_KINDS and not (self._sharing_phase and message[:1] == bytes([Kind.ACK])):
             return self.masks.receive(message, words_digest=words_digest, num_bytes=num_bytes)
         try:
             limit = max_session_message_bytes(self.descriptor)
             if len(message) > limit:
-                raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(message)} bytes, at most {limit}")
+                raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(message)} bytes, expected at most {limit}")
             if is_out_of_band(self.descriptor) and message[:1] == bytes([Kind.DEAL]):
                 message += encode_list(())
             signed, inline = detach_shares(message)
-            file = _File(words_digest, num_bytes, boxes, sums)
-            own = self.phase is not self.masks.phase
+            file = _Attachment(words_digest, num_bytes, boxes, sums)
+            in_sharing_phase = self.phase is not self.masks.phase
             self._inbox.take(
                 signed,
-                lambda one: self._keep(one, inline, file),
-                expected={Kind(self.phase)} if own else (),
-                asked=self._asked,
+                lambda one: self._record(one, inline, file),
+                expected={Kind(self.phase)} if in_sharing_phase else (),
+                asked=self._expected,
             )
         except SecureSumFailed as error:
             return to_rejection(error)
         return None
 
-    def _keep(self, message: SignedMessage, boxes: tuple[EncryptedShare, ...], file: _File) -> None:
+    def _record(self, message: SignedMessage, shares: tuple[EncryptedShare, ...], file: _Attachment) -> None:
         sender, body = message.sender, message.body
         match message.kind:
             case Kind.DEAL:
-                seen = file.boxes if is_out_of_band(self.descriptor) else _seen(boxes)
-                self._require_dealt(message, seen, self.view, self.dealing.num_elements(sender))
-                self._boxes[sender, Kind.DEAL] = {box.other: box for box in boxes}
+                infos = file.boxes if is_out_of_band(self.descriptor) else _describe_shares(shares)
+                self._validate_deal(message, infos, self.view, self.dealing.num_elements(sender))
+                self._shares[sender, Kind.DEAL] = {share.other: share for share in shares}
                 self.deals[sender] = message
             case Kind.AGREE:
-                self._require_dealt(message, _seen(boxes), self._agreement, proof_elements(self.dealing.width))
-                self._boxes[sender, Kind.AGREE] = {box.other: box for box in boxes}
+                self._validate_deal(
+                    message, _describe_shares(shares), self._agreement, proof_elements(self.dealing.width)
+                )
+                self._shares[sender, Kind.AGREE] = {share.other: share for share in shares}
             case Kind.CONFIRM:
                 if body != self._challenge:
                     raise abort(AbortCode.BAD_LIST, "the site has confirmed other proofs", [sender])
             case Kind.PRODUCTS:
-                n, masking = len(self.deals), set(self.dealing.mask_dealers) & set(self.deals)
-                self.products[sender] = Products.from_bytes(body, n, len(masking), n * self.descriptor.strict)
+                n, mask_dealers = len(self.deals), set(self.dealing.mask_dealers) & set(self.deals)
+                self.products[sender] = Products.from_bytes(body, n, len(mask_dealers), n * self.descriptor.strict)
             case _ if is_out_of_band(self.descriptor):
                 named = SumDigest.from_bytes(body)
                 if file.sums is None or (named.sha256, self.sum_bytes) != (file.sha256, file.num_bytes):
@@ -243,57 +240,59 @@ class SharingServer:
                 self.masks.unmask[sender] = self.masks.validate_unmask(sender, answer.unmask)
                 self.sums[sender] = make_column_reader(answer.sum_L)
 
-    def _require_dealt(
-        self, message: SignedMessage, boxes: Mapping[bytes, ShareInfo] | None, view: bytes, num_elements: int
+    def _validate_deal(
+        self, message: SignedMessage, shares: Mapping[bytes, ShareInfo] | None, view: bytes, num_elements: int
     ) -> None:
-        """A deal or a proof is a box for every other survivor. Where nothing is proved, there are no boxes."""
+        """Check that a deal or proof has a signed share for every other survivor, or none if ``num_elements`` is 0."""
         sender, deal = message.sender, Deal.from_bytes(message.body)
         if deal.view != view:
             raise abort(AbortCode.BAD_LIST, "the site has dealt in another view", [sender])
         if set(deal.digests) != (set(self.survivors) - {sender} if num_elements else set()):
-            raise abort(AbortCode.BAD_LIST, "the deal is not one for every other survivor", [sender])
-        size, boxes = ciphertext_size(ELEMENT_BYTES * num_elements), boxes or {}
-        if any(box.num_bytes != size for box in boxes.values()):
-            raise abort(AbortCode.BAD_MESSAGE, f"the boxes do not hold {size} bytes each", [sender])
-        if {holder: box.sha256 for holder, box in boxes.items()} != deal.digests:
-            raise abort(AbortCode.BAD_MESSAGE, "the boxes are not those that were signed", [sender])
+            raise abort(AbortCode.BAD_LIST, "a deal must have one share for every other survivor", [sender])
+        size, shares = ciphertext_size(ELEMENT_BYTES * num_elements), shares or {}
+        if any(share.num_bytes != size for share in shares.values()):
+            raise abort(AbortCode.BAD_MESSAGE, f"the encrypted shares must have {size} bytes each", [sender])
+        if {holder: share.sha256 for holder, share in shares.items()} != deal.digests:
+            raise abort(AbortCode.BAD_MESSAGE, "the encrypted shares are not those that were signed", [sender])
 
     def close(self) -> Mapping[bytes, bytes]:
-        """End the phase: what each site that is still in the session is sent next.
+        """End the phase, and return the next message for each remaining site.
 
         Raises:
-            SecureSumFailed: "too-few" sites are left; "bad-dealer": to be tried again without the sites blamed;
-                "undecodable": too many lie; "selection-too-small"; "bad-grouping": it is, for as many groups.
-            FoedusError: what ``choose`` raises.
+            SecureSumFailed: "too-few" sites remain; "bad-dealer" (retry without the blamed sites); "undecodable" (too
+                many faulty sites); "selection-too-small"; or "bad-grouping" (too few selected for the groups).
+            FoedusError: raised by ``choose``.
         """
         phase = self.phase
         shares = self.descriptor.mode is Mode.SHARES
         close = {
-            Phase.KEYS: self._settle_members if shares else self.masks.close,
-            Phase.MASKED: self._settle,
+            Phase.KEYS: self._close_keys if shares else self.masks.close,
+            Phase.MASKED: self._close_masked,
             Phase.DEALS: self._list_deals,
             Phase.AGREEMENTS: self._list_proofs if self.descriptor.strict else self._deliver,
             Phase.CONFIRMATIONS: self._deliver,
             Phase.PRODUCTS: self._select,
         }.get(phase, self.masks.close)
         messages = close()
-        self._between = (_SHARED if shares else _PROVED if self.descriptor.strict else _BETWEEN).get(phase)
-        self._asked = frozenset(messages)
+        self._sharing_phase = (
+            _NEXT_SHARES if shares else _NEXT_STRICT_SKETCH if self.descriptor.strict else _NEXT_SKETCH
+        ).get(phase)
+        self._expected = frozenset(messages)
         return messages
 
-    def _settle(self) -> Mapping[bytes, bytes]:
+    def _close_masked(self) -> Mapping[bytes, bytes]:
         messages = self.masks.close()
         build_scheme(self.descriptor, tuple(self.masks.masked))
         self.survivors, self.view = tuple(self.masks.masked), self.masks.view
         return messages
 
-    def _settle_members(self) -> Mapping[bytes, bytes]:
+    def _close_keys(self) -> Mapping[bytes, bytes]:
         messages = self.masks.close()
         members = tuple(self.masks.keys)
         build_scheme(self.descriptor, members)
         self.survivors = members
         self.view = view_digest(self.descriptor.sid, list(self.masks.keys.values()), (), ())
-        self.masks.phase = Phase.ACKS  # nothing is masked, so that only the selection is left to be agreed on
+        self.masks.phase = Phase.ACKS  # nothing is masked, so only the selection remains to be acknowledged
         return messages
 
     def _list_deals(self) -> Mapping[bytes, bytes]:
@@ -323,22 +322,22 @@ class SharingServer:
         require_enough(len(agreed), session.needed_acks, "sites have agreed to the deals")
         messages = {}
         for holder in agreed:
-            proofs = self._boxes_for(holder, Kind.AGREE) if session.strict else ()
-            inline = () if is_out_of_band(session) else self._boxes_for(holder, Kind.DEAL)
-            boxes = ShareDelivery(tuple(agreed.values()), inline, proofs)
-            messages[holder] = frame(Kind.BOXES, session.sid, boxes.to_bytes())
+            proofs = self._collect_shares(holder, Kind.AGREE) if session.strict else ()
+            inline = () if is_out_of_band(session) else self._collect_shares(holder, Kind.DEAL)
+            delivery = ShareDelivery(tuple(agreed.values()), inline, proofs)
+            messages[holder] = frame(Kind.BOXES, session.sid, delivery.to_bytes())
         return messages
 
-    def _boxes_for(self, holder: bytes, kind: Kind) -> tuple[EncryptedShare, ...]:
+    def _collect_shares(self, holder: bytes, kind: Kind) -> tuple[EncryptedShare, ...]:
         return tuple(
-            EncryptedShare(dealer, self._boxes[dealer, kind][holder].ciphertext)
+            EncryptedShare(dealer, self._shares[dealer, kind][holder].ciphertext)
             for dealer in self.deals
             if dealer != holder
         )
 
     def _select(self) -> Mapping[bytes, bytes]:
         session = self.descriptor
-        judged = verify_products(
+        candidates = verify_products(
             self.dealing,
             tuple(self.deals),
             self.products,
@@ -347,23 +346,23 @@ class SharingServer:
             bound=update_norm_bound(session),
             draw=stream(derive(session.sid, self.secret, "server/products")),
         )
-        chosen = self.choose(judged)
+        chosen = self.choose(candidates)
         weights = dict(chosen) if isinstance(chosen, Mapping) else dict.fromkeys(chosen, 1)
-        if not set(weights) <= set(judged.sites):
-            raise ValueError("a rule may only choose from the sites judged")
+        if not set(weights) <= set(candidates.sites):
+            raise ValueError("a rule may only choose from the candidate sites")
         selection = Selection(weights)
         require_effective_size(weights.values(), session.needed_survivors)
         self.groups = assign_selected_groups(session, selection)
-        self.candidates, self.weights = judged, weights
-        asked = sorted(self.products)
+        self.candidates, self.weights = candidates, weights
+        holders = sorted(self.products)
         masked = weights if session.mode is Mode.SKETCH else ()
-        self.masks.narrow(masked, hash_selection(session.sid, self._challenge, selection), asked)
-        return dict.fromkeys(asked, frame(Kind.SELECT, session.sid, selection.to_bytes()))
+        self.masks.narrow(masked, hash_selection(session.sid, self._challenge, selection), holders)
+        return dict.fromkeys(holders, frame(Kind.SELECT, session.sid, selection.to_bytes()))
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
-    """What has come as a file with a message."""
+class _Attachment:
+    """Upload that accompanies a message."""
 
     sha256: bytes | None
     num_bytes: int
@@ -371,11 +370,11 @@ class _File:
     sums: ColumnReader | None
 
 
-def _seen(boxes: Sequence[EncryptedShare]) -> dict[bytes, ShareInfo]:
-    return {box.other: ShareInfo(len(box.ciphertext), box.digest) for box in boxes}
+def _describe_shares(shares: Sequence[EncryptedShare]) -> dict[bytes, ShareInfo]:
+    return {share.other: ShareInfo(len(share.ciphertext), share.digest) for share in shares}
 
 
-# After which phase comes which of those between masking and acknowledging.
-_BETWEEN = {Phase.MASKED: Phase.DEALS, Phase.DEALS: Phase.AGREEMENTS, Phase.AGREEMENTS: Phase.PRODUCTS}
-_PROVED = _BETWEEN | {Phase.AGREEMENTS: Phase.CONFIRMATIONS, Phase.CONFIRMATIONS: Phase.PRODUCTS}
-_SHARED = _PROVED | {Phase.KEYS: Phase.DEALS}
+# Transitions into the phases between masking and acknowledgement.
+_NEXT_SKETCH = {Phase.MASKED: Phase.DEALS, Phase.DEALS: Phase.AGREEMENTS, Phase.AGREEMENTS: Phase.PRODUCTS}
+_NEXT_STRICT_SKETCH = _NEXT_SKETCH | {Phase.AGREEMENTS: Phase.CONFIRMATIONS, Phase.CONFIRMATIONS: Phase.PRODUCTS}
+_NEXT_SHARES = _NEXT_STRICT_SKETCH | {Phase.KEYS: Phase.DEALS}

@@ -1,6 +1,6 @@
-"""From the last answers to the sum of the selected updates, and whether it is the sum of what was judged.
+"""Reconstruction and verification of the selected updates' sum, after the last phase of a ``SharingServer``.
 
-Shape suffixes: H holders who answered, G sums, L values of what was shared, D coordinates.
+Shape suffixes: G sums, L values of a shared vector, D coordinates.
 """
 
 from __future__ import annotations
@@ -23,92 +23,85 @@ from .unmasking import RecoveredMasks, UnmaskedSum, recover_masks, unmask_sum
 
 
 def recover_selected_masks(collection: SharingServer) -> RecoveredMasks:
-    """The masks that are left in the sum of the selected updates; as ``open_sum``, with the same exceptions."""
+    """Recover the masks that remain in the sum of the selected updates; see ``recover_masks``."""
     return recover_masks(collection.masks)
 
 
 def unmask_selected(
     collection: SharingServer, opening: RecoveredMasks, rows: Iterable[tuple[bytes, Words]]
 ) -> UnmaskedSum:
-    """The sum of the selected updates, exactly, once it is certain that they are the ones whose sketches were judged.
+    """Unmask the exact sum of the selected updates, and verify it against the sum of their sketches.
 
     Args:
-        collection: in its last phase.
-        opening: from ``open_selected``.
-        rows: each selected site's words, once, in any order; read one at a time.
+        rows: each selected site's masked vector, as in ``unmask_sum``.
 
     Raises:
-        SecureSumFailed: "too-few" answers; "undecodable": too many holders lie; "sketch-mismatch": a selected site has
-            masked another update than it has had judged. The round is spent; which of them it was, nobody can tell.
-            As ``add_up`` besides.
+        SecureSumFailed: "too-few" responses; "undecodable" (too many faulty holders); "sketch-mismatch" (a selected
+            site, which cannot be identified, sketched another update than it masked); or see ``unmask_sum``. Shares
+            have been revealed, so the round cannot be retried.
     """
-    (sketched_L,), liars = _sums_of_vectors(collection, isqrt(MAX_SQUARED_NORM))
-    found = unmask_sum(collection.descriptor, opening, rows)
+    (sketched_L,), faulty = _decode_group_sums(collection, isqrt(MAX_SQUARED_NORM))
+    result = unmask_sum(collection.descriptor, opening, rows)
     session, count = collection.descriptor, len(opening.survivors)
-    words_D = found.sum_D.view(session.ring.unsigned)
+    words_D = result.sum_D.view(session.ring.unsigned)
     if not is_consistent(sketch_update(session, collection.view, words_D), sketched_L, sketch_shift(session), count):
-        raise _mismatch(count)
+        raise _mismatch_error(count)
     return UnmaskedSum(
-        found.sum_D[: session.num_coordinates],
-        found.total_weight,
-        found.scale,
-        found.survivors,
-        tuple(sorted({*found.faulty, *liars})),
+        result.sum_D[: session.num_coordinates],
+        result.total_weight,
+        result.scale,
+        result.survivors,
+        tuple(sorted({*result.faulty, *faulty})),
     )
 
 
 def reconstruct_sums(collection: SharingServer) -> tuple[UnmaskedSum, ...]:
-    """The weighted sum of the selected updates, exactly, in a session of shares: ``sum_D`` is int64.
-
-    Where they are summed in groups, that of each group, in their order; else the one.
-
-    Args:
-        collection: in its last phase.
+    """Reconstruct the exact int64 weighted sum of each group of selected updates, in shares mode.
 
     Raises:
-        SecureSumFailed: "too-few" answers; "undecodable": too many holders lie. The round is spent.
+        SecureSumFailed: "too-few" responses, or "undecodable" (too many faulty holders). The round cannot be retried.
     """
     session = collection.descriptor
-    sums_GD, liars = _sums_of_vectors(collection, update_norm_bound(session))
+    sums_GD, faulty = _decode_group_sums(collection, update_norm_bound(session))
     return tuple(
-        UnmaskedSum(sum_D[: session.num_coordinates], total, session.scale, group, tuple(sorted(liars)))
-        for group, total, sum_D in zip(collection.groups, _weights_of_groups(collection), sums_GD, strict=True)
+        UnmaskedSum(sum_D[: session.num_coordinates], total, session.scale, group, tuple(sorted(faulty)))
+        for group, total, sum_D in zip(collection.groups, _group_weights(collection), sums_GD, strict=True)
     )
 
 
-def _weights_of_groups(collection: SharingServer) -> list[int]:
+def _group_weights(collection: SharingServer) -> list[int]:
     return [sum(collection.weights[site] for site in group) for group in collection.groups]
 
 
-def _sums_of_vectors(collection: SharingServer, bound: int) -> tuple[Integers, list[bytes]]:
-    """The weighted sums of what each group has shared, none longer than ``bound``; and who answered falsely."""
-    session, judged = collection.descriptor, collection.candidates
-    if judged is None:
+def _decode_group_sums(collection: SharingServer, bound: int) -> tuple[Integers, list[bytes]]:
+    """Return each group's weighted sum of shared vectors of norm at most ``bound``, and the faulty holders."""
+    session, candidates = collection.descriptor, collection.candidates
+    if candidates is None:
         raise ValueError("nothing was selected yet")
-    dealing = collection.dealing
-    holders = [holder for holder in judged.holders if holder in collection.sums]
-    require_enough(len(holders), judged.packing.answers_needed, "sites have answered for the sum")
+    scheme = collection.dealing
+    holders = [holder for holder in candidates.holders if holder in collection.sums]
+    require_enough(len(holders), candidates.packing.answers_needed, "sites have answered for the sum")
     count = len(collection.selected)
     try:
-        found = decode_sums(
-            judged.packing,
-            dealing.length,
-            [total * bound for total in _weights_of_groups(collection)],
-            dealing.indices(holders),
+        result = decode_sums(
+            candidates.packing,
+            scheme.length,
+            [total * bound for total in _group_weights(collection)],
+            scheme.indices(holders),
             [collection.sums[holder] for holder in holders],
             stream(derive(session.sid, collection.secret, "server/sums")),
         )
     except InvalidUpdate as error:
-        if session.mode is Mode.SHARES:  # of updates that were proved short; so the answers were forged together
+        if session.mode is Mode.SHARES:  # the norms were proved, so holders must have forged consistent responses
             raise abort(AbortCode.UNDECODABLE, str(error)) from None
-        raise _mismatch(count) from None
-    if found is None:
+        raise _mismatch_error(count) from None
+    if result is None:
         raise abort(
-            AbortCode.UNDECODABLE, f"more than {judged.packing.max_faulty} sites have answered falsely for the sum"
+            AbortCode.UNDECODABLE, f"more than {candidates.packing.max_faulty} sites sent wrong shares of the sum"
         )
-    return found.sums_GD, [dealing.members[place] for place in found.faulty]
+    return result.sums_GD, [scheme.members[index] for index in result.faulty]
 
 
-def _mismatch(count: int) -> Exception:
-    reason = f"the sum of {count} updates is not that of the sketches that were judged; the round is lost"
+def _mismatch_error(count: int) -> Exception:
+    reason = f"the sum of {count} updates does not match their sketches; the round is aborted"
     return abort(AbortCode.SKETCH_MISMATCH, reason)

@@ -1,12 +1,10 @@
-"""From the holders' answers to what a rule decides by: first who dealt or answers falsely, then the distances.
+"""Verification of the holders' responses: exclude faulty sites, then decode the distances for the robust rule.
 
-Shape suffixes: H holders who answered, N dealers, A pairs of them, P points, the last of them the origin.
+A dispute between a dealer and a holder is resolved without opening the share. Only the server reports disputes, so it
+could invent T + 1 of them and reconstruct a vector from the opened shares. Instead, both sites are excluded from the
+round. At least one of them is faulty, so each faulty site removes at most one honest site.
 
-Who lies, where a dealer and a holder contradict each other: a site against a site, and no secret is shown to tell.
-
-A holder could prove itself by showing what it was dealt. But the server alone says that there is a contradiction, and
-T + 1 holders who believed it would have shown a sketch. So nothing is shown, and both sites are left out of the round:
-at least one of them lies, and each liar takes at most one honest site with it.
+Shape suffixes: H responding holders, N dealers, A pairs of them, P points, the last of which is the origin.
 """
 
 from __future__ import annotations
@@ -31,11 +29,11 @@ from ..protocol.share_messages import Products
 
 @dataclass(frozen=True, slots=True)
 class DisputeResult:
-    """Whom to leave out.
+    """Sites to exclude after the dealer checks.
 
     Attributes:
-        liars: sites that lie for certain, if no more than E do.
-        pairs: two sites each, no site twice, of which at least one lies.
+        faulty: sites that are certainly faulty, provided that at most E sites are.
+        pairs: disjoint pairs of sites, each with at least one faulty member.
     """
 
     faulty: frozenset[bytes]
@@ -43,60 +41,60 @@ class DisputeResult:
 
     @property
     def excluded(self) -> frozenset[bytes]:
-        """All of them."""
+        """Faulty sites and both members of every pair."""
         return self.faulty | {site for pair in self.pairs for site in pair}
 
     @property
     def num_faulty(self) -> int:
-        """How many of them lie at least."""
+        """Lower bound on the number of faulty sites among the excluded."""
         return len(self.faulty) + len(self.pairs)
 
 
 def resolve_disputes(
-    liars: Collection[bytes], contradictions: Collection[tuple[bytes, bytes]], most: int
+    faulty: Collection[bytes], contradictions: Collection[tuple[bytes, bytes]], most: int
 ) -> DisputeResult:
-    """Settle contradictions between two sites of which one lies.
+    """Choose sites to exclude so that no dispute remains among the rest.
 
-    Who is contradicted by more sites than can lie, lies itself. What is left is matched: taken in order, two sites at
-    a time. No contradiction remains between sites that are both left in.
+    A site in dispute with more sites than can still be faulty is faulty itself. The remaining disputes are covered by a
+    greedy maximal matching, in sorted order.
 
     Args:
-        liars: sites found to lie by other means.
-        contradictions: pairs of a dealer and a holder; a site that contradicts itself lies.
-        most: E, so many sites may lie.
+        faulty: sites already known to be faulty.
+        contradictions: disputed (dealer, holder) pairs. A site in dispute with itself is faulty.
+        most: E, the maximum number of faulty sites.
     """
-    sure = set(liars) | {dealer for dealer, holder in contradictions if dealer == holder}
+    certain = set(faulty) | {dealer for dealer, holder in contradictions if dealer == holder}
     while True:
-        left = sorted(pair for pair in contradictions if not sure & set(pair))
+        left = sorted(pair for pair in contradictions if not certain & set(pair))
         against: dict[bytes, set[bytes]] = {}
         for one, other in left:
             against.setdefault(one, set()).add(other)
             against.setdefault(other, set()).add(one)
-        found = {site for site, others in against.items() if len(others) > most - len(sure)}
-        if not found or len(sure) > most:
+        found = {site for site, others in against.items() if len(others) > most - len(certain)}
+        if not found or len(certain) > most:
             break
-        sure |= found
+        certain |= found
     pairs: list[tuple[bytes, bytes]] = []
     matched: set[bytes] = set()
     for pair in left:
         if not matched & set(pair):
             pairs.append(pair)
             matched |= set(pair)
-    return DisputeResult(frozenset(sure), tuple(pairs))
+    return DisputeResult(frozenset(certain), tuple(pairs))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Candidates:
-    """What a rule may choose from.
+    """Verified input of the selection rule.
 
     Attributes:
-        sites: those whose sketches, or updates, are worth a look, sorted: N.
-        squared_PP: the squared distances between their updates and to no update at all (the last row), float64, in
-            whole steps squared, as ``aggregators.geometry.Geometry`` takes them; infinite where none can be.
-        refused: why each other dealer must not be selected.
-        num_liars: how many of those refused lie for certain; of two that contradict each other, one does.
-        holders: whose answers are used from here on.
-        packing: how their answers are decoded: with as many liars as are still to be expected.
+        sites: the N dealers that passed all checks, sorted.
+        squared_PP: squared distances among their updates and the origin (last row), in squared quantisation steps, for
+            ``aggregators.geometry.Geometry``. Implausible distances are infinite.
+        refused: the reason for rejecting each other dealer.
+        num_faulty: a lower bound on the faulty sites among the rejected. A disputed pair counts as one.
+        holders: the sites whose responses are used from now on.
+        packing: the decoding parameters, with E reduced by the faulty holders already excluded.
     """
 
     sites: tuple[bytes, ...]
@@ -117,99 +115,98 @@ def verify_products(
     bound: int,
     draw: Stream,
 ) -> Candidates:
-    """Find who lied, decode the products of the others' sketches, and take them for what they are worth.
+    """Exclude faulty sites, decode the Gram matrix of the others, and reject implausible vectors.
 
     Args:
-        dealing: how sketches were dealt.
-        dealers: whose sketches the answers are about, sorted.
-        answers: by holder.
-        byzantine: f.
-        shift: r, bits that every sketch has lost; None where whole updates were shared, and proved short.
-        bound: B, the greatest norm of an update in steps.
-        draw: private randomness of the server, the same if it judges again.
+        dealers: the sorted dealers that the responses cover.
+        answers: the responses, by holder.
+        shift: r, the bits dropped from every sketch; None for full updates, which have norm proofs.
+        bound: B, the norm bound of an update in steps.
+        draw: the server's private randomness, which must be the same on replay.
 
     Raises:
-        SecureSumFailed: "too-few" answers; "bad-dealer": masks are wrong, so that nothing can be decoded before they
-            are dealt anew without the sites blamed; "undecodable": more than E sites lie.
+        SecureSumFailed: "too-few" responses; "bad-dealer" if product masks are wrong, which requires a retry without
+            the blamed sites; or "undecodable" if more than E sites are faulty.
     """
     require_enough(len(answers), dealing.packing.answers_needed, "sites have answered")
-    outcome = _settled(dealing, dealers, answers)
+    outcome = _check_dealers(dealing, dealers, answers)
     kept = [dealer for dealer in dealers if dealer not in outcome.excluded]
     holders = tuple(holder for holder in sorted(answers) if holder not in outcome.excluded)
-    # Each contradiction costs two answers and one liar, each liar one and one: what is left suffices.
+    # Each exclusion removes at most two responses and lowers E by one, so enough responses remain.
     packing = replace(dealing.packing, max_faulty=dealing.packing.max_faulty - outcome.num_faulty)
-    among = SharingScheme(dealers, packing, dealing.length, ())
-    answers_HA = np.stack([answers[holder].products_A for holder in holders])[:, pair_indices(among, kept)]
+    scheme = SharingScheme(dealers, packing, dealing.length, ())
+    answers_HA = np.stack([answers[holder].products_A for holder in holders])[:, pair_indices(scheme, kept)]
     found = decode_gram(packing, len(kept), dealing.indices(holders), answers_HA, draw)
     if found is None:
-        raise abort(
-            AbortCode.UNDECODABLE, f"more than {dealing.packing.max_faulty} sites have dealt or answered falsely"
-        )
-    refused = _reasons(outcome)
-    lying = {dealing.members[place] for place in found.faulty}
-    refused |= dict.fromkeys(lying, "it has answered falsely about products")
+        raise abort(AbortCode.UNDECODABLE, f"more than {dealing.packing.max_faulty} sites sent wrong shares")
+    refused = _explain_exclusions(outcome)
+    faulty = {dealing.members[index] for index in found.faulty}
+    refused |= dict.fromkeys(faulty, "it sent wrong shares of the inner products")
     limit, unit = (bound**2, 1.0) if shift is None else (MAX_SQUARED_NORM, squared_unit(shift))
-    for reason, found_at in _worthless(found.gram_NN, byzantine, shift, bound):
-        refused |= {kept[place]: reason for place in found_at if kept[place] not in refused}
-    places = [place for place, dealer in enumerate(kept) if dealer not in refused]
+    for reason, found_at in _find_invalid(found.gram_NN, byzantine, shift, bound):
+        refused |= {kept[index]: reason for index in found_at if kept[index] not in refused}
+    indices = [index for index, dealer in enumerate(kept) if dealer not in refused]
     certain = refused.keys() - outcome.excluded
     return Candidates(
-        tuple(kept[place] for place in places),
-        squared_distances(found.gram_NN[np.ix_(places, places)], limit, unit),
+        tuple(kept[index] for index in indices),
+        squared_distances(found.gram_NN[np.ix_(indices, indices)], limit, unit),
         {site: reason for site, reason in refused.items() if site in dealers},
         outcome.num_faulty + len(certain),
-        tuple(holder for holder in holders if holder not in lying),
-        replace(packing, max_faulty=packing.max_faulty - len(lying)),
+        tuple(holder for holder in holders if holder not in faulty),
+        replace(packing, max_faulty=packing.max_faulty - len(faulty)),
     )
 
 
-def _worthless(
+def _find_invalid(
     gram_NN: Integers, byzantine: int, shift: int | None, bound: int
 ) -> tuple[tuple[str, tuple[int, ...]], ...]:
-    """The dealers whose products say that they have dealt no update within the bound, by reason.
+    """Return, by reason, the dealers whose inner products rule out an update within the norm bound.
 
-    Products of updates that were proved short are exact, so that their squares say it all.
+    Inner products of full updates with norm proofs are exact, so checking their squared norms is enough.
     """
-    long = "its update is longer than the clip norm allows"
+    over_norm = "its update exceeds the clip norm"
     if shift is None:
-        return ((long, find_implausible(gram_NN, bound**2, 0)),)
+        return ((over_norm, find_implausible(gram_NN, bound**2, 0)),)
     others = max(0, len(gram_NN) - byzantine - 1)
-    strange = "its products with other sketches are none that sketches have"
-    return (strange, find_implausible(gram_NN, MAX_SQUARED_NORM, others)), (long, find_over_norm(gram_NN, shift, bound))
-
-
-def _settled(dealing: SharingScheme, dealers: tuple[bytes, ...], answers: Mapping[bytes, Products]) -> DisputeResult:
-    holders, packing = sorted(answers), dealing.packing
-    places = dealing.indices(holders)
-    masking = [dealer for dealer in dealing.mask_dealers if dealer in dealers]
-    short = DealerCheck((), ())
-    if dealing.width:
-        short = check_norms(packing, places, np.stack([answers[holder].short_S for holder in holders]))
-    degrees = check_degrees(packing, places, np.stack([answers[holder].degrees_N for holder in holders]))
-    masks = check_masks(packing, places, np.stack([answers[holder].masks_Z for holder in holders]))
-    about_shares, about_masks = (
-        {(those[dealer], dealing.members[holder]) for dealer, holder in disputes}
-        for those, disputes in ((dealers, (*degrees.disputes, *short.disputes)), (masking, masks.disputes))
+    impossible = "its sketch has impossible inner products with other sketches"
+    return (impossible, find_implausible(gram_NN, MAX_SQUARED_NORM, others)), (
+        over_norm,
+        find_over_norm(gram_NN, shift, bound),
     )
-    bad_masks = [masking[place] for place in masks.bad]
-    bad = {*bad_masks, *(dealers[place] for place in (*degrees.bad, *short.bad))}
-    outcome = resolve_disputes(bad, about_shares | about_masks, packing.max_faulty)
+
+
+def _check_dealers(
+    dealing: SharingScheme, dealers: tuple[bytes, ...], answers: Mapping[bytes, Products]
+) -> DisputeResult:
+    holders, packing = sorted(answers), dealing.packing
+    indices = dealing.indices(holders)
+    mask_dealers = [dealer for dealer in dealing.mask_dealers if dealer in dealers]
+    norms = DealerCheck((), ())
+    if dealing.width:
+        norms = check_norms(packing, indices, np.stack([answers[holder].short_S for holder in holders]))
+    degrees = check_degrees(packing, indices, np.stack([answers[holder].degrees_N for holder in holders]))
+    masks = check_masks(packing, indices, np.stack([answers[holder].masks_Z for holder in holders]))
+    share_disputes, mask_disputes = (
+        {(sites[dealer], dealing.members[holder]) for dealer, holder in disputes}
+        for sites, disputes in ((dealers, (*degrees.disputes, *norms.disputes)), (mask_dealers, masks.disputes))
+    )
+    bad_masks = [mask_dealers[index] for index in masks.bad]
+    bad = {*bad_masks, *(dealers[index] for index in (*degrees.bad, *norms.bad))}
+    outcome = resolve_disputes(bad, share_disputes | mask_disputes, packing.max_faulty)
     if outcome.num_faulty > packing.max_faulty:
-        raise abort(AbortCode.UNDECODABLE, f"more than {packing.max_faulty} sites have dealt or answered falsely")
+        raise abort(AbortCode.UNDECODABLE, f"more than {packing.max_faulty} sites sent wrong shares")
     if bad_masks:
-        raise abort(AbortCode.BAD_DEALER, "masks do not add up; the round is tried again without a site", bad_masks)
-    if any(holder not in outcome.excluded for _, holder in about_masks):
-        # A dealer left out still has its masks in every answer; here they are wrong in answers that are left in.
-        reason = "masks are not what all holders say; of the sites named, at least every other one lies"
-        raise abort(
-            AbortCode.BAD_DEALER, f"{reason}, and the round is tried again without them", sorted(outcome.excluded)
-        )
+        raise abort(AbortCode.BAD_DEALER, "a dealer's masks do not sum to zero; retrying without it", bad_masks)
+    if any(holder not in outcome.excluded for _, holder in mask_disputes):
+        # An excluded dealer's masks are still part of every response, and here they corrupt a response in use.
+        reason = "dealers and holders disagree about masks; at least half of the blamed sites are faulty"
+        raise abort(AbortCode.BAD_DEALER, f"{reason}; retrying without them", sorted(outcome.excluded))
     return outcome
 
 
-def _reasons(outcome: DisputeResult) -> dict[bytes, str]:
-    reasons = dict.fromkeys(outcome.faulty, "what it has dealt or answered contradicts all others")
+def _explain_exclusions(outcome: DisputeResult) -> dict[bytes, str]:
+    reasons = dict.fromkeys(outcome.faulty, "its shares are inconsistent with those of the other sites")
     for one, other in outcome.pairs:
         for site, against in ((one, other), (other, one)):
-            reasons[site] = f"it and site {against.hex()} contradict each other, so that one of them lies"
+            reasons[site] = f"it and site {against.hex()} contradict each other, so at least one of them is faulty"
     return reasons

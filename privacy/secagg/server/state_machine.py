@@ -1,9 +1,7 @@
-"""The server's half of a secure sum: the sites' messages in, the next messages to them out.
+"""Server state machine of the masking protocol: collects the sites' messages and produces the next ones.
 
-A collection depends on nothing but its descriptor, its roster and the messages received and stages closed, in order.
-A server that was killed builds the same one, with the same bytes, from those it has stored.
-
-What the sites of a session have said: one message of a kind from each.
+The state is determined by the descriptor, the roster, and the sequence of messages and phase ends. A restarted server
+replays the stored sequence and produces the same bytes.
 """
 
 from __future__ import annotations
@@ -39,24 +37,18 @@ from ..protocol.messages import (
 
 @dataclass(slots=True)
 class SessionInbox:
-    """The accepted messages of a session.
-
-    Attributes:
-        sid: the session.
-        public_keys: the Ed25519 key of each participant.
-        accepted: by sender and kind.
-    """
+    """Accepted messages of a session: at most one per sender and kind, verified against the participants' keys."""
 
     sid: bytes
     public_keys: Mapping[bytes, bytes] = field(repr=False)
     accepted: dict[tuple[bytes, Kind], SignedMessage] = field(default_factory=dict, repr=False)
 
     def sent(self, kind: Kind) -> dict[bytes, SignedMessage]:
-        """The messages of this kind, sorted by sender."""
+        """Return the messages of this kind, sorted by sender."""
         return {sender: self.accepted[sender, kind] for sender in sorted(self.senders(kind))}
 
     def senders(self, kind: Kind) -> frozenset[bytes]:
-        """Who has sent a message of this kind."""
+        """Return the sites that have sent a message of this kind."""
         return frozenset(sender for sender, sent in self.accepted if sent is kind)
 
     def take(
@@ -67,14 +59,14 @@ class SessionInbox:
         expected: Collection[Kind],
         asked: Collection[bytes],
     ) -> None:
-        """Accept a message and have it kept; one that was accepted before changes nothing.
+        """Verify a message and pass it to ``keep``. An exact duplicate is ignored.
 
         Raises:
-            SecureSumFailed: it is of another session, not signed by a participant, differs from one of its kind that
-                was accepted, is not expected now; or what ``keep`` raises.
+            SecureSumFailed: the message has the wrong session or signature, conflicts with an accepted one, is not
+                expected now, or is rejected by ``keep``.
         """
         if message.sid != self.sid:
-            raise abort(AbortCode.BAD_MESSAGE, "the message is of another session", [message.sender])
+            raise abort(AbortCode.BAD_MESSAGE, "the message belongs to another session", [message.sender])
         require_signed([message], self.public_keys)
         before = self.accepted.get((message.sender, message.kind))
         if before is not None:
@@ -90,14 +82,14 @@ class SessionInbox:
 
 
 class Phase(IntEnum):
-    """Which of the sites' messages is being collected; the value is that of its kind."""
+    """Protocol phase at the server. Its value is the kind of message being collected."""
 
     KEYS = Kind.KEYS
     SHARES = Kind.SHARES
     MASKED = Kind.MASKED
     ACKS = Kind.ACK
     UNMASK = Kind.UNMASK
-    DEALS = Kind.DEAL  # from here on in sessions of sketches only
+    DEALS = Kind.DEAL  # this and the following: sketch and shares modes only
     AGREEMENTS = Kind.AGREE
     PRODUCTS = Kind.PRODUCTS
     SUMS = Kind.SUM
@@ -113,17 +105,16 @@ _NEXT = {
 
 
 def encode_offer(descriptor: SessionDescriptor, roster: Roster) -> bytes:
-    """The offer of a session."""
+    """Encode the Offer message of a session."""
     return frame(Kind.OFFER, descriptor.sid, Offer(descriptor.to_bytes(), roster.to_bytes()).to_bytes())
 
 
 @dataclass(slots=True)
 class MaskingServer:
-    """One session at the server.
+    """Server state of one masking session.
 
-    ``receive`` takes the sites' messages; ``close`` ends a phase and says what each site is sent next. The caller
-    closes when ``waiting`` is empty or the phase's deadline has passed, and opens the sum (``opening.open_sum``) when
-    the last phase is over.
+    Pass the sites' messages to ``receive``. Call ``close`` when ``waiting`` is empty or the phase's deadline has
+    passed. After the last phase, call ``recover_masks`` and ``unmask_sum`` from ``unmasking``.
 
     Raises:
         ConfigError: a participant is not in the roster.
@@ -139,14 +130,14 @@ class MaskingServer:
     acks: dict[bytes, SignedMessage] = field(default_factory=dict)
     unmask: dict[bytes, Unmask] = field(default_factory=dict)
     _inbox: SessionInbox = field(init=False)
-    _asked: frozenset[bytes] = frozenset()
+    _expected: frozenset[bytes] = frozenset()
     _sid: bytes = b""
     _agreement_keys: set[bytes] = field(default_factory=set, repr=False)
     _graph: MaskingGraph | None = None
     _view: bytes = b""
 
     def __post_init__(self) -> None:
-        self._asked = frozenset(self.descriptor.participants)
+        self._expected = frozenset(self.descriptor.participants)
         self._sid = self.descriptor.sid
         keys = self.roster.by_id
         if not set(self.descriptor.participants) <= set(keys):
@@ -155,73 +146,71 @@ class MaskingServer:
 
     @property
     def graph(self) -> MaskingGraph:
-        """Who masks with whom; known once the keys are."""
+        """Masking graph. Valid after the Keys phase."""
         if self._graph is None:
             self._graph = session_graph(self.descriptor, list(self.keys.values()))
         return self._graph
 
     @property
     def threshold(self) -> int:
-        """t, over the sites that have sent keys."""
+        """Shamir threshold t, computed over the sites that sent keys."""
         return self.descriptor.share_threshold(len(self.keys))
 
     @property
     def view(self) -> bytes:
-        """What an acknowledgement is for; known once the survivors are."""
+        """Digest that sites must acknowledge. Valid once the survivors are fixed."""
         return self._view
 
     @property
     def revealing(self) -> bool:
-        """Whether sites may have given shares away: then the round is spent and must not be tried again."""
+        """Whether sites may have revealed shares, after which the round must not be retried."""
         return self.phase is Phase.UNMASK
 
     @property
     def waiting(self) -> frozenset[bytes]:
-        """The sites still expected in this phase; none once a dealer has spoilt the session."""
+        """Sites that have yet to respond in this phase. Empty once a bad dealer makes an abort certain."""
         if self.bad_dealers:
             return frozenset()
-        if self.revealing:  # with sketches, what is revealed comes in another message
-            return self._asked - self.unmask.keys()
-        return self._asked - self._inbox.senders(Kind(self.phase))
+        if self.revealing:  # in sketch mode, the shares arrive in Sum messages, which bypass this inbox
+            return self._expected - self.unmask.keys()
+        return self._expected - self._inbox.senders(Kind(self.phase))
 
     def offer(self) -> bytes:
-        """What every participant is sent first."""
+        """Return the first message for every participant."""
         return encode_offer(self.descriptor, self.roster)
 
     def receive(self, message: bytes, *, words_digest: bytes | None = None, num_bytes: int = 0) -> Rejection | None:
-        """Take a message of a site, or say why it is refused; the round goes on either way.
+        """Handle a site's message. Return the reason if it is rejected; the session continues either way.
 
         Args:
-            message: as it came.
-            words_digest: with a Masked message, the SHA-256 of the words that came with it
-            num_bytes: and their size.
+            words_digest, num_bytes: SHA-256 and size of the vector uploaded with a Masked message.
         """
         try:
-            self._take(message, words_digest, num_bytes)
+            self._accept(message, words_digest, num_bytes)
         except SecureSumFailed as error:
             return to_rejection(error)
         return None
 
-    def _take(self, data: bytes, words_digest: bytes | None, num_bytes: int) -> None:
+    def _accept(self, data: bytes, words_digest: bytes | None, num_bytes: int) -> None:
         limit = max_message_bytes(self.descriptor.num_sites)
         if len(data) > limit:
-            raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(data)} bytes, at most {limit}")
+            raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(data)} bytes, expected at most {limit}")
         self._inbox.take(
             SignedMessage.from_bytes(data),
-            lambda message: self._keep(message, words_digest, num_bytes),
+            lambda message: self._record(message, words_digest, num_bytes),
             expected={Kind.MASKED, Kind.COMPLAINT} if self.phase is Phase.MASKED else {Kind(self.phase)},
-            asked=self._asked,
+            asked=self._expected,
         )
 
-    def _keep(self, message: SignedMessage, words_digest: bytes | None, num_bytes: int) -> None:
+    def _record(self, message: SignedMessage, words_digest: bytes | None, num_bytes: int) -> None:
         sender, body = message.sender, message.body
         match message.kind:
             case Kind.KEYS:
-                self._keep_keys(message)
+                self._record_keys(message)
             case Kind.SHARES:
                 shares = Shares.from_bytes(body)
                 if [item.other for item in shares.sealed] != list(self.graph.neighbours(sender)):
-                    raise abort(AbortCode.BAD_LIST, "the shares are not one for each holder, in order", [sender])
+                    raise abort(AbortCode.BAD_LIST, "expected one share for each holder, in order", [sender])
                 self.shares[sender] = shares
             case Kind.COMPLAINT:
                 dealers = Complaint.from_bytes(body).dealers
@@ -233,7 +222,7 @@ class MaskingServer:
             case Kind.MASKED:
                 size = self.descriptor.num_words * self.descriptor.ring.word_bytes
                 if num_bytes != size or words_digest != body:
-                    reason = f"the masked words are not the {size} bytes that were signed"
+                    reason = f"the masked vector is not the {size} bytes that were signed"
                     raise abort(AbortCode.BAD_MESSAGE, reason, [sender])
                 self.masked[sender] = message
             case Kind.ACK:
@@ -243,8 +232,8 @@ class MaskingServer:
             case _:
                 self.unmask[sender] = self.validate_unmask(sender, Unmask.from_bytes(body))
 
-    def _keep_keys(self, message: SignedMessage) -> None:
-        """Keys that would make every other site leave are refused here, so that one site cannot end a session."""
+    def _record_keys(self, message: SignedMessage) -> None:
+        """Record a site's keys, rejecting any that would make all other sites abort."""
         keys, own = Keys.from_bytes(message.body), load_private_key(generate_secret())
         for key in (keys.seal_key, keys.mask_key):
             agree(own, key)
@@ -255,7 +244,9 @@ class MaskingServer:
         self.keys[message.sender] = message
 
     def validate_unmask(self, sender: bytes, unmask: Unmask) -> Unmask:
-        """The shares that were asked for, or fewer; which secret each is of was never the server's to say.
+        """Check that each revealed share is valid and of the secret that the survivor list dictates.
+
+        A holder may omit shares.
 
         Raises:
             SecureSumFailed: "bad-share" or "bad-list".
@@ -266,81 +257,79 @@ class MaskingServer:
         for item in unmask.shares:
             which = SecretKind.SEED if item.owner in self.masked else SecretKind.MASK_KEY
             if item.owner not in held or item.which is not which or not is_share(item.share):
-                raise abort(AbortCode.BAD_SHARE, "a share that was not asked for, or is none", [sender])
+                raise abort(AbortCode.BAD_SHARE, "a revealed share is invalid or was not requested", [sender])
         return unmask
 
     @property
     def bad_dealers(self) -> tuple[bytes, ...]:
-        """Dealers about whom more sites complain than may lie."""
+        """Dealers with more than c complaints, at least one of which must be honest."""
         if self.phase is not Phase.MASKED:
             return ()
         c = self.descriptor.colluders
-        return tuple(dealer for dealer, unhappy in sorted(self.complaints.items()) if len(unhappy) > c)
+        return tuple(dealer for dealer, accusers in sorted(self.complaints.items()) if len(accusers) > c)
 
     @property
-    def _fewest_good(self) -> int:
-        """How many hold good shares of the dealer complained about of whom fewest do; t where nobody complains."""
+    def _min_valid_shares(self) -> int:
+        """Smallest number of holders with a valid share of any accused dealer; t if there are no complaints."""
         holding = {dealer: set(self.shares) & set(self.graph.holders(dealer)) for dealer in self.complaints}
         return min((len(holding[dealer] - self.complaints[dealer]) for dealer in holding), default=self.threshold)
 
     def close(self) -> Mapping[bytes, bytes]:
-        """End the phase: what each site that is still in the session is sent next.
+        """End the phase, and return the next message for each remaining site.
 
         Raises:
-            SecureSumFailed: "too-few" sites are left, or "bad-dealer": the attempt is over, to be tried again
-                without the sites blamed.
+            SecureSumFailed: "too-few" sites remain, or "bad-dealer" (retry without the blamed sites).
         """
         messages = {
-            Phase.KEYS: self._key_list,
-            Phase.SHARES: self._deliveries,
-            Phase.MASKED: self._survivors,
-            Phase.ACKS: self._ack_list,
+            Phase.KEYS: self._close_keys,
+            Phase.SHARES: self._close_shares,
+            Phase.MASKED: self._close_masked,
+            Phase.ACKS: self._close_acks,
         }[self.phase]()
-        self._asked = frozenset(messages)
+        self._expected = frozenset(messages)
         self.phase = _NEXT[self.phase]
         return messages
 
     def narrow(self, selected: Collection[bytes], view: bytes, asked: Collection[bytes]) -> None:
-        """Let the sum be over some of the survivors only; the others count as dropped out.
+        """Restrict the sum to the selected survivors, and treat the others as dropouts.
 
-        Only before anybody has acknowledged the survivors.
+        Call this only before any site has acknowledged the survivors.
 
         Args:
-            selected: the sites left in the sum.
-            view: what an acknowledgement is for, in place of the survivors.
-            asked: who may acknowledge.
+            view: the digest to acknowledge instead of the survivors' view.
+            asked: the sites that may acknowledge it.
         """
         self.masked = {site: self.masked[site] for site in sorted(selected)}
-        self._view, self._asked = view, frozenset(asked)
+        self._view, self._expected = view, frozenset(asked)
 
-    def _key_list(self) -> dict[bytes, bytes]:
+    def _close_keys(self) -> dict[bytes, bytes]:
         require_enough(len(self.keys), self.descriptor.min_sites, "sites have sent keys")
         self.keys = dict(sorted(self.keys.items()))
         message = frame(Kind.KEY_LIST, self._sid, encode_signed_list(list(self.keys.values())))
         return dict.fromkeys(self.keys, message)
 
-    def _deliveries(self) -> dict[bytes, bytes]:
+    def _close_shares(self) -> dict[bytes, bytes]:
         require_enough(len(self.shares), self.descriptor.min_sites, "sites have dealt shares")
         dealers = tuple(sorted(self.shares))
-        sealed: dict[bytes, list[EncryptedPair]] = {site: [] for site in dealers}
+        pairs: dict[bytes, list[EncryptedPair]] = {site: [] for site in dealers}
         for dealer in dealers:
             for item in self.shares[dealer].sealed:
-                if item.other in sealed:
-                    sealed[item.other].append(EncryptedPair(dealer, item.ciphertext))
+                if item.other in pairs:
+                    pairs[item.other].append(EncryptedPair(dealer, item.ciphertext))
         sid = self._sid
-        return {site: frame(Kind.DELIVER, sid, Deliver(dealers, tuple(sealed[site])).to_bytes()) for site in dealers}
+        return {site: frame(Kind.DELIVER, sid, Deliver(dealers, tuple(pairs[site])).to_bytes()) for site in dealers}
 
-    def _survivors(self) -> dict[bytes, bytes]:
-        if spoilers := self.bad_dealers:
-            raise abort(AbortCode.BAD_DEALER, "shares do not open; the round is tried again without a site", spoilers)
-        require_enough(self._fewest_good, self.threshold, "holders have good shares of a dealer")  # whoever lies
+    def _close_masked(self) -> dict[bytes, bytes]:
+        if blamed := self.bad_dealers:
+            raise abort(AbortCode.BAD_DEALER, "a dealer sent invalid shares; retrying without it", blamed)
+        require_enough(self._min_valid_shares, self.threshold, "holders have good shares of a dealer")  # blames nobody
         require_enough(len(self.masked), self.descriptor.needed_survivors, "masked updates have arrived")
         self.masked = dict(sorted(self.masked.items()))
         masked = list(self.masked.values())
         self._view = view_digest(self._sid, list(self.keys.values()), sorted(self.shares), masked)
         return dict.fromkeys(self.masked, frame(Kind.SURVIVORS, self._sid, encode_signed_list(masked)))
 
-    def _ack_list(self) -> dict[bytes, bytes]:
+    def _close_acks(self) -> dict[bytes, bytes]:
         require_enough(len(self.acks), self.descriptor.needed_acks, "sites have acknowledged the survivors")
         acks = [self.acks[site] for site in sorted(self.acks)]
         return dict.fromkeys(sorted(self.acks), frame(Kind.ACK_LIST, self._sid, encode_signed_list(acks)))

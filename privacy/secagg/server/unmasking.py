@@ -1,4 +1,4 @@
-"""From the shares revealed to the sum: which masks are left in it, and taking them off.
+"""Unmasking: reconstruct secrets from the revealed shares, and remove the remaining masks from the sum.
 
 Shape suffixes: D coordinates.
 """
@@ -26,13 +26,12 @@ from .state_machine import MaskingServer
 
 @dataclass(frozen=True, slots=True)
 class RecoveredMasks:
-    """The masks that are left in the sum of the masked updates.
+    """Masks that do not cancel in the sum of the masked updates.
 
     Attributes:
         survivors: the sites in the sum, sorted.
-        plus: seeds of masks that are in the sum.
-        minus: seeds of masks that were subtracted in it.
-        liars: holders that for certain revealed a wrong share of somebody.
+        plus, minus: seeds of the masks that the survivors added and subtracted.
+        faulty: holders proven to have revealed a wrong share.
     """
 
     survivors: tuple[bytes, ...]
@@ -43,14 +42,14 @@ class RecoveredMasks:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class UnmaskedSum:
-    """What a session gives.
+    """Result of a secure aggregation session.
 
     Attributes:
-        sum_D: the sum of the quantised updates, whole numbers around 0 (int16 to int64; float64 in wider rings).
-        total_weight: the sum of the weights; the number of survivors where the session is not weighted.
-        scale: steps per unit.
-        survivors: the sites in it, sorted.
-        liars: holders that revealed a wrong share.
+        sum_D: the signed sum of the quantised updates (int16 to int64; float64 in wider rings).
+        total_weight: the sum of the weights, or the number of survivors in an unweighted session.
+        scale: quantisation steps per unit.
+        survivors: the sites in the sum, sorted.
+        faulty: holders that revealed a wrong share.
         trailer: flags and buffers, if the session has a fixed-point format.
     """
 
@@ -62,7 +61,7 @@ class UnmaskedSum:
     trailer: Trailer | None = None
 
     def mean_D(self) -> npt.NDArray[np.float32]:  # noqa: N802 (it carries its shape)
-        """The weighted mean of the updates, float32."""
+        """Return the weighted mean of the updates."""
         return (self.sum_D / (self.scale * self.total_weight)).astype(np.float32)
 
 
@@ -70,31 +69,31 @@ def recover_masks(collection: MaskingServer) -> RecoveredMasks:
     """Recover the seed of every survivor and the mask key of every dealer that dropped out.
 
     Raises:
-        SecureSumFailed: "bad-dealer": no shares of a site give the secret that it has published a commitment or a
-            public key of, for good. It is blamed where c lying holders cannot be the cause. "too-few" shares of
-            somebody, or such that do not give the secret while others are still awaited: these may put them right.
+        SecureSumFailed: "bad-dealer" if a dealer's shares definitively fail to match its commitment or public key. The
+            dealer is blamed only if c malicious holders cannot be the cause. "too-few" if a dealer has too few shares,
+            or if they do not match but outstanding shares could still correct them.
     """
     sid = collection.descriptor.sid
     bodies = {site: Keys.from_bytes(message.body) for site, message in collection.keys.items()}
-    survivors, revealed = set(collection.masked), _revealed(collection)
+    survivors, revealed = set(collection.masked), _group_shares(collection)
     plus: list[Secret] = []
     minus: list[Secret] = []
-    liars: set[bytes] = set()
+    faulty: set[bytes] = set()
     for owner in sorted(collection.shares):
         partners = [site for site in collection.graph.neighbours(owner) if site in survivors]
         if owner in survivors:
-            seed = _recovered(collection, owner, bodies[owner], revealed[owner], liars)
+            seed = _recover_secret(collection, owner, bodies[owner], revealed[owner], faulty)
             plus.append(derive_self_seed(sid, seed, owner))
         elif partners:
-            key = load_private_key(_recovered(collection, owner, bodies[owner], revealed[owner], liars))
+            key = load_private_key(_recover_secret(collection, owner, bodies[owner], revealed[owner], faulty))
             for partner in partners:
                 mask = derive_pairwise_seed(sid, key, bodies[partner].mask_key, owner, partner)
                 (plus if partner < owner else minus).append(mask)
-    return RecoveredMasks(tuple(sorted(survivors)), tuple(plus), tuple(minus), tuple(sorted(liars)))
+    return RecoveredMasks(tuple(sorted(survivors)), tuple(plus), tuple(minus), tuple(sorted(faulty)))
 
 
-def _revealed(collection: MaskingServer) -> dict[bytes, dict[bytes, Secret]]:
-    """The shares of each dealer, by holder."""
+def _group_shares(collection: MaskingServer) -> dict[bytes, dict[bytes, Secret]]:
+    """Group the revealed shares by dealer, then by holder."""
     found: dict[bytes, dict[bytes, Secret]] = {dealer: {} for dealer in collection.shares}
     for holder, unmask in collection.unmask.items():
         for item in unmask.shares:
@@ -102,13 +101,13 @@ def _revealed(collection: MaskingServer) -> dict[bytes, dict[bytes, Secret]]:
     return found
 
 
-def _recovered(
-    collection: MaskingServer, owner: bytes, keys: Keys, shares: Mapping[bytes, Secret], liars: set[bytes]
+def _recover_secret(
+    collection: MaskingServer, owner: bytes, keys: Keys, shares: Mapping[bytes, Secret], faulty: set[bytes]
 ) -> Secret:
     sid, holders = collection.descriptor.sid, collection.graph.holders(owner)
-    given = {x: shares[holder] for x, holder in enumerate(holders, 1) if holder in shares}
-    if len(given) < collection.threshold:
-        reason = f"{len(given)} shares of site {owner.hex()} were revealed, expected at least {collection.threshold}"
+    by_point = {x: shares[holder] for x, holder in enumerate(holders, 1) if holder in shares}
+    if len(by_point) < collection.threshold:
+        reason = f"{len(by_point)} shares of site {owner.hex()} were revealed, expected at least {collection.threshold}"
         raise abort(AbortCode.TOO_FEW, reason)
 
     def is_right(secret: Secret) -> bool:
@@ -116,28 +115,26 @@ def _recovered(
             return compare_digest(commit_to_seed(sid, owner, secret), keys.commitment)
         return compare_digest(public_key(secret), keys.mask_key)
 
-    distrusted = frozenset(x for x, holder in enumerate(holders, 1) if holder in liars)
+    distrusted = frozenset(x for x, holder in enumerate(holders, 1) if holder in faulty)
     colluders = collection.descriptor.colluders
-    found = recover(given, collection.threshold, is_right, colluders=colluders, distrusted=distrusted)
+    found = recover(by_point, collection.threshold, is_right, colluders=colluders, distrusted=distrusted)
     if found is None:
-        reason = f"the shares of site {owner.hex()} do not give the secret that it has published"
-        if can_blame_dealer(len(given), collection.threshold, colluders):
+        reason = f"the shares of site {owner.hex()} do not reconstruct the secret that it committed to"
+        if can_blame_dealer(len(by_point), collection.threshold, colluders):
             raise abort(AbortCode.BAD_DEALER, reason, [owner])
         if awaited := collection.waiting.intersection(holders) - collection.complaints.get(owner, set()):
             raise abort(AbortCode.TOO_FEW, f"{reason}; {len(awaited)} more may be revealed")
         raise abort(AbortCode.BAD_DEALER, reason)
     secret, wrong = found
-    liars |= {holders[x - 1] for x in wrong}
+    faulty |= {holders[x - 1] for x in wrong}
     return secret
 
 
 def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterable[tuple[bytes, Words]]) -> UnmaskedSum:
-    """Sum the survivors' masked words and take the masks off; exactly the sum of what the sites quantised, blinds too.
+    """Add the survivors' masked vectors and remove the masks. The sum is exact and includes any padding.
 
     Args:
-        session: the session.
-        opening: from ``open_sum``.
-        rows: each survivor's words, once, in any order; read one at a time.
+        rows: each survivor's id and masked vector, once, in any order. They are read one at a time.
 
     Raises:
         SecureSumFailed: "bad-list": the rows are not those of the survivors.
@@ -146,11 +143,11 @@ def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterab
     seen = []
     for site, words_D in rows:
         if words_D.dtype != total_D.dtype or words_D.shape != total_D.shape:
-            raise abort(AbortCode.BAD_LIST, f"a masked row is {words_D.dtype} of shape {words_D.shape}", [site])
+            raise abort(AbortCode.BAD_LIST, f"a masked vector is {words_D.dtype} of shape {words_D.shape}", [site])
         add_vector(session, total_D, words_D)
         seen.append(site)
     if sorted(seen) != list(opening.survivors):
-        raise abort(AbortCode.BAD_LIST, f"{len(seen)} masked rows are not those of the survivors, each once")
+        raise abort(AbortCode.BAD_LIST, f"the {len(seen)} masked vectors are not exactly those of the survivors")
     apply_session_masks(session, total_D, add=opening.minus, subtract=opening.plus)
     if session.fixed_point is not None:
         sum_D, trailer = decode_vector(session, total_D)

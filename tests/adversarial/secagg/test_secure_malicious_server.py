@@ -32,20 +32,20 @@ async def trial(tmp_path):
 @pytest.mark.parametrize(
     ("lie", "told"),
     [
-        ({"model_digest": bytes(32)}, "policy: the session is about another model"),
-        ({"layout_digest": bytes(32)}, "policy: the session is about another tensor layout"),
-        ({"config_digest": bytes(32)}, "policy: the session is about another configuration"),
+        ({"model_digest": bytes(32)}, "policy: the session uses another model"),
+        ({"layout_digest": bytes(32)}, "policy: the session uses another tensor layout"),
+        ({"config_digest": bytes(32)}, "policy: the session uses another configuration"),
         ({"num_coordinates": 4}, "policy: the session sums 4 coordinates, the layout has 3"),
         ({"run": "another"}, "policy: the session is of round 1 of run another, the assignment of"),
         ({"round": 2}, "policy: the session is of round 2 of run"),
         ({"federation": "lungs"}, "policy: the session names another federation"),
         ({"roster_digest": bytes(32)}, "policy: the session names another federation or another roster"),
         ({"min_sites": 2, "min_survivors": 2}, "policy: min_sites"),
-        ({"colluders": 0, "threshold": 3}, "policy: the session withstands 0 colluding sites"),
+        ({"colluders": 0, "threshold": 3}, "policy: the session tolerates 0 colluding sites"),
         ({"clip_norm": 1e9, "scale": 1.0}, "policy: the clip norm"),
     ],
 )
-async def test_a_descriptor_that_lies_is_refused_by_every_site(trial, monkeypatch, lie, told):
+async def test_sites_reject_tampered_descriptor(trial, monkeypatch, lie, told):
     honest = secure.build_descriptor
     monkeypatch.setattr(secure, "build_descriptor", lambda *args: dataclasses.replace(honest(*args), **lie))
     async with serving(trial.local, *trial.homes):

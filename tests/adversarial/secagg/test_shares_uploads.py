@@ -31,11 +31,11 @@ def another_kind(dealt: bytes) -> bytes:
         (lambda dealt: dealt[:-1], "LayoutMismatch", "its layout needs"),
         (lambda dealt: dealt + b"\0", "LayoutMismatch", "its layout needs"),
         (lambda dealt: bytes(len(dealt)), "SecureSumFailed", "there is no message of kind 0"),
-        (spoilt_box, "SecureSumFailed", "the boxes are not those that were signed"),
+        (spoilt_box, "SecureSumFailed", "the encrypted shares are not those that were signed"),
         (another_kind, "SecureSumFailed", "the signature on the agree message"),
     ],
 )
-async def test_what_is_no_deal_of_its_site_is_refused(tmp_path, change, code, reason):
+async def test_server_rejects_invalid_deal_upload(tmp_path, change, code, reason):
     async with secure_trial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         await trial.enrol(7.0, names=("eve",))

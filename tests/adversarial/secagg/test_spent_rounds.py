@@ -63,13 +63,13 @@ async def test_after_a_sum_that_was_not_judged_the_model_stands_and_the_next_rou
         told = await as_an_operator_sees(trial, shown.id)
     run = shown.id
     assert "spent" in told
-    assert "the sum of 9 updates is not that of the sketches that were judged" in told
+    assert "the sum of 9 updates does not match their sketches" in told
     assert ", ".join(["; sites in the aggregate: eve", *sorted(summed_in(trial, run, 1) - {"eve"})]) in told
     assert (shown.state, shown.reason) == ("finished", "")
     assert [round.state for round in shown.rounds] == ["spent", "evaluated", "evaluated"]
     records = trial.local.fed.rounds.all(run)
     assert [round.protection for round in records] == ["sketch", "shares", "sketch"]
-    assert "is not that of the sketches that were judged" in records[0].reason
+    assert "does not match their sketches" in records[0].reason
     assert records[0].base_sha256 == records[1].base_sha256 != records[2].base_sha256
     first = summed_in(trial, run, 1)
     assert (len(first), "eve" in first) == (9, True)
@@ -108,7 +108,7 @@ async def test_without_a_fallback_the_run_ends_and_says_how_to_go_on(trial, monk
     async with serving(trial.local, *trial.homes):
         shown = await trial.local.ended(await trial.submit(wanted))
     assert shown.state == "failed"
-    assert "is not that of the sketches that were judged" in shown.reason
+    assert "does not match their sketches" in shown.reason
     assert ("the plan has no fallback" if fallback == "none" else "5 that are left are too few") in shown.reason
     assert [round.state for round in shown.rounds] == ["spent"]
 
@@ -122,7 +122,7 @@ async def test_a_site_that_trains_a_model_once_refuses_and_says_why(trial, monke
         shown = await trial.local.ended(await trial.submit(sketch_plan()))
     assert shown.state == "failed"
     told = {part.reason for part in trial.local.fed.participations.in_phase(shown.id, 2, Phase.TRAIN)}
-    assert any("model-reused" in reason and "in 1 rounds at the most" in reason for reason in told), told
+    assert any("model-reused" in reason and "trainings_per_model is 1" in reason for reason in told), told
 
 
 async def test_a_run_that_is_spent_in_its_last_round_has_one_more(trial, monkeypatch):

@@ -52,7 +52,7 @@ def reasons(trial, run):
 
 
 @pytest.mark.parametrize("protection", ["sketch", "shares"])
-async def test_the_same_sites_less_a_few_send_nothing(spent, protection):
+async def test_sites_refuse_reuse_with_nearly_the_same_cohort(spent, protection):
     trial, summed = spent
     inside, others = divided(trial, summed)
     for resting in (0, 1, 3):  # the spoiler is one of them
@@ -62,13 +62,13 @@ async def test_the_same_sites_less_a_few_send_nothing(spent, protection):
             run = await trial.submit(plan_for(len(asked), protection))
             shown = await trial.local.ended(run)
         assert shown.state == "failed"
-        told = f"{resting} of the 9 sites in that sum sit out now, expected at least 4"
+        told = f"{resting} of the 9 sites in that sum are excluded now, expected at least 4"
         assert any(told in reason for reason in reasons(trial, run)), reasons(trial, run)
         assert "accepted" not in set(trial.verdicts(run).values())
         await trial.until(lambda: not len(trial.local.fed.sessions), "all are gone")
 
 
-async def test_where_enough_sit_out_the_others_share_their_updates_and_once_is_enough(spent):
+async def test_model_is_reused_once_if_enough_sites_are_excluded(spent):
     trial, summed = spent
     inside, others = divided(trial, summed)
     asked = [*others, *inside][:6]
@@ -80,4 +80,4 @@ async def test_where_enough_sit_out_the_others_share_their_updates_and_once_is_e
         np.testing.assert_array_less(np.abs(model - 0.75), 0.26)
         again = await trial.local.ended(await trial.submit(plan_for(6, "shares")))
     assert again.state == "failed"
-    assert any("sends an update of one in 2 rounds at the most" in reason for reason in reasons(trial, again.id))
+    assert any("trainings_per_model is 2" in reason for reason in reasons(trial, again.id))

@@ -243,14 +243,14 @@ def test_what_the_policy_forbids_is_refused_here_too(home, policy, wanted, told)
 @pytest.mark.parametrize(
     ("wanted", "told"),
     [
-        (SKETCHED | {"secure": NOISY["secure"]}, "noise would drown the distances"),
-        (MASKED | {"aggregator": SKETCHED["aggregator"]}, "'multi-krum' looks at single updates"),
+        (SKETCHED | {"secure": NOISY["secure"]}, "noise would distort the distances"),
+        (MASKED | {"aggregator": SKETCHED["aggregator"]}, "'multi-krum' needs individual updates"),
         (IN_GROUPS | {"num_sites": 5, "secure": "group_size = 6"}, "5 sites are fewer than one group of 6"),
-        (SHARED | {"secure": "packing = 5"}, "K = 5"),
-        (NOISY | {"aggregator": 'weighting = "examples"'}, "all updates weigh the same"),
+        (SHARED | {"secure": "packing = 5"}, "with secure.packing = 5"),
+        (NOISY | {"aggregator": 'weighting = "examples"'}, "without noise: remove aggregator.weighting"),
     ],
 )
-def test_a_plan_that_no_server_takes_is_refused_in_its_words(home, wanted, told):
+def test_preview_rejects_invalid_plan(home, wanted, told):
     with pytest.raises(ConfigError, match=told):
         previewed(home, wanted)
 

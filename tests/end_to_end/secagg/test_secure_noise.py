@@ -214,9 +214,9 @@ async def test_a_site_that_demands_more_noise_says_so_in_a_round_as_in_a_preview
     assert str(refused.value) == told
 
 
-async def test_noise_and_weights_do_not_go_together(tmp_path):
+async def test_noise_rejects_example_weights(tmp_path):
     async with loopback(tmp_path) as local:
-        with pytest.raises(ConfigError, match=r"all updates weigh the same: leave aggregator\.weighting out"):
+        with pytest.raises(ConfigError, match=r"without noise: remove aggregator\.weighting"):
             await typed(local.submit(noisy_plan(aggregator={"weighting": "examples"}), initial()))
 
 

@@ -255,7 +255,7 @@ async def says_ready(site, round):
         ({"secure": {"fallback": "shares"}}, "remove secure.fallback"),
         ({"secure": {"min_sites": 5}, "buffer": {"size": 4}}, "above buffer.size 4"),
         ({"secure": {"min_sites": 3, "min_honest": 3}, "buffer": {"size": 3}}, "sites expect 3 others"),
-        ({"aggregator": {"name": "median"}}, "take sketch or groups"),
+        ({"aggregator": {"name": "median"}}, "use protection 'sketch' or 'groups'"),
     ],
 )
 def test_a_plan_that_cannot_be_is_refused_at_submission(changes, told):

@@ -113,8 +113,8 @@ async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_pat
 
 
 @pytest.mark.slow
-async def test_a_median_that_is_one_sites_update_is_not_shown(tmp_path, operator):
-    """On a line the geometric median is one of the updates, with all the weight; blinds would lead off it."""
+async def test_median_equal_to_one_update_is_not_revealed(tmp_path, operator):
+    """On a line, the geometric median gives one update all the weight. Padding would move it off the line."""
     async with loopback(tmp_path) as local:
         options = {"policy": UNEQUAL, "num_values": PADDING_VALUES}
         homes = [await enrolled(local, operator, f"site-{n}", n / 10, **options) for n in range(10)]
@@ -123,7 +123,7 @@ async def test_a_median_that_is_one_sites_update_is_not_shown(tmp_path, operator
             run = await local.submit(shared_plan({"name": "geometric-median", "f": 1}), initial(PADDING_VALUES))
             shown = await local.ended(run)
         assert shown.state == "failed"
-        assert "does not hide an update as 5 alike do" in shown.reason
+        assert "hides an update less well than 5" in shown.reason
 
 
 async def test_a_site_that_does_not_allow_unequal_weights_says_so_before_it_sends_anything(tmp_path, operator):
@@ -192,29 +192,29 @@ async def test_an_update_of_150_000_values_is_shared(tmp_path, operator):
 @pytest.mark.parametrize(
     ("aggregator", "changes", "reason"),
     [
-        ({"name": "krum", "f": 1}, {}, "the sum of one is that update"),
+        ({"name": "krum", "f": 1}, {}, "selects one update, which would reveal it"),
         ({"name": "median", "f": 1}, {}, "does more than weigh"),
-        ({"name": "multi-krum", "f": 1}, {"secure": {"packing": 3}}, "K = 3, D = 1 and E = 1 need 12 sites"),
-        ({"name": "geometric-median", "f": 3}, {}, "need 12 sites, there are 10"),
-        ({"name": "multi-krum", "f": 1}, {"secure": {"wrong_holders": 0}}, "only E = 0"),
+        ({"name": "multi-krum", "f": 1}, {"secure": {"packing": 3}}, "Needs 12 .* 1 dropout and 1 faulty .* = 3;"),
+        ({"name": "geometric-median", "f": 3}, {}, "Needs 12 sites .* 3 faulty; you have 10"),
+        ({"name": "multi-krum", "f": 1}, {"secure": {"wrong_holders": 0}}, "wrong_holders is only 0"),
     ],
 )
-def test_a_plan_that_cannot_be_done_in_shares_is_refused(aggregator, changes, reason):
+def test_shares_mode_rejects_invalid_plan(aggregator, changes, reason):
     with pytest.raises(ConfigError, match=reason):
         validate_secagg_plan(shared_plan(aggregator, **changes))
     validate_secagg_plan(shared_plan({"name": "geometric-median", "f": 1}))
 
 
-def test_updates_alone_are_packed():
+def test_packing_requires_shares_mode():
     wanted = shared_plan({"name": "multi-krum", "f": 1}, secure={"packing": 1}).model_copy(
         update={"protection": "sketch"}
     )
-    with pytest.raises(ConfigError, match=r"leave secure\.packing out"):
+    with pytest.raises(ConfigError, match=r"remove secure\.packing"):
         validate_secagg_plan(wanted)
 
 
 @pytest.mark.parametrize(("protection", "finest"), [("sketch", 2.0**16), ("shares", 2.0**17)])
-def test_a_scale_that_every_site_would_refuse_is_refused_before_anything_begins(protection, finest):
+def test_oversized_scale_is_rejected_at_submission(protection, finest):
     layout = infer_layout({"w": np.zeros(300, np.float32)})
 
     def require(scale: float) -> None:
@@ -222,7 +222,7 @@ def test_a_scale_that_every_site_would_refuse_is_refused_before_anything_begins(
         validate_secagg_model(wanted.model_copy(update={"protection": protection}), layout)
 
     require(finest)
-    with pytest.raises(ConfigError, match=r"with secure\.scale 1\.04858e\+06 updates may be .* steps long"):
+    with pytest.raises(ConfigError, match=r"with secure\.scale 1\.04858e\+06 the quantised norm can reach \d+"):
         require(2.0**20)
     with pytest.raises(ConfigError, match="lower the scale"):
         require(2 * finest)

@@ -127,10 +127,10 @@ def test_updates_and_counters_are_not_mistaken_for_each_other() -> None:
 
 
 @pytest.mark.parametrize("changes", [{"scale": 2.0}, {"weighted": True}, {"mode": Mode.GROUPS, "group_size": 5}])
-def test_whole_numbers_are_summed_in_one_way_only(changes: dict[str, Any]) -> None:
+def test_integer_sums_require_unweighted_masks(changes: dict[str, Any]) -> None:
     made = session(TEN, rule="sum", scale=1.0, clip_norm=100.0, ring=Ring.W64)
     SumPolicy().require(made)
-    with pytest.raises(SecureSumFailed, match="whole numbers are summed"):
+    with pytest.raises(SecureSumFailed, match="integers must be summed"):
         SumPolicy(modes=frozenset(Mode)).require(replace(made, **changes))
 
 

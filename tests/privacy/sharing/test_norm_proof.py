@@ -71,7 +71,7 @@ def test_bits_are_those_of_the_shifted_projections() -> None:
     bits = decompose_bits(from_integers(values), 3).reshape(2, 4, 4).astype(int)
     np.testing.assert_array_equal(bits @ [1, 2, 4, 8] - 8, values)
     for beyond in (-9, 8):
-        with pytest.raises(InvalidUpdate, match="too long"):
+        with pytest.raises(InvalidUpdate, match="exceeds its norm bound"):
             decompose_bits(from_integers(np.array([[beyond]])), 3)
 
 

@@ -112,9 +112,9 @@ def test_what_hides_is_drawn_afresh() -> None:
     ("n", "K", "T", "D", "E"), [(9, 2, 2, 1, 1), (19, 4, 4, 1, 2), (6, 2, 2, 0, 0), (2, 1, 1, 0, 0)]
 )
 def test_too_few_holders_are_refused(n: int, K: int, T: int, D: int, E: int) -> None:
-    with pytest.raises(ConfigError, match="too few") as refused:
+    with pytest.raises(ConfigError, match=f"Needs {n + 1} sites to tolerate {T} colluding, {D} dropout") as refused:
         Packing(n, K, T, D, E)
-    assert f"asks for {n + 1}" in refused.value.hint
+    assert str(refused.value).endswith(f"you have {n}.")
     assert Packing(n + 1, K, T, D, E).answers_needed == n + 1 - D
 
 

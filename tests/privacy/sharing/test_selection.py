@@ -77,8 +77,8 @@ def test_weights_become_whole_numbers_in_proportion(weights: list[float], expect
 
 
 @pytest.mark.parametrize("weights", [[], [0.0, 0.0], [1.0, -0.1], [1.0, np.nan], [np.inf, 1.0]])
-def test_weights_that_are_none_are_refused(weights: list[float]) -> None:
-    with pytest.raises(ConfigError, match="weights from 0 on"):
+def test_invalid_weights_are_rejected(weights: list[float]) -> None:
+    with pytest.raises(ConfigError, match="non-negative weights"):
         integer_weights(np.array(weights))
 
 

@@ -123,7 +123,7 @@ def test_more_drop_outs_than_agreed_end_the_round() -> None:
             answer(round_, list(range(8)))
 
 
-def test_a_sum_beyond_what_short_updates_can_reach_is_refused() -> None:
+def test_sum_above_the_norm_bound_is_rejected() -> None:
     packing = Packing(10, 2, 2, 1, 1)
     updates_ND = honest_and_reversed(10, 40, 0)
     round_ = dealt(packing, updates_ND)
@@ -131,7 +131,7 @@ def test_a_sum_beyond_what_short_updates_can_reach_is_refused() -> None:
     largest = int(np.abs(updates_ND.sum(axis=0)).max())
     answers = round_.sums(holders, [1] * 10)
     assert summed(packing, 40, [largest], holders, answers, os.urandom) is not None
-    with pytest.raises(InvalidUpdate, match="not short"):
+    with pytest.raises(InvalidUpdate, match="violates the norm bound"):
         summed(packing, 40, [largest - 1], holders, answers, os.urandom)
 
 

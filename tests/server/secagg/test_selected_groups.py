@@ -186,17 +186,17 @@ def test_one_spoilt_group_more_moves_it_anywhere() -> None:
 @pytest.mark.parametrize(
     ("num_sites", "f", "changes", "reason"),
     [
-        (15, 1, {}, r"selects 11 updates where 15 are asked, and needs 3 groups of 4 .* f = 1: set cohort.count to 16"),
-        (25, 2, {}, r"selects 19 updates where 25 are asked, and needs 5 groups of 4 .* f = 2: set cohort.count to 26"),
+        (15, 1, {}, r"selects 11 of 15 updates, but needs 3 groups of 4 .* 1 Byzantine: set cohort.count to 16"),
+        (25, 2, {}, r"selects 19 of 25 updates, but needs 5 groups of 4 .* 2 Byzantine: set cohort.count to 26"),
         (20, 1, {"secure": {}}, r"needs 3 groups of 7 .*: set cohort.count to 34"),
-        (60, 3, {"secure": {}}, r"needs 7 groups of 15 .*: lower f, or assume fewer to collude"),
+        (60, 3, {"secure": {}}, r"needs 7 groups of 15 .*: lower aggregator.f or secure.colluders"),
         (17, 1, {"cohort": {"count": 17, "quorum": 15}}, r"set cohort.count to 18 and cohort.quorum to 16"),
-        (16, 1, {"cohort": {"count": 16, "over_selection": 1.0}, "secure": {"min_sites": 4}}, r"where 32 are asked"),
+        (16, 1, {"cohort": {"count": 16, "over_selection": 1.0}, "secure": {"min_sites": 4}}, r"of 32 updates"),
         (
             34,
             1,
             {"cohort": {"minimum": 34}, "secure": {}},
-            r"selects 32 updates where 36 are asked, and needs 3 groups of 11",
+            r"selects 32 of 36 updates, but needs 3 groups of 11",
         ),
     ],
 )
@@ -221,12 +221,12 @@ def test_what_a_refusal_asks_for_is_taken(num_sites: int, f: int, changes: dict[
     validate_secagg_plan(planned(num_sites, f, **changes))
 
 
-def test_over_sketches_the_selection_alone_is_taken() -> None:
-    with pytest.raises(ConfigError, match="masks leave one: take bulyan-selection"):
+def test_sketch_mode_supports_only_bulyan_selection() -> None:
+    with pytest.raises(ConfigError, match="only one can be unmasked: use bulyan-selection"):
         validate_secagg_plan(planned(protection="sketch"))
     validate_secagg_plan(planned(protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}))
     validate_secagg_plan(planned(aggregator={"name": "bulyan-selection", "f": 1}))
-    with pytest.raises(ConfigError, match="aggregator 'bulyan-selection' selects 3 of 7 updates, and sites expect 5"):
+    with pytest.raises(ConfigError, match="aggregator 'bulyan-selection' selects 3 of 7 updates, but sites require 5"):
         validate_secagg_plan(
             planned(7, protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}, secure={})
         )

@@ -108,8 +108,8 @@ def test_a_chunk_that_holds_something_else_than_field_elements_counts_as_zeros()
     assert opened(b"".join(out), 10).tolist() == expected.tolist()
 
 
-def test_more_than_was_sealed_is_not_there():
+def test_reading_past_the_end_raises():
     opener = StreamDecryptor(envelope(5), BytesIO(sealed(5)).read)
     opener.read_elements(5)
-    with pytest.raises(ValueError, match="more elements are asked for"):
+    with pytest.raises(ValueError, match="read past the end"):
         opener.read_elements(1)

@@ -185,22 +185,21 @@ def test_groupings_that_hold(n: int, g: int, f: int, c: int) -> None:
         (fault(4, 5, 0), "4 sites are fewer than one group of 5"),
         (
             fault(20, 5, 2),
-            "groups of 5 from 20 sites are 4 groups; 2 attackers spoil up to 2 groups, and trimmed-mean with f = 2 "
-            "needs at least 5: 25 sites would be enough",
+            "Needs 25 sites (5 groups of 5) for trimmed-mean to tolerate 2 Byzantine; you have 20.",
         ),
         (
             fault(30, 10, 2, rule="median"),
-            "groups of 10 from 30 sites are 3 groups; 2 attackers spoil up to 2 groups, and median with f = 2 needs "
-            "at least 5: make groups of at most 6",
+            "Needs 50 sites (5 groups of 10) for median to tolerate 2 Byzantine; you have 30. "
+            "Add sites or lower secure.group_size to 6.",
         ),
         (
             fault(50, 5, 4, 5),
-            "groups of 5 from 50 sites are 10 groups; 4 of 5 colluding sites may meet in one, which leaves 1 honest, "
-            "expected at least 3: make groups larger, or assume fewer to collude",
+            "Needs 3 honest sites per group; a group of 5 may contain 4 of the 5 colluding sites. "
+            "Raise secure.group_size or lower secure.colluders.",
         ),
     ],
 )
-def test_groupings_that_do_not_are_said_in_a_sentence(found: str | None, sentence: str) -> None:
+def test_invalid_grouping_message(found: str | None, sentence: str) -> None:
     assert found == sentence
 
 
@@ -223,14 +222,14 @@ def test_groups_left_by_brute_force(n: int, g: int, c: int, away: int) -> None:
     assert count_surviving_groups(n, g, c, away=away, min_sites=3, min_honest=2) == by_brute_force(n, g, c, away)
 
 
-def test_sites_that_are_away_may_cost_a_group_each() -> None:
+def test_each_dropout_may_cost_a_group() -> None:
     assert count_surviving_groups(25, 5, 1, away=2) == 3
     assert count_surviving_groups(25, 5, 1, away=2, min_sites=4) == 4
     assert count_surviving_groups(30, 6, 1, away=2) == 4
     assert fault(25, 5, 1, 1, away=2) is None
     assert fault(25, 5, 2, 1, away=1) == (
-        "groups of 5 from 25 sites are 5 groups; with 1 away, 1 of them can be lost, and trimmed-mean with "
-        "f = 2 needs at least 5: ask more sites"
+        "Needs 5 of 5 groups for trimmed-mean to tolerate 2 Byzantine; losing 1 of 25 sites can leave 4. "
+        "Add sites or raise cohort.quorum."
     )
 
 

@@ -107,11 +107,11 @@ def test_sizes_that_cannot_be_are_bad_groupings(size: int) -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"threshold": 3}, "threshold is 3, this site works out 4"),
-        ({"byzantine": 3}, "3 attackers can outvote 5 groups of 5 from 25 sites"),
-        ({"colluders": 0, "threshold": 3}, "withstands 0 colluding sites, this site expects 1 of 25"),
-        ({"colluders": 3, "threshold": 5}, "min_sites 5 less 3 colluders is below 3 honest"),
-        ({"colluders": 2**32 - 1, "threshold": 5}, "less 4 colluders"),
+        ({"threshold": 3}, "threshold is 3, this site computes 4"),
+        ({"byzantine": 3}, "Needs 35 sites (7 groups of 5) to tolerate 3 Byzantine; the session has 25."),
+        ({"colluders": 0, "threshold": 3}, "tolerates 0 colluding sites, this site expects 1 of 25"),
+        ({"colluders": 3, "threshold": 5}, "min_sites is 5, but 3 colluding and 3 honest sites need 6"),
+        ({"colluders": 2**32 - 1, "threshold": 5}, "4 colluding and 3 honest sites need 7"),
         ({"min_survivors": 4}, "min_survivors is 4, this site expects 5"),
         ({"regroups": True}, "does not allow groups that change"),
         ({"mode": Mode.SHARES}, "does not allow the protection"),
@@ -359,11 +359,11 @@ def described_small(colluders: int) -> SessionDescriptor:
     return grouped(SMALL, 4, colluders=colluders, min_sites=4, min_survivors=4, num_coordinates=5)
 
 
-def test_colluders_that_may_meet_in_a_group_are_counted_as_if_they_did() -> None:
+def test_policy_assumes_worst_case_colluders_per_group() -> None:
     described = described_small(3)
     site = SMALL.sites(policy(min_sites=4, min_survivors=4, colluding_percent_in_groups=30))[0]
     assert site.join(GroupServer(described, SMALL.roster).offer(), local(described)) is None
-    assert "less 3 colluders is below 3 honest" in str(site.refusal)
+    assert "3 colluding and 3 honest sites need 6" in str(site.refusal)
 
 
 def test_control_counted_by_their_share_of_the_sites_they_learn_an_update(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -195,7 +195,7 @@ def test_a_dealer_whose_shares_do_not_open_costs_its_group_and_is_named() -> Non
     assert (run.collection.lost[1].code, run.collection.lost[1].blamed) == ("bad-dealer", (dealer,))
 
 
-def test_the_blamed_are_named_where_too_few_groups_are_left() -> None:
+def test_abort_for_too_few_groups_names_blamed_sites() -> None:
     made = federation(5)
     run = groups(made, grouped(made, 5))
     run.offer()
@@ -207,7 +207,7 @@ def test_the_blamed_are_named_where_too_few_groups_are_left() -> None:
         sealed=tuple(replace(item, ciphertext=bytes(82)) for item in group.shares[dealer].sealed),
     )
     run.send()
-    with pytest.raises(SecureSumFailed, match="shares do not open") as caught:
+    with pytest.raises(SecureSumFailed, match="a dealer sent invalid shares") as caught:
         run.send()
     assert caught.value.blamed == (dealer,)
 

@@ -131,12 +131,12 @@ def test_a_session_without_me_is_refused() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"threshold": 6}, "threshold is 6, this site works out 7"),
+        ({"threshold": 6}, "threshold is 6, this site computes 7"),
         ({"threshold": 8}, "threshold is 8"),
-        ({"colluders": 1, "threshold": 6}, "withstands 1 colluding"),
+        ({"colluders": 1, "threshold": 6}, "tolerates 1 colluding"),
         ({"min_sites": 4}, "min_sites is 4"),
         ({"min_sites": 11}, "10 sites take part"),
-        ({"colluders": 3, "threshold": 7, "min_sites": 5}, "below 3 honest"),
+        ({"colluders": 3, "threshold": 7, "min_sites": 5}, "and 3 honest sites need"),
         ({"min_survivors": 4}, "min_survivors is 4, this site expects 5"),
         ({"ring": Ring.W16}, "overflow words of 16 bits"),
         ({"weighted": True, "scale": 1e6}, "overflow words of 32 bits"),

@@ -97,14 +97,14 @@ def test_with_more_liars_there_is_no_sum() -> None:
     assert caught.value.reason == "bad-dealer"
 
 
-def test_a_wrong_share_spoils_no_round_while_answers_are_awaited_that_put_it_right() -> None:
-    """Of seven shares, as many as are needed, one is wrong: which, nobody can tell before two more have come."""
+def test_wrong_share_does_not_abort_while_responses_are_outstanding() -> None:
+    """One of exactly t = 7 shares is wrong. Identifying it takes two more."""
     run = start()
     late = TEN.ids[7:]
     run.run(dict.fromkeys((LIAR, *late), Phase.UNMASK))
     run.sites[LIAR].receive(run.outbox[LIAR])
     lies(run, LIAR, lambda value, place: value + 1 + place)
-    with pytest.raises(SecureSumFailed, match=r"do not give the secret .*; 3 more may be revealed") as caught:
+    with pytest.raises(SecureSumFailed, match=r"do not reconstruct the secret .*; 3 more may be revealed") as caught:
         run.result()
     assert (caught.value.reason, caught.value.blamed) == ("too-few", ())
     for site in late:
@@ -202,7 +202,7 @@ def test_up_to_c_complaints_cost_those_shares_only(num_victims: int, leaves: boo
 
 
 @pytest.mark.parametrize(("complains", "code"), [(True, "bad-dealer"), (False, "too-few")])
-def test_only_who_holds_a_share_is_awaited_to_put_others_right(complains: bool, code: str) -> None:
+def test_unmasking_waits_only_for_holders(complains: bool, code: str) -> None:
     """Eight shares of a seed that was never committed to; one site has left, and one has not answered."""
     run, gone, silent = start(), TEN.ids[8], TEN.ids[9]
     run.offer()
@@ -213,7 +213,7 @@ def test_only_who_holds_a_share_is_awaited_to_put_others_right(complains: bool, 
     run.mask()
     run.send({gone})
     run.send({gone, silent})
-    with pytest.raises(SecureSumFailed, match="do not give the secret") as caught:
+    with pytest.raises(SecureSumFailed, match="do not reconstruct the secret") as caught:
         run.result()
     assert (caught.value.reason, caught.value.blamed) == (code, ())
 

@@ -162,7 +162,7 @@ def test_an_attempt_given_up_before_the_reveal_is_followed_by_one_with_fresh_key
         assert fresh[1][53:149] != fresh[0][53:149]
 
 
-def test_an_attempt_that_both_could_be_opened_with_is_refused_once_an_update_was_masked() -> None:
+def test_retry_is_refused_if_both_attempts_could_be_unmasked() -> None:
     """With four sites gone, three that reveal first and three that reveal second would be enough for two sums."""
     loose = {"min_sites": 5, "min_survivors": 5}
     run = server(TEN, session(TEN, num_coordinates=6, **loose))
@@ -179,7 +179,7 @@ def test_an_attempt_that_both_could_be_opened_with_is_refused_once_an_update_was
         refusal = run.sites[site].refusal
         assert refusal is not None
         assert refusal.code == "policy"
-        assert "both could be opened" in refusal.reason
+        assert "both could be unmasked" in refusal.reason
     # Had nothing been masked in the first attempt, the second would do no harm.
     fresh = server(TEN, session(TEN, num_coordinates=6, **loose))
     fresh.offer()

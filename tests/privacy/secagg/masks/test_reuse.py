@@ -28,10 +28,10 @@ def test_a_model_that_was_never_trained_from_may_be() -> None:
 
 
 @pytest.mark.parametrize(("resting", "may"), [(0, False), (1, False), (4, False), (5, True), (9, True)])
-def test_colluders_and_three_more_of_an_earlier_sum_sit_out(resting, may) -> None:
+def test_reuse_requires_excluding_colluders_plus_three(resting, may) -> None:
     told = fault(range(resting, 16), training(range(10)))
     assert (told == "") is may
-    assert may or f"{resting} of the 10 sites in that sum sit out now, expected at least 5" in told
+    assert may or f"{resting} of the 10 sites in that sum are excluded now, expected at least 5" in told
 
 
 def test_who_was_not_in_the_sum_may_come_or_go() -> None:
@@ -47,30 +47,30 @@ def test_an_attempt_after_the_one_whose_sum_is_unknown_does_not_help() -> None:
     assert "does not know which sum" in fault(range(10, 20), training(None), training(range(5)))
 
 
-def test_rounds_are_counted_and_not_their_attempts() -> None:
+def test_reuse_limit_counts_rounds_not_attempts() -> None:
     attempts = training(range(10)), training(range(9))
     assert fault(range(10, 20), *attempts, most=2) == ""
-    assert "in 1 rounds at the most" in fault(range(10, 20), *attempts, most=1)
-    assert "in 2 rounds at the most" in fault(range(15, 20), *attempts, training(range(10, 20), 2), most=2)
+    assert "trainings_per_model is 1" in fault(range(10, 20), *attempts, most=1)
+    assert "trainings_per_model is 2" in fault(range(15, 20), *attempts, training(range(10, 20), 2), most=2)
 
 
-def test_who_sat_out_a_second_sum_counts_for_the_first_one_only() -> None:
+def test_site_excluded_from_second_sum_protects_only_the_first() -> None:
     first, second = training(range(10)), training(range(5, 15), 2)
     assert fault(range(10, 20), first, second) == ""
     assert "5" in fault(range(9, 20), first, second)  # of the second only 5 to 8 sit out
     # Whoever rested in the second round must not come back: then the first sum less the others is theirs.
-    assert "sit out now" in fault(range(5), first, second)
+    assert "are excluded now" in fault(range(5), first, second)
 
 
-def test_three_sums_that_no_site_sees_together_can_still_tell_of_one_so_that_once_is_the_default() -> None:
-    """The limit of what a site can check by itself: it takes a server that makes up spent rounds."""
+def test_three_sums_can_be_differenced_so_default_is_one_use() -> None:
+    """Local checks miss this attack, which needs a server that fakes aborts after unmasking."""
     first, second, third = range(12), range(5), range(5, 11)
     assert fault(second, training(first), most=2) == ""  # as its sites see it, who are in no third
     assert fault(third, training(first), most=2) == ""  # as its sites see it, who were in no second
     rows = [[int(n in summed) for n in range(12)] for summed in (first, second, third)]
     assert fewest_told(rows) == 1  # the twelfth: the first less both others
     usual = SumPolicy().trainings_per_model
-    assert all("in 1 rounds at the most" in fault(now, training(first), most=usual) for now in (second, third))
+    assert all("trainings_per_model is 1" in fault(now, training(first), most=usual) for now in (second, third))
 
 
 def test_a_policy_allows_one_training_at_least() -> None:

@@ -75,13 +75,13 @@ def test_a_sum_is_known_to_those_alone_who_have_seen_that_enough_acknowledge_it(
         assert site.state.sent
 
 
-def test_who_was_shown_another_list_does_not_train_again(first: ShareServer) -> None:
+def test_site_shown_another_survivor_list_refuses_reuse(first: ShareServer) -> None:
     known = first.sites[FOOLED[0]].state.summed or None
     again = second_round(first, known)
     for site in FOOLED:
         refusal = again.sites[site].refusal
         assert refusal is not None
-        assert "does not know which sum of it was opened" in refusal.reason
+        assert "does not know which sum was unmasked" in refusal.reason
 
 
 def test_control_whoever_took_its_own_list_for_the_sum_would_be_told_apart(first: ShareServer) -> None:

@@ -131,14 +131,14 @@ def test_every_field_is_in_the_id() -> None:
         ({"run": "r" * 300}, "longer than 255"),
         ({"num_coordinates": 0}, "0 coordinates"),
         ({"deadlines_seconds": (1,)}, "deadlines"),
-        ({"staleness": (1024,) * 5}, "for each site"),
-        ({"staleness": (1024,) * 6, "mode": Mode.GROUPS}, "all together"),
-        ({"staleness": (1024,) * 6, "rule": "sum"}, "all together"),
+        ({"staleness": (1024,) * 5}, "each site needs a staleness weight"),
+        ({"staleness": (1024,) * 6, "mode": Mode.GROUPS}, "only for model updates under masks or sketch"),
+        ({"staleness": (1024,) * 6, "rule": "sum"}, "only for model updates under masks or sketch"),
         ({"staleness": (1024,) * 5 + (0,)}, "from 1 to 1024"),
         ({"staleness": (1024,) * 5 + (1025,)}, "from 1 to 1024"),
     ],
 )
-def test_fields_that_cannot_be_are_refused(changes: dict[str, Any], words: str) -> None:
+def test_invalid_fields_are_rejected(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         replace(BASE, **changes)
 

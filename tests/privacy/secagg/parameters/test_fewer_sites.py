@@ -40,8 +40,8 @@ def test_two_that_have_spoilt_a_sketch_are_two_sites_and_one_liar_less() -> None
     validate_secagg_plan(left)
 
 
-def test_with_as_many_liars_as_before_those_that_are_left_would_not_do() -> None:
-    with pytest.raises(ConfigError, match="T = 2, D = 0 and E = 2 need 9 sites, there are 8"):
+def test_smaller_cohort_fails_with_unchanged_tolerances() -> None:
+    with pytest.raises(ConfigError, match="Needs 9 sites to tolerate 2 colluding, 0 dropouts and 2 faulty; you have 8"):
         validate_secagg_plan(shrink_plan(plan(), spoilers=0, resting=2))
 
 
@@ -84,15 +84,13 @@ def test_a_plan_without_a_fallback_is_held_to_nothing_more(fallback: str | None)
         (
             13,
             {"fallback": "shares"},
-            "after a spent round 6 of 13 sites rest, and with 7 left: protection 'shares': n >=",
+            "excludes 6 of 13 sites, leaving 7: protection 'shares': Needs [0-9]+ sites .*; you have 7",
         ),
         (25, {"fallback": "groups"}, 'set secure.regroup to "round"'),
-        (20, {"fallback": "groups", "regroup": "round"}, "7 of 20 sites rest, and with 13 left: protection 'groups'"),
+        (20, {"fallback": "groups", "regroup": "round"}, "excludes 7 of 20 sites, leaving 13: protection 'groups'"),
     ],
 )
-def test_a_fallback_that_cannot_be_is_refused_before_anything_begins(
-    minimum: int, secure: dict[str, object], reason: str
-) -> None:
+def test_invalid_fallback_is_rejected_at_submission(minimum: int, secure: dict[str, object], reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
         validate_secagg_plan(plan(minimum, f=1, **secure))
 
@@ -103,5 +101,5 @@ def test_a_fallback_that_can_be_is_taken() -> None:
 
 
 def test_only_sketches_have_a_fallback() -> None:
-    with pytest.raises(ConfigError, match=r"leave secure\.fallback out"):
+    with pytest.raises(ConfigError, match=r"remove secure\.fallback"):
         validate_secagg_plan(plan(20, protection="shares", fallback="groups"))

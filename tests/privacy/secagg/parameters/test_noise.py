@@ -161,7 +161,7 @@ def refused(described: SessionDescriptor, policy: SumPolicy | None = None) -> st
     return str(caught.value)
 
 
-def test_what_the_policy_asks_of_noise() -> None:
+def test_policy_conditions_on_noise() -> None:
     SumPolicy().require(noisy())
     SumPolicy(min_noise_multiplier=0.5).require(noisy())
     assert "multiplier is 0.5, this site expects at least 0.6" in refused(noisy(), SumPolicy(min_noise_multiplier=0.6))
@@ -169,7 +169,7 @@ def test_what_the_policy_asks_of_noise() -> None:
         with pytest.raises(ConfigError, match="min_noise_multiplier"):
             SumPolicy(min_noise_multiplier=worthless)
     assert "multiplier is 0, this site" in refused(session(TEN), SumPolicy(min_noise_multiplier=0.1))
-    assert "every site weighs the same" in refused(noisy(weighted=True, ring=Ring.W64))
+    assert "noise requires equal weights" in refused(noisy(weighted=True, ring=Ring.W64))
     assert "expected 0.5 to 65536" in refused(noisy(noise=Noise.DISCRETE_GAUSSIAN, noise_multiplier=9e-5))
     SumPolicy().require(noisy(noise_multiplier=9e-5))
     assert "expected 0.125 to 65536" in refused(noisy(noise_multiplier=1e-5))
@@ -178,8 +178,8 @@ def test_what_the_policy_asks_of_noise() -> None:
 
 
 @pytest.mark.parametrize("mode", [Mode.SKETCH, Mode.SHARES])
-def test_noise_drowns_distances(mode: Mode) -> None:
-    assert "drown the distances" in refused(noisy(mode=mode))
+def test_distance_based_modes_reject_noise(mode: Mode) -> None:
+    assert "distort the distances" in refused(noisy(mode=mode))
 
 
 def test_the_ring_holds_the_updates_and_eight_deviations_of_their_noise() -> None:

@@ -1,6 +1,8 @@
-"""How many sites may collude, vanish and lie: the inequality, and what is usual."""
+"""Thresholds of the sketch and shares modes, and their error messages."""
 
 from __future__ import annotations
+
+import re
 
 from foedus.privacy.secagg.parameters.share_thresholds import MAX_HOLDERS, Tolerances, check_tolerances, max_packing
 from hypothesis import given
@@ -30,3 +32,18 @@ def test_the_widest_packing_fits_and_one_more_block_does_not(n: int, t: int, d: 
         if k >= 1:
             found = check_tolerances(n, byzantine=0, privacy_threshold=t, dropouts=d, wrong_holders=e, packing=k)
             assert (found is None) is fits
+
+
+def test_shortfall_message_states_the_tolerances() -> None:
+    message = check_tolerances(7, byzantine=1, privacy_threshold=2, dropouts=1, wrong_holders=1)
+    assert message == "Needs 8 sites to tolerate 2 colluding, 1 dropout and 1 faulty; you have 7."
+
+
+@given(st.integers(1, 8), st.integers(0, 8), st.integers(0, 8), st.integers(1, 8))
+def test_shortfall_message_names_the_smallest_valid_cohort(t: int, d: int, e: int, k: int) -> None:
+    def check(n: int) -> str | None:
+        return check_tolerances(n, byzantine=0, privacy_threshold=t, dropouts=d, wrong_holders=e, packing=k)
+
+    smallest = next(n for n in range(MAX_HOLDERS + 1) if check(n) is None)
+    numbers = [int(number) for number in re.findall(r"\d+", check(2))]
+    assert numbers == [smallest, t, d, e, *([k] if k > 1 else []), 2]

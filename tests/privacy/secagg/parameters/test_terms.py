@@ -151,7 +151,7 @@ def test_more_sites_than_are_needed_are_more_colluders() -> None:
     assert [described(plan, n).min_sites for n in (10, 11, 16)] == [5, 6, 7]
 
 
-def test_a_plan_with_too_few_sites_beside_colluders_is_refused() -> None:
-    with pytest.raises(ConfigError, match="6 sites are asked, of whom 4 may collude, and sites expect 3 others"):
+def test_plan_with_too_few_honest_sites_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="Needs 7 sites for 4 colluding and 3 honest; you have 6"):
         validate_secagg_plan(planned("masks", 6, secure={"colluders": 4}))
     validate_secagg_plan(planned("masks", 7, secure={"colluders": 4}))

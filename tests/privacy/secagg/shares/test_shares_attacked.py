@@ -289,7 +289,7 @@ def proving_whatever(integers: dict[bytes, Integers]) -> Callable[[SharingScheme
     return proves
 
 
-def test_an_update_longer_than_allowed_is_left_out_for_its_square() -> None:
+def test_unclipped_update_is_excluded_by_its_squared_norm() -> None:
     """A site that does not clip. Its projections may pass; its square is exact."""
     run = settled()
     run.deal({LIAR})
@@ -300,7 +300,7 @@ def test_an_update_longer_than_allowed_is_left_out_for_its_square() -> None:
     run.deal_integers(run.sites[LIAR], long_D)
     run.to(Phase.SUMS)
     assert run.collection.candidates is not None
-    assert run.collection.candidates.refused == {LIAR: "its update is longer than the clip norm allows"}
+    assert run.collection.candidates.refused == {LIAR: "its update exceeds the clip norm"}
     run.require_exact()
 
 

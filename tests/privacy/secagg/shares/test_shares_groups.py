@@ -205,10 +205,10 @@ def selecting(selection: Selection) -> bytes:
 @pytest.mark.parametrize(
     ("weights", "code", "reason"),
     [
-        (dict.fromkeys(MADE.ids[:11], 1), "bad-grouping", "11 selected sites are 2 groups of 4, expected at least 3"),
-        (dict.fromkeys(MADE.ids[:8], 1), "selection-too-small", "does not hide an update as 9 alike do"),
-        (dict.fromkeys(MADE.ids, 2), "policy", "a sum weighs updates from 2 to 2"),
-        (dict.fromkeys((*MADE.ids[:16], b"s" * 16), 1), "bad-list", "a site is selected that has dealt nothing"),
+        (dict.fromkeys(MADE.ids[:11], 1), "bad-grouping", "11 selected sites form 2 groups of 4, expected at least 3"),
+        (dict.fromkeys(MADE.ids[:8], 1), "selection-too-small", "hides an update less well than 9"),
+        (dict.fromkeys(MADE.ids, 2), "policy", "the selection has weights from 2 to 2"),
+        (dict.fromkeys((*MADE.ids[:16], b"s" * 16), 1), "bad-list", "a selected site has dealt nothing"),
     ],
 )
 def test_a_selection_whose_groups_are_too_few_is_refused(weights: dict[bytes, int], code: str, reason: str) -> None:
@@ -323,13 +323,18 @@ def found_with(described: SessionDescriptor, victim: bytes, colluding: Collectio
         ({"colluders": 2, "min_sites": 5}, {"colluding_percent": 10}, "bad-grouping", "groups of at least 5"),
         ({}, {"min_honest": 4, "min_sites": 5}, "policy", "min_sites is 4, this site expects 5"),
         ({}, {"min_survivors": 5}, "bad-grouping", "groups of at least 5"),
-        ({}, {"colluding_percent_in_groups": 12}, "policy", "withstands 1 colluding sites, this site expects 3 of 17"),
+        ({}, {"colluding_percent_in_groups": 12}, "policy", "tolerates 1 colluding sites, this site expects 3 of 17"),
         ({}, {"modes": frozenset({Mode.SHARES})}, "policy", "needs sums of groups, which this site does not allow"),
         ({}, {"regrouping": False}, "policy", "groups that change from round to round"),
-        ({"group_size": 0, "regroups": False}, {}, "policy", "'bulyan', and the groups of those selected have 0 sites"),
-        ({"rule": "multi-krum"}, {}, "policy", "bulyan alone has such groups"),
-        ({"regroups": False}, {}, "policy", "are others in every round"),
-        ({"group_size": 6}, {}, "policy", "17 sites cannot be 3 groups of 6"),
+        ({"group_size": 0, "regroups": False}, {}, "policy", "'bulyan' with group size 0"),
+        ({"rule": "multi-krum"}, {}, "policy", "required for bulyan and not allowed otherwise"),
+        ({"regroups": False}, {}, "policy", "regrouping must be on"),
+        (
+            {"group_size": 6},
+            {},
+            "policy",
+            "Needs 18 sites (3 groups of 6) to tolerate 1 Byzantine; the session has 17.",
+        ),
     ],
 )
 def test_a_session_whose_groups_do_not_hide_an_update_is_refused_before_anything_is_shared(

@@ -158,15 +158,15 @@ def test_boxes_are_opened_only_for_what_was_agreed_on() -> None:
 # other attempts
 
 
-def test_who_has_acknowledged_a_selection_deals_in_no_other_attempt() -> None:
-    """Else sites that stay could open the one sum and those that go on another; t_ack is what keeps both from that."""
+def test_site_refuses_retry_after_acknowledging_a_selection() -> None:
+    """Otherwise two sets of sites could each reconstruct a sum. The acknowledgement quorum prevents that."""
     run = at(Phase.ACKS)
     again = attempt(run)
     again.offer()
     again.send()
     for site in TEN.ids:
         assert again.sites[site].refusal is not None
-        assert "has acknowledged a selection in an earlier attempt" in again.sites[site].refusal.reason
+        assert "acknowledged a selection in an earlier attempt" in again.sites[site].refusal.reason
 
 
 @pytest.mark.slow

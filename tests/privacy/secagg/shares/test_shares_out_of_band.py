@@ -114,7 +114,7 @@ def test_a_file_that_was_changed_is_noticed(phase: Phase, name: str) -> None:
     files_of(site).held[key] = data[:-1] + bytes([data[-1] ^ 1])
     before = site.state
     run.outbox = run.collection.close()
-    with pytest.raises(Corrupt, match=f"the file '{name}' of a secure sum was changed"):
+    with pytest.raises(Corrupt, match=f"file '{name}' was changed"):
         site.receive(run.outbox[site.id])
     files_of(site).held[key] = data  # from a backup, say
     assert site.state == before
@@ -269,13 +269,13 @@ def test_a_file_that_is_no_deal_is_refused_and_not_read_into_memory(change) -> N
 
 
 @pytest.mark.adversarial
-def test_what_is_said_without_its_file_is_refused() -> None:
+def test_message_without_its_file_is_rejected() -> None:
     run = at(Phase.KEYS)
     run.send()
     deal_apart(run.sites[LIAR], run.updates[LIAR])
     refusal = run.collection.receive(run.sites[LIAR].state.sharing.deal)
     assert refusal is not None
-    assert refusal.reason == "the boxes are not those that were signed"
+    assert refusal.reason == "the encrypted shares are not those that were signed"
     run = at(Phase.ACKS)
     run.outbox = run.collection.close()
     site = run.sites[LIAR]

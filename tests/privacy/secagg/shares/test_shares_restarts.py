@@ -110,7 +110,7 @@ def test_an_update_is_dealt_once() -> None:
     run.to(Phase.SUMS)
     assert deal(site, update_D) is None
     assert site.refusal is not None
-    assert "nothing is to be shared after revealed" in site.refusal.reason
+    assert "cannot share an update in stage revealed" in site.refusal.reason
 
 
 def test_what_cannot_be_made_again_as_it_was_signed_does_not_leave() -> None:

@@ -206,14 +206,14 @@ def test_without_the_weights_of_colluders_the_others_hide_as_many_less(
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"privacy_threshold": 1}, "2 sites may collude, and the privacy threshold T is 1"),
-        ({"dropouts": 3}, "K = 2, D = 3 and E = 1 need 12 sites, there are 10"),
-        ({"packing": 3}, "n >= 2(T + K - 1) + 1 + D + 2E does not hold"),
-        ({"packing": 0}, "the packing K is 0, expected at least 1"),
-        ({"wrong_holders": 2}, "need 12 sites, there are 10"),
-        ({"byzantine": 2, "wrong_holders": 1}, "f = 2 sites may lie, but only E = 1"),
-        ({"strict": False}, "only if they are proved short"),
-        ({"weighted": True, "scale": 1.0}, "sites do not weigh their own updates"),
+        ({"privacy_threshold": 1}, "2 sites may collude, but the privacy threshold is 1"),
+        ({"dropouts": 3}, "Needs 12 sites to tolerate 2 colluding, 3 dropouts and 1 faulty with secure.packing = 2"),
+        ({"packing": 3}, "with secure.packing = 3; you have 10."),
+        ({"packing": 0}, "secure.packing is 0, expected at least 1"),
+        ({"wrong_holders": 2}, "Needs 12 sites to tolerate 2 colluding, 1 dropout and 2 faulty"),
+        ({"byzantine": 2, "wrong_holders": 1}, "aggregator.f is 2, but secure.wrong_holders is only 1"),
+        ({"strict": False}, "requires norm proofs"),
+        ({"weighted": True, "scale": 1.0}, "does not support example weights"),
         ({"ring": Ring.W64}, "words of 64 bits, expected 32"),
         ({"degree": 8}, "8 neighbours, expected all"),
         ({"scale": 2.0**20}, "could wrap around: lower the scale"),
@@ -221,7 +221,7 @@ def test_without_the_weights_of_colluders_the_others_hide_as_many_less(
         ({"min_survivors": 4}, "min_survivors is 4"),
     ],
 )
-def test_a_session_that_would_not_keep_updates_apart_is_refused(changes: dict[str, object], reason: str) -> None:
+def test_unsafe_shares_session_is_refused(changes: dict[str, object], reason: str) -> None:
     run = share_server(TEN, shared(TEN, **changes))
     site = run.sites[TEN.ids[0]]
     known = local(run.described)

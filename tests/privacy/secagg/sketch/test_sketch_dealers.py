@@ -103,7 +103,7 @@ def test_a_dealer_and_a_holder_that_contradict_each_other_are_both_left_out(monk
     judged = run.collection.candidates
     assert judged is not None
     assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
-    assert all("one of them lies" in reason for reason in judged.refused.values())
+    assert all("one of them is faulty" in reason for reason in judged.refused.values())
     require_estimates(run)
     run.require_exact()
 

@@ -76,11 +76,11 @@ def test_a_deal_is_read_with_its_boxes_and_nothing_else(
     refuses(lambda: detach_shares(attach_shares(other, ())))
 
 
-def test_more_boxes_than_sites_are_not_read() -> None:
+def test_too_many_encrypted_shares_are_rejected() -> None:
     boxes = tuple(EncryptedShare(place.to_bytes(16, "big"), b"") for place in range(65))
     message = signed(Kind.DEAL, b"i" * 16, b"")
     assert detach_shares(attach_shares(message, boxes[:64])) == (message, boxes[:64])
-    with pytest.raises(SecureSumFailed, match="there are 65 boxes, expected one a site: at most 64"):
+    with pytest.raises(SecureSumFailed, match="received 65 encrypted shares, expected at most 64"):
         detach_shares(attach_shares(message, boxes))
 
 

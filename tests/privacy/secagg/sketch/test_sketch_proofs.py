@@ -96,8 +96,8 @@ def test_a_sketch_that_wraps_around_has_no_proof_and_is_implausible_without(
     assert refused(run) == {liar}
     assert run.collection.candidates is not None
     reason = run.collection.candidates.refused[liar]
-    assert ("contradicts all others" in reason) is strict
-    assert ("none that sketches have" in reason) is not strict
+    assert ("inconsistent with those of the other sites" in reason) is strict
+    assert ("impossible inner products" in reason) is not strict
     run.to(Phase.SUMS)
     run.require_exact()
 

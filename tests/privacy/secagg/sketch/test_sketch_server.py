@@ -85,11 +85,11 @@ def test_a_selection_of_a_site_that_has_dealt_nothing_is_refused() -> None:
 def test_the_server_itself_refuses_what_the_sites_would() -> None:
     run = at(Phase.PRODUCTS)
     run.collection.choose = lambda judged: judged.sites[:4]
-    with pytest.raises(SecureSumFailed, match="4 sites does not hide an update as 5 alike do") as caught:
+    with pytest.raises(SecureSumFailed, match="4 sites hides an update less well than 5") as caught:
         run.collection.close()
     assert caught.value.reason == "selection-too-small"
     run.collection.choose = lambda _: [bytes(16)] * 6
-    with pytest.raises(ValueError, match="only choose from the sites judged"):
+    with pytest.raises(ValueError, match="only choose from the candidate sites"):
         run.collection.close()
     run.collection.choose = lambda judged: judged.sites[:5]
     run.to(Phase.SUMS)
@@ -244,7 +244,7 @@ def test_a_third_sketch_of_one_update_is_refused() -> None:
         assert site.join(second.collection.offer(), local(again)) is None
         assert site.refusal is not None
         assert site.refusal.code == "policy"
-        assert "another would show more" in site.refusal.reason
+        assert "another would reveal more" in site.refusal.reason
 
 
 @pytest.mark.slow

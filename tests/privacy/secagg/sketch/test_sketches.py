@@ -175,7 +175,7 @@ def test_a_rule_is_shown_estimates_of_the_distances() -> None:
     assert np.abs(off).max() < 0.25
 
 
-def test_an_update_longer_than_allowed_is_told_by_its_sketch_and_left_out() -> None:
+def test_unclipped_update_is_excluded_by_its_sketch() -> None:
     """A site that does not clip; the server cannot see its update."""
     run = sketch_server(TEN, sketched(TEN))
     long_D = run.updates[TEN.ids[4]].astype(np.float64)
@@ -183,7 +183,7 @@ def test_an_update_longer_than_allowed_is_told_by_its_sketch_and_left_out() -> N
     run.attack({TEN.ids[4]: long_D.view("<u4")})
     run.to(Phase.SUMS)
     assert run.collection.candidates is not None
-    assert "longer than the clip norm" in run.collection.candidates.refused[TEN.ids[4]]
+    assert "exceeds the clip norm" in run.collection.candidates.refused[TEN.ids[4]]
     assert TEN.ids[4] not in run.require_exact().survivors
 
 
@@ -193,21 +193,21 @@ def test_an_update_longer_than_allowed_is_told_by_its_sketch_and_left_out() -> N
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"privacy_threshold": 1}, "2 sites may collude, and the privacy threshold T is 1"),
-        ({"privacy_threshold": 0, "colluders": 0}, "withstands 0 colluding sites"),
-        ({"dropouts": 2}, "n >= 2T + 1 + D + 2E does not hold: T = 2, D = 2 and E = 2 need 11 sites, there are 10"),
-        ({"wrong_holders": 3}, "need 12 sites, there are 10"),
-        ({"byzantine": 3}, "f = 3 sites may lie, but only E = 2"),
-        ({"packing": 2}, "the packing K is 2, expected 1"),
-        ({"packing": 0}, "the packing K is 0, expected 1"),
-        ({"weighted": True, "scale": 1.0}, "not weighted"),
+        ({"privacy_threshold": 1}, "2 sites may collude, but the privacy threshold is 1"),
+        ({"privacy_threshold": 0, "colluders": 0}, "tolerates 0 colluding sites"),
+        ({"dropouts": 2}, "Needs 11 sites to tolerate 2 colluding, 2 dropouts and 2 faulty; you have 10."),
+        ({"wrong_holders": 3}, "Needs 12 sites to tolerate 2 colluding, 1 dropout and 3 faulty; you have 10."),
+        ({"byzantine": 3}, "aggregator.f is 3, but secure.wrong_holders is only 2"),
+        ({"packing": 2}, "secure.packing is 2, expected 1"),
+        ({"packing": 0}, "secure.packing is 0, expected 1"),
+        ({"weighted": True, "scale": 1.0}, "does not support example weights"),
         ({"ring": Ring.W64}, "words of 64 bits, expected 32"),
         ({"degree": 8}, "8 neighbours, expected all"),
         ({"scale": 2.0**15}, "expected at most 1048576: lower the scale"),
         ({"min_survivors": 4}, "min_survivors is 4"),
     ],
 )
-def test_a_session_that_would_not_keep_sketches_apart_is_refused(changes: dict[str, object], reason: str) -> None:
+def test_unsafe_sketch_session_is_refused(changes: dict[str, object], reason: str) -> None:
     run = sketch_server(TEN, sketched(TEN, **changes))
     site = run.sites[TEN.ids[0]]
     assert site.join(run.collection.offer(), local(run.described)) is None
