@@ -13,7 +13,9 @@ from .field import Elements, P, Stream, inner_products, interpolation, matrix_pr
 from .packing import Packing, reconstruct_blocks
 
 
-def locate_errors(points: Sequence[int], values: Sequence[int], degree: int, errors: int) -> tuple[int, ...] | None:
+def locate_errors(
+    points: Sequence[int], values: Sequence[int], degree: int, errors: int, prime: int = P
+) -> tuple[int, ...] | None:
     """Return the indices of the values that are off the unique polynomial fitting all but ``errors`` of them.
 
     Return None if no polynomial of this degree fits, or if there are fewer than degree + 1 + 2 * errors values. More
@@ -23,19 +25,19 @@ def locate_errors(points: Sequence[int], values: Sequence[int], degree: int, err
     """
     if len(points) < degree + 1 + 2 * errors:
         return None
-    older, newer = [1], _interpolate(points, values)
+    older, newer = [1], _interpolate(points, values, prime)
     for point in points:
-        older = _multiply(older, [-point, 1])
+        older = _multiply(older, [-point, 1], prime)
     locator_older: list[int] = []
     locator = [1]
     while 2 * len(newer) > len(points) + degree + 1:  # the half-way point of Euclid's algorithm
-        quotient, remainder = _divide(older, newer)
+        quotient, remainder = _divide(older, newer, prime)
         older, newer = newer, remainder
-        locator_older, locator = locator, _subtract(locator_older, _multiply(quotient, locator))
-    decoded, _ = _divide(newer, locator)
+        locator_older, locator = locator, _subtract(locator_older, _multiply(quotient, locator, prime), prime)
+    decoded, _ = _divide(newer, locator, prime)
     if len(decoded) > degree + 1:
         return None
-    wrong = tuple(i for i, point in enumerate(points) if _evaluate(decoded, point) != values[i])
+    wrong = tuple(i for i, point in enumerate(points) if _evaluate(decoded, point, prime) != values[i])
     return wrong if len(wrong) <= errors else None
 
 
@@ -90,43 +92,43 @@ def decode_values(
 # A polynomial is a list of coefficients, constant term first, without trailing zeros. Zero is the empty list.
 
 
-def _interpolate(points: Sequence[int], values: Sequence[int]) -> list[int]:
+def _interpolate(points: Sequence[int], values: Sequence[int], prime: int) -> list[int]:
     """Return the interpolating polynomial of lowest degree, by Newton's divided differences."""
-    inverses = {gap: pow(gap, -1, P) for gap in {a - b for a in points for b in points} - {0}}
+    inverses = {gap: pow(gap, -1, prime) for gap in {a - b for a in points for b in points} - {0}}
     differences = list(values)
     for order in range(1, len(points)):
         for i in range(len(points) - 1, order - 1, -1):
             gap = points[i] - points[i - order]
-            differences[i] = (differences[i] - differences[i - 1]) * inverses[gap] % P
+            differences[i] = (differences[i] - differences[i - 1]) * inverses[gap] % prime
     found: list[int] = []
     for point, difference in zip(reversed(points), reversed(differences), strict=True):
-        found = _subtract(_multiply(found, [-point, 1]), [-difference])
+        found = _subtract(_multiply(found, [-point, 1], prime), [-difference], prime)
     return found
 
 
-def _multiply(left: list[int], right: list[int]) -> list[int]:
+def _multiply(left: list[int], right: list[int], prime: int) -> list[int]:
     product = [0] * (len(left) + len(right) - 1) if left and right else []
     for i, a in enumerate(left):
         for j, b in enumerate(right):
             product[i + j] += a * b
-    return _trim([coefficient % P for coefficient in product])
+    return _trim([coefficient % prime for coefficient in product])
 
 
-def _subtract(left: list[int], right: list[int]) -> list[int]:
+def _subtract(left: list[int], right: list[int], prime: int) -> list[int]:
     length = max(len(left), len(right))
     padded = zip(left + [0] * (length - len(left)), right + [0] * (length - len(right)), strict=True)
-    return _trim([(a - b) % P for a, b in padded])
+    return _trim([(a - b) % prime for a, b in padded])
 
 
-def _divide(dividend: list[int], divisor: list[int]) -> tuple[list[int], list[int]]:
+def _divide(dividend: list[int], divisor: list[int], prime: int) -> tuple[list[int], list[int]]:
     """Return the quotient and the remainder."""
     rest = list(dividend)
-    inverse = pow(divisor[-1], -1, P)
+    inverse = pow(divisor[-1], -1, prime)
     quotient = [0] * max(0, len(dividend) - len(divisor) + 1)
     for shift in range(len(quotient) - 1, -1, -1):
-        factor = quotient[shift] = rest[shift + len(divisor) - 1] * inverse % P
+        factor = quotient[shift] = rest[shift + len(divisor) - 1] * inverse % prime
         for i, coefficient in enumerate(divisor):
-            rest[shift + i] = (rest[shift + i] - factor * coefficient) % P
+            rest[shift + i] = (rest[shift + i] - factor * coefficient) % prime
     return _trim(quotient), _trim(rest)
 
 
@@ -136,8 +138,8 @@ def _trim(polynomial: list[int]) -> list[int]:
     return polynomial
 
 
-def _evaluate(polynomial: list[int], point: int) -> int:
+def _evaluate(polynomial: list[int], point: int, prime: int) -> int:
     value = 0
     for coefficient in reversed(polynomial):
-        value = (value * point + coefficient) % P
+        value = (value * point + coefficient) % prime
     return value

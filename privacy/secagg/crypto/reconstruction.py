@@ -7,9 +7,10 @@ from itertools import combinations, islice
 from math import comb
 
 from ...secrets import Secret
+from ...sharing.decoding import locate_errors
 from .shamir import PRIME, combine, find_outliers
 
-Polynomial = list[int]
+MAX_TRIES = 1024
 
 
 def find_consistent_shares(shares: Mapping[int, Secret], threshold: int) -> tuple[int, ...]:
@@ -18,73 +19,12 @@ def find_consistent_shares(shares: Mapping[int, Secret], threshold: int) -> tupl
     The result is empty if there is no such polynomial, that is, if there are too many errors to correct.
     """
     values = {x: int.from_bytes(share.reveal_bytes(), "big") for x, share in shares.items()}
-    product: Polynomial = [1]
-    for x in values:
-        product = _times(product, [-x % PRIME, 1])
-    before, now = product, _through(values, product)
-    factor_before: Polynomial = []
-    factor: Polynomial = [1]
-    while 2 * (len(now) - 1) >= len(values) + threshold:
-        quotient, rest = _divided(before, now)
-        before, now = now, rest
-        factor_before, factor = factor, _minus(factor_before, _times(quotient, factor))
-    found, rest = _divided(now, factor)
-    if rest or len(found) > threshold:
+    points, threshold = list(values), min(threshold, len(values))
+    errors = (len(points) - threshold) // 2
+    wrong = locate_errors(points, [value % PRIME for value in values.values()], threshold - 1, errors, PRIME)
+    if wrong is None:
         return ()
-    return tuple(x for x, value in values.items() if _at(found, x) == value)
-
-
-def _through(values: Mapping[int, int], product: Polynomial) -> Polynomial:
-    """Lagrange's polynomial through the values, given ∏ (X - x)."""
-    total = [0] * len(values)
-    for x, value in values.items():
-        basis, _ = _divided(product, [-x % PRIME, 1])
-        scale = value * pow(_at(basis, x), -1, PRIME) % PRIME
-        total = [(one + scale * other) % PRIME for one, other in zip(total, basis, strict=True)]
-    return _trimmed(total)
-
-
-def _divided(above: Polynomial, below: Polynomial) -> tuple[Polynomial, Polynomial]:
-    """Quotient and rest."""
-    rest, inverse = list(above), pow(below[-1], -1, PRIME)
-    quotient = [0] * max(0, len(above) - len(below) + 1)
-    for place in reversed(range(len(quotient))):
-        leading = rest[place + len(below) - 1] * inverse % PRIME
-        quotient[place] = leading
-        for offset, coefficient in enumerate(below):
-            rest[place + offset] = (rest[place + offset] - leading * coefficient) % PRIME
-    return quotient, _trimmed(rest)
-
-
-def _times(one: Polynomial, other: Polynomial) -> Polynomial:
-    result = [0] * max(0, len(one) + len(other) - 1)
-    for i, a in enumerate(one):
-        for j, b in enumerate(other):
-            result[i + j] = (result[i + j] + a * b) % PRIME
-    return _trimmed(result)
-
-
-def _minus(one: Polynomial, other: Polynomial) -> Polynomial:
-    size = max(len(one), len(other))
-    pairs = zip(one + [0] * (size - len(one)), other + [0] * (size - len(other)), strict=True)
-    return _trimmed([(a - b) % PRIME for a, b in pairs])
-
-
-def _trimmed(coefficients: Sequence[int]) -> Polynomial:
-    size = len(coefficients)
-    while size and coefficients[size - 1] == 0:
-        size -= 1
-    return list(coefficients[:size])
-
-
-def _at(polynomial: Polynomial, x: int) -> int:
-    value = 0
-    for coefficient in reversed(polynomial):
-        value = (value * x + coefficient) % PRIME
-    return value
-
-
-MAX_TRIES = 1024
+    return tuple(x for index, x in enumerate(points) if index not in wrong and values[x] < PRIME)
 
 
 def recover(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -42,29 +43,15 @@ class Envelope:
 
     def encrypt_chunk(self, plain: bytes, chunk: int) -> bytes:
         """Encrypt the chunk with this index."""
-        return encrypt(
-            self.key,
-            plain,
-            sid=self.sid,
-            kind=self.kind,
-            sender=self.sender,
-            receiver=self.receiver,
-            chunk=chunk,
-            chunks=count_chunks(self.num_bytes),
-        )
+        return encrypt(self.key, plain, chunk=chunk, **self._context())
 
     def decrypt_chunk(self, ciphertext: bytes, chunk: int) -> Secret | None:
         """Decrypt the chunk with this index. Return None if authentication fails."""
-        return decrypt(
-            self.key,
-            ciphertext,
-            sid=self.sid,
-            kind=self.kind,
-            sender=self.sender,
-            receiver=self.receiver,
-            chunk=chunk,
-            chunks=count_chunks(self.num_bytes),
-        )
+        return decrypt(self.key, ciphertext, chunk=chunk, **self._context())
+
+    def _context(self) -> dict[str, Any]:
+        chunks = count_chunks(self.num_bytes)
+        return {"sid": self.sid, "kind": self.kind, "sender": self.sender, "receiver": self.receiver, "chunks": chunks}
 
 
 class StreamEncryptor:

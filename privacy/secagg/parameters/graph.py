@@ -10,7 +10,7 @@ from ...secrets import Secret
 from ..crypto.keys import PROTOCOL
 from ..crypto.prg import Keystream, make_keystream_buffer
 
-COMPLETE_UP_TO = 256
+COMPLETE_UP_TO = 256  # larger sessions use a sparse graph
 _DRAWN_BYTES = 4096
 
 

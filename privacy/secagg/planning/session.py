@@ -17,6 +17,7 @@ from ..crypto.quantise import choose_ring, choose_scale
 from ..crypto.roster import Roster
 from ..parameters.descriptor import FIXED_POINT_VERSION, Mode, Noise, SessionDescriptor
 from ..parameters.fixed_point import choose_fixed_point, supports_fixed_point
+from ..parameters.graph import COMPLETE_UP_TO
 from ..parameters.groups import colluders_in_group, group_threshold, min_group_survivors
 from ..parameters.noise import choose_noisy_scale
 from ..parameters.share_thresholds import Tolerances, answers_needed, max_packing
@@ -25,7 +26,6 @@ from ..parameters.staleness import balance_weights
 from ..parameters.thresholds import ring_degree, share_threshold
 from ..protocol.share_sizes import GROUPED_RULES, choose_shares_scale
 
-COMPLETE_UP_TO = 256  # larger sessions use a sparse masking graph
 EXPECTED_DROPOUTS = 0.1  # fraction of dropouts that a sparse graph is sized for
 MIN_HONEST = 3
 MODES = {"masks": Mode.MASKS, "groups": Mode.GROUPS, "sketch": Mode.SKETCH, "shares": Mode.SHARES}
