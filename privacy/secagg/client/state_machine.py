@@ -1,7 +1,7 @@
 """Client state machine of secure aggregation: maps a state and a server message to a new state and a reply.
 
 The caller must store the state before sending the reply. A restarted site then repeats its reply byte for byte, and
-never gives two different replies in one phase. An abort ends the session and erases its secrets.
+never gives two different replies in one phase. Aborting ends the session and erases its secrets.
 """
 
 from __future__ import annotations

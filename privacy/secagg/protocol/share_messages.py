@@ -149,7 +149,7 @@ def detach_shares(data: bytes) -> tuple[SignedMessage, tuple[EncryptedShare, ...
 
 @dataclass(frozen=True, slots=True)
 class ShareDelivery:
-    """Server to site (``Kind.BOXES``): the signed agreements, and this site's encrypted shares and proof shares."""
+    """Server to site: the signed agreements, and this site's encrypted shares (``boxes``) and proof shares."""
 
     agreements: tuple[SignedMessage, ...]
     boxes: tuple[EncryptedShare, ...]

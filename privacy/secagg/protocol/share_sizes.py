@@ -69,8 +69,8 @@ def is_out_of_band(session: SessionDescriptor) -> bool:
     if session.mode is not Mode.SHARES:
         return False
     columns = -(-session.num_words // session.packing)
-    boxes = max_share_bytes(session.num_sites, columns, proof_width(session))
-    return max_message_bytes(session.num_sites) + boxes > MESSAGE_BYTES
+    share_bytes = max_share_bytes(session.num_sites, columns, proof_width(session))
+    return max_message_bytes(session.num_sites) + share_bytes > MESSAGE_BYTES
 
 
 def check_shares_scale(scale: float, clip_norm: float, num_coordinates: int, packing: int) -> str | None:

@@ -132,7 +132,7 @@ def verify_products(
     outcome = _check_dealers(dealing, dealers, answers)
     kept = [dealer for dealer in dealers if dealer not in outcome.excluded]
     holders = tuple(holder for holder in sorted(answers) if holder not in outcome.excluded)
-    # Each exclusion removes at most two responses and lowers E by one, so enough responses remain.
+    # A disputed pair costs two responses and a faulty site one. Each lowers E by one, so enough responses remain.
     packing = replace(dealing.packing, max_faulty=dealing.packing.max_faulty - outcome.num_faulty)
     scheme = SharingScheme(dealers, packing, dealing.length, ())
     answers_HA = np.stack([answers[holder].products_A for holder in holders])[:, pair_indices(scheme, kept)]
