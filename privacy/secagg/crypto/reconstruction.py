@@ -44,6 +44,7 @@ def recover(
     A correct secret does not prove that the shares used were correct, because two errors can cancel at 0. Shares are
     therefore reported as wrong only if t - 1 + c shares agree. At least t - 1 of those are honest, and together with
     the secret they determine the polynomial, so malicious holders cannot frame an honest one.
+    If ``is_right`` accepts more than one secret, pass c + 1 as ``colluders``.
     """
     needed = threshold - 1 + colluders
     points = sorted(shares, key=lambda x: (x in distrusted, x))

@@ -117,7 +117,10 @@ def _recover_secret(
 
     distrusted = frozenset(x for x, holder in enumerate(holders, 1) if holder in faulty)
     colluders = collection.descriptor.colluders
-    found = recover(by_point, collection.threshold, is_right, colluders=colluders, distrusted=distrusted)
+    # X25519 ignores five bits of a private key, so several mask keys pass is_right. The secret then does not fix a
+    # point of the polynomial, and blaming a holder takes one more consistent share.
+    margin = colluders if owner in collection.masked else colluders + 1
+    found = recover(by_point, collection.threshold, is_right, colluders=margin, distrusted=distrusted)
     if found is None:
         reason = f"the shares of site {owner.hex()} do not reconstruct the secret that it committed to"
         if can_blame_dealer(len(by_point), collection.threshold, colluders):

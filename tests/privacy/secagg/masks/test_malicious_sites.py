@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -83,6 +84,19 @@ def test_as_many_liars_as_the_shares_allow_do_not_spoil_the_sum() -> None:
         run.sites[site].receive(run.outbox[site])
         lies(run, site, lambda value, place: value + 1 + place)
     assert set(run.require_exact().faulty) <= set(liars)
+
+
+def test_equivalent_mask_key_does_not_frame_honest_holders() -> None:
+    """Two colluders shift a dropout's mask key by a bit that X25519 ignores, consistently with t - 1 honest shares."""
+    run, dropout = start(), TEN.ids[9]
+    colluders = {TEN.ids[0]: 1, TEN.ids[7]: 8}
+    run.run({dropout: Phase.MASKED} | dict.fromkeys(colluders, Phase.UNMASK))
+    shift = -(2**248) if run.sites[dropout].state.mask_key.reveal_bytes()[0] & 1 else 2**248
+    for site, x in colluders.items():
+        error = shift * prod((root - x) * pow(root, -1, PRIME) for root in range(2, 8))
+        run.sites[site].receive(run.outbox[site])
+        lies(run, site, lambda value, place, error=error: value + error * (place == 9))
+    assert set(run.require_exact().faulty) <= set(colluders)
 
 
 def test_with_more_liars_there_is_no_sum() -> None:
