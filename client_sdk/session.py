@@ -1,4 +1,4 @@
-"""The site's line to the server: it dials out, says hello, listens, and dials again for ever."""
+"""The site's connection to the server: message dispatch, heartbeats, reconnection and certificate renewal."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ from .worker import SiteWorker
 
 log = logging.getLogger(__name__)
 
-# A session that was refused for one of these will not be accepted by asking again.
+# Reconnecting cannot fix these errors.
 FATAL_ERRORS = (VersionMismatch, CertificateExpired, AccessDenied)
 RETIRED_CHANNEL_SECONDS = 600.0
 RENEWAL_PAUSE_SECONDS = 1.0
@@ -68,7 +68,7 @@ RENEWAL_PAUSE_SECONDS = 1.0
 
 @dataclass(slots=True)
 class ServerConnection:
-    """A site's connection, over any number of sessions, and its desk."""
+    """A site's connection and the components that use it, which outlive individual gRPC sessions."""
 
     site: str
     address: str
@@ -93,14 +93,14 @@ class ServerConnection:
 
     def __post_init__(self) -> None:
         self.peer_transport = GrpcPeerTransport(
-            self.home, self.peers, self.sum_store, SystemClock(), lambda: self._channel, self._say, self._moved
+            self.home, self.peers, self.sum_store, SystemClock(), lambda: self._channel, self._send, self._add_progress
         )
         self.secagg = SecAggClient(
-            self.home, self.sum_store, self._say, self._call_off, self._kept, self._fetch_box, self._upload_sums
+            self.home, self.sum_store, self._send, self._cancel, self._read_update, self._fetch_share, self._upload_sums
         )
-        self.queries = QueryResponder(self.home, self.records, self.secagg, self.accounts, self._say)
+        self.queries = QueryResponder(self.home, self.records, self.secagg, self.accounts, self._send)
         self.peer = Peer(
-            self.site, self.peer_transport, GossipStore(self.home.gossip), self._say, cache(self._merge_ledger)
+            self.site, self.peer_transport, GossipStore(self.home.gossip), self._send, cache(self._open_merge_ledger)
         )
         self.worker = SiteWorker(
             self.site,
@@ -110,42 +110,41 @@ class ServerConnection:
             self.secagg,
             self.accounts,
             lambda: self._channel,
-            self._say,
+            self._send,
             self.peer,
         )
 
-    def _merge_ledger(self, run: str) -> MergeLedger:
+    def _open_merge_ledger(self, run: str) -> MergeLedger:
         key = self.home.signer()
         if key is None:
-            raise ConfigError("this site has no key to sign with", hint="join again with a new invitation")
+            raise ConfigError("this site has no signing key", hint="join again with a new invitation")
         return open_merge_ledger(self.home.merges, self.accounts.federation, run, self.site, key, SystemClock())
 
     async def serve(self) -> None:
-        """Take part until cancelled.
+        """Stay connected and handle requests until cancelled.
 
         Raises:
-            VersionMismatch, CertificateExpired, AccessDenied: asking again would not help.
-            Exception: what ended the desk or the renewal of the certificate; without either, this
-                site would be connected and do nothing.
+            VersionMismatch, CertificateExpired, AccessDenied: the server rejects the site permanently.
+            Exception: a background task failed. Continuing would leave the site connected but idle.
         """
         self._channel = self._open_channel()
         async with self.peer_transport.open():
             await self._serve()
 
     async def leave(self) -> None:
-        """Stop working, and return as soon as nobody would miss what is here; at once without a connection."""
+        """Stop working and, if connected, wait until other sites have taken over this site's gossip state."""
         if self.connected.is_set():
             await self.worker.leave()
 
     async def _serve(self) -> None:
-        desk = asyncio.create_task(self.worker.run(), name="desk")
-        sums = asyncio.create_task(self.secagg.run(), name="secure sums")
-        parcels = asyncio.create_task(self.peer_transport.run(), name="parcels")
+        worker = asyncio.create_task(self.worker.run(), name="worker")
+        secagg = asyncio.create_task(self.secagg.run(), name="secure aggregation")
+        peers = asyncio.create_task(self.peer_transport.run(), name="peer transport")
         renewal = asyncio.create_task(self._keep_certificate(), name="certificate")
         try:
             while True:
-                failure = await self._one_session({desk, sums, parcels, renewal})
-                _require_running(desk, sums, parcels, renewal)
+                failure = await self._run_session({worker, secagg, peers, renewal})
+                _require_running(worker, secagg, peers, renewal)
                 if isinstance(failure, FATAL_ERRORS):
                     raise failure
                 if self._renewed.is_set():
@@ -156,14 +155,14 @@ class ServerConnection:
         finally:
             self.worker.interrupt()
             self.queries.interrupt()
-            tasks = (desk, sums, parcels, renewal, *self._closing)
+            tasks = (worker, secagg, peers, renewal, *self._closing)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             await self._channel.close(None)
 
-    async def _one_session(self, background: set[asyncio.Task[None]]) -> FoedusError | None:
-        """One stream, from hello to its end; why it ended. It ends with the first background task too."""
+    async def _run_session(self, background: set[asyncio.Task[None]]) -> FoedusError | None:
+        """Run one session until it or a background task ends; return the session's error, if any."""
         outgoing: asyncio.Queue[SiteMessage | None] = asyncio.Queue()
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in self.tasks.items())
         outgoing.put_nowait(
@@ -177,7 +176,7 @@ class ServerConnection:
         )
         self._outgoing = outgoing
         self._renewed.clear()
-        call = session_pb2_grpc.SessionStub(self._channel).Open(_messages(outgoing))
+        call = session_pb2_grpc.SessionStub(self._channel).Open(_encode_messages(outgoing))
         listening = asyncio.create_task(self._listen(call))
         renewed = asyncio.create_task(self._renewed.wait())
         try:
@@ -190,20 +189,22 @@ class ServerConnection:
             self._outgoing = None
             self.connected.clear()
             call.cancel()
-            outgoing.put_nowait(None)  # of a call that the server has ended, gRPC goes on waiting for our messages
+            outgoing.put_nowait(None)  # gRPC keeps waiting for our messages even after the server ends the call
             listening.cancel()
             renewed.cancel()
         return None
 
     async def _listen(self, call: AsyncIterator[session_pb2.ServerMessage]) -> None:
-        heart: asyncio.Task[None] | None = None
+        heartbeat: asyncio.Task[None] | None = None
         try:
             with translate_rpc_errors():
                 async for message in call:
                     match server_message_from_pb(message):
                         case Welcome() as welcome:
-                            self._welcomed(welcome)
-                            heart = heart or asyncio.create_task(self._beat(welcome.heartbeat_seconds))
+                            self._handle_welcome(welcome)
+                            heartbeat = heartbeat or asyncio.create_task(
+                                self._send_heartbeats(welcome.heartbeat_seconds)
+                            )
                         case Assignment() as assignment:
                             self.worker.assign(assignment)
                         case Question() as question:
@@ -214,21 +215,21 @@ class ServerConnection:
                             self.worker.release(release)
                         case SecureMessage() as secure:
                             await self.secagg.receive(secure)
-                        case ParcelWaits() | PublishedRoster() as news:
-                            self.peer_transport.handle(news)
+                        case ParcelWaits() | PublishedRoster() as notice:
+                            self.peer_transport.handle(notice)
                         case Delivery() as lost:
                             self.peer.send_again(lost)
         finally:
-            if heart is not None:
-                heart.cancel()
+            if heartbeat is not None:
+                heartbeat.cancel()
 
-    def _call_off(self, work: Work) -> None:
+    def _cancel(self, work: Work) -> None:
         if work.phase is Phase.QUERY:
             self.queries.cancel(work)
         else:
             self.worker.cancel(work)
 
-    def _welcomed(self, welcome: Welcome) -> None:
+    def _handle_welcome(self, welcome: Welcome) -> None:
         log_event(
             log,
             "session_opened",
@@ -240,42 +241,42 @@ class ServerConnection:
         self.backoff.reset()
         self.connected.set()
 
-    async def _beat(self, seconds: float) -> None:
+    async def _send_heartbeats(self, seconds: float) -> None:
         while True:
-            self._say(Heartbeat(self.worker.current, self.worker.progress))
+            self._send(Heartbeat(self.worker.current, self.worker.progress))
             await asyncio.sleep(seconds)
 
-    def _kept(self, session: SessionDescriptor) -> npt.NDArray[np.float32]:
+    def _read_update(self, session: SessionDescriptor) -> npt.NDArray[np.float32]:
         if session.staleness:
-            parcel = self.outbox.newest(session.run, session.round)
+            payload = self.outbox.newest(session.run, session.round)
         else:
-            parcel = self.outbox.find(session.run, session.round, session.model_digest.hex())
-        if parcel is None:
+            payload = self.outbox.find(session.run, session.round, session.model_digest.hex())
+        if payload is None:
             raise StaleRound(f"the update of round {session.round} of run {session.run} is not kept any more")
-        return read_update(parcel.path, session.num_coordinates)
+        return read_update(payload.path, session.num_coordinates)
 
-    async def _fetch_box(self, folder: Path, sha256: str, num_bytes: int) -> None:
+    async def _fetch_share(self, folder: Path, sha256: str, num_bytes: int) -> None:
         await fetch_share(folder, lambda: self._channel, sha256, num_bytes)
 
-    async def _upload_sums(self, parcel: UploadPayload) -> None:
-        await upload_sum_shares(lambda: self._channel, parcel)
+    async def _upload_sums(self, payload: UploadPayload) -> None:
+        await upload_sum_shares(lambda: self._channel, payload)
 
-    def _moved(self, num_bytes: int) -> None:
-        self.worker.progress += num_bytes
+    def _add_progress(self, num_bytes: int) -> None:
+        self.worker.add_progress(num_bytes)
 
-    def _say(self, message: SiteMessage) -> None:
-        # Without a session nothing is kept: the server repeats what is outstanding when it is back.
+    def _send(self, message: SiteMessage) -> None:
+        # Drop messages while disconnected: the server repeats open requests on reconnection.
         if self._outgoing is not None:
             self._outgoing.put_nowait(message)
 
     async def _keep_certificate(self) -> None:
         """Renew after two thirds of the certificate's life, then move to a connection with the new one."""
         backoff = Backoff(longest_seconds=60.0)
-        # Older certificates only call. An older server makes no others, so that this is a reason once.
+        # A listener needs a certificate for incoming connections. Try only once, as an older server issues none.
         due_now = self.peers is not None and not serves_peers(self.home.certificate.read_bytes())
         while True:
             certificate = self.home.certificate.read_bytes()
-            # The pause is for a clock so wrong that every certificate seems to be due.
+            # The minimum pause prevents a busy loop if a wrong clock makes every certificate appear due.
             await asyncio.sleep(max(RENEWAL_PAUSE_SECONDS, 0 if due_now else renew_at(certificate) - time.time()))
             try:
                 await renew(self._channel, self.home)
@@ -289,12 +290,12 @@ class ServerConnection:
             await self._change_channel()
 
     async def _change_channel(self) -> None:
-        # Transfers that are under way finish on the old connection; the session moves at once, for
-        # the server ends it with the certificate it was opened with.
+        # Running transfers finish on the old channel. The session moves now, because the server closes it when its
+        # original certificate expires.
         retired, self._channel = self._channel, self._open_channel()
         self._renewed.set()
         closing = asyncio.create_task(retired.close(RETIRED_CHANNEL_SECONDS))
-        self._closing.add(closing)  # the event loop alone would not keep it
+        self._closing.add(closing)  # the event loop holds only weak references to tasks
         closing.add_done_callback(self._closing.discard)
 
     def _open_channel(self) -> grpc.aio.Channel:
@@ -307,9 +308,9 @@ def _require_running(*tasks: asyncio.Task[None]) -> None:
             continue
         error = None if task.cancelled() else task.exception()
         log_event(log, "site_broke", logging.ERROR, error, task=task.get_name())
-        raise error or RuntimeError(f"the site's {task.get_name()} ended, expected it to go on")
+        raise error or RuntimeError(f"the site's {task.get_name()} ended unexpectedly")
 
 
-async def _messages(outgoing: asyncio.Queue[SiteMessage | None]) -> AsyncIterator[session_pb2.SiteMessage]:
+async def _encode_messages(outgoing: asyncio.Queue[SiteMessage | None]) -> AsyncIterator[session_pb2.SiteMessage]:
     while (message := await outgoing.get()) is not None:
         yield site_message_to_pb(message)

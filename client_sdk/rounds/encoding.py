@@ -1,4 +1,4 @@
-"""What leaves the site: the bytes of an update.
+"""The wire encoding of a model update.
 
 Little-endian, without padding: D trainable differences as float32, B buffer values as float32,
 C counters as int64, in layout order. ``Layout.update_bytes`` is the exact length.
@@ -15,12 +15,14 @@ import numpy.typing as npt
 from ...errors import InvalidUpdate
 from ...layout import Layout, Role, first_not_finite
 from ...modelfile import Model
+from ...protos.messages import UploadHeader, Work
+from ..task import LocalResult
 
 BLOCK_VALUES = 1 << 18
 
 
 def update_blocks(received: Model, trained: Model) -> Iterator[memoryview]:
-    """The update in blocks of at most 2 MiB, so that it never stands in memory a second time.
+    """Yield the encoded update in blocks of at most 2 MiB, to avoid a second copy in memory.
 
     Raises:
         LayoutMismatch: training changed a tensor's name, shape, dtype or role.
@@ -33,17 +35,32 @@ def update_blocks(received: Model, trained: Model) -> Iterator[memoryview]:
         with np.errstate(over="ignore", invalid="ignore"):
             block = trained.trainable_D[window] - received.trainable_D[window]
         _require_finite(block, layout, Role.TRAINABLE, start)
-        yield _bytes(block, "<f4")
+        yield _to_bytes(block, "<f4")
     for start in range(0, layout.num_buffers, BLOCK_VALUES):
         block = trained.buffers_B[start : start + BLOCK_VALUES]
         _require_finite(block, layout, Role.BUFFER, start)
-        yield _bytes(block, "<f4")
+        yield _to_bytes(block, "<f4")
     for start in range(0, layout.num_counters, BLOCK_VALUES):
-        yield _bytes(trained.counters_C[start : start + BLOCK_VALUES], "<i8")
+        yield _to_bytes(trained.counters_C[start : start + BLOCK_VALUES], "<i8")
+
+
+def build_upload_header(work: Work, model_sha256: str, result: LocalResult, size: int, sha256: str) -> UploadHeader:
+    """Return the header for an encoded update of ``size`` bytes with the digest ``sha256``."""
+    return UploadHeader(
+        run=work.run,
+        round=work.round,
+        model_sha256=model_sha256,
+        layout_sha256=result.model.layout.digest,
+        num_bytes=size,
+        sha256=sha256,
+        num_examples=result.num_examples,
+        num_steps=result.num_steps,
+        metrics=result.metrics,
+    )
 
 
 def require_finite(model: Model) -> None:
-    """Refuse a model that cannot be sent.
+    """Check that a model's parameters and buffers are finite.
 
     Raises:
         InvalidUpdate: a value is not finite; the tensor is named.
@@ -52,7 +69,7 @@ def require_finite(model: Model) -> None:
     _require_finite(model.buffers_B, model.layout, Role.BUFFER, 0)
 
 
-def _bytes(block: npt.NDArray[Any], dtype: str) -> memoryview:
+def _to_bytes(block: npt.NDArray[Any], dtype: str) -> memoryview:
     return np.ascontiguousarray(block, dtype).data.cast("B")
 
 

@@ -1,4 +1,4 @@
-"""A piece of work on the desk, and how it is called off."""
+"""A job: an assignment in progress, with cooperative cancellation."""
 
 from __future__ import annotations
 
@@ -22,61 +22,65 @@ log = logging.getLogger(__name__)
 
 
 class Interrupted(Exception):
-    """Raised where work goes on that was called off, in a task's code too; its checkpoint stays."""
+    """Raised inside a cancelled job, including in task code. The job's checkpoint is kept."""
+
+
+class Refused(Exception):
+    """Raised to refuse a job with a given error code, even one that otherwise means that the round is over."""
+
+    def __init__(self, code: str, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
 
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """A piece of work on the desk."""
+    """An accepted assignment. ``stop`` signals cancellation to threads, and ``cancelled`` to coroutines."""
 
     assignment: Assignment
     stop: threading.Event = field(default_factory=threading.Event)
     cancelled: asyncio.Event = field(default_factory=asyncio.Event)
-    in_background: bool = False  # off the desk, until its update is delivered
+    runner: asyncio.Task[None] | None = None
     times_assigned: int = 1
-    _order_sha256: str = ""
+    _sha256: str = ""
 
     @property
     def assignment_sha256(self) -> str:
-        """The digest of all that its update hangs on."""
-        self._order_sha256 = self._order_sha256 or training_sha256(self.assignment)
-        return self._order_sha256
+        """The digest of all assignment fields that affect the update."""
+        self._sha256 = self._sha256 or training_sha256(self.assignment)
+        return self._sha256
 
     def cancel(self) -> None:
-        """Stop it, wherever it is: in the task's thread or waiting here."""
+        """Request cancellation."""
         self.stop.set()
         self.cancelled.set()
 
     def check(self) -> None:
-        """Go on.
-
-        Raises:
-            Interrupted: it was called off.
-        """
+        """Raise ``Interrupted`` if the job was cancelled."""
         if self.stop.is_set():
             raise Interrupted
 
     async def pause(self, backoff: Backoff) -> None:
-        """Wait before the next attempt, unless it is called off."""
+        """Wait before a retry, returning early on cancellation."""
         with suppress(TimeoutError):
             async with asyncio.timeout(backoff.next_seconds()):
                 await self.cancelled.wait()
 
     @property
     def work(self) -> Work:
-        """Which one."""
+        """The job's run, round and phase."""
         return self.assignment.work
 
 
 def build_training_job(job: Job, site: str, checkpoints: Path | None, moved: Callable[[int], None]) -> TrainingJob:
-    """What a task is told of an assignment to train.
+    """Build the job description that a task receives.
 
     Args:
         site: this site's name.
-        checkpoints: where the task may keep what it needs to resume, if anywhere.
-        moved: told of steps as they are done.
+        checkpoints: the folder for the task's checkpoints, if any.
+        moved: called with the number of newly completed steps.
     """
-    order, steps_seen = job.assignment, 0
+    assignment, steps_seen = job.assignment, 0
 
     def report(steps: int) -> None:
         nonlocal steps_seen
@@ -86,13 +90,13 @@ def build_training_job(job: Job, site: str, checkpoints: Path | None, moved: Cal
         steps_seen = max(steps, steps_seen)
 
     return TrainingJob(
-        run=order.work.run,
-        round=order.work.round,
+        run=assignment.work.run,
+        round=assignment.work.round,
         site=site,
-        training=order.training,
-        privacy=order.privacy,
-        rounds=order.rounds,
-        seed=job_seed(order.seed, order.work.round, site),
+        training=assignment.training,
+        privacy=assignment.privacy,
+        rounds=assignment.rounds,
+        seed=job_seed(assignment.seed, assignment.work.round, site),
         checkpoints=checkpoints,
         report=report,
         should_stop=job.stop.is_set,
@@ -100,9 +104,8 @@ def build_training_job(job: Job, site: str, checkpoints: Path | None, moved: Cal
 
 
 def build_refusal(work: Work, error: Exception) -> Refusal:
-    """What the server is told of work that failed. Of an error of a task's own code that is its kind alone, since its
-    text may hold an example; the log has the rest."""
-    if isinstance(error, FoedusError):
+    """Convert an error to a refusal. Task errors may quote data, so only their type is sent; the rest is logged."""
+    if isinstance(error, FoedusError | Refused):
         return Refusal(work, error.code, str(error))
     log_event(log, "task_failed", logging.ERROR, error, work=str(work))
-    return Refusal(work, TaskFailed.__name__, f"{type(error).__name__}; this site's log says why")
+    return Refusal(work, TaskFailed.__name__, f"{type(error).__name__}; see the site's log for details")

@@ -1,1 +1,1 @@
-"""Federations under a virtual clock: hundreds of sites in one process, and nobody waits."""
+"""Virtual-time simulation of a server and hundreds of sites in one process."""

@@ -1,13 +1,12 @@
-"""A whole federation in this process under virtual time: the server's own code, real tasks, simulated machines.
+"""A federation in virtual time: the production server and site worker on simulated machines.
 
 ::
 
     run = run_in_time(plan, {"north": task, "south": task}, Fleet(Machine(step_seconds=0.1), spread=1.0), seed=0)
     run.seconds, run.reached(0.8), run.model
 
-Rounds are opened, collected, combined, recorded and evaluated by what drives them in production. In place of gRPC and
-mutual TLS there are function calls, and in place of waiting the clock is moved. The same tasks, plan, fleet and seed
-give the same models byte for byte, unless the plan has noise, which nobody can repeat.
+Function calls replace gRPC and mutual TLS, and the clock jumps instead of waiting. The same tasks, plan, fleet and seed
+give bit-identical models, unless the plan adds DP noise, which is never seeded.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from .fleet import INSTANT_FLEET, Fleet
 from .loop import LoopClock, VirtualLoop, run_virtually
 from .peer_transport import FEDERATION, PeerNetwork
 from .server import VirtualServer
-from .site import VirtualSite, carrying
+from .site import VirtualSite
 from .timed_run import Activity, TimedRun
 
 CONFIG = ServerConfig(federation=FEDERATION, address="virtual:1", aggregation=Aggregation(threads=1))
@@ -49,19 +48,19 @@ def run_in_time(
     initial: Model | None = None,
     seconds: float = float("inf"),
 ) -> TimedRun:
-    """Do one run, from its submission to its end; nothing waits, whatever the clock says.
+    """Simulate one run from submission to completion.
 
     Args:
-        plan: of the run, as it would be submitted.
-        tasks: by the name of the site that has it. Those of ``simulations.attacks`` may be among them.
-        fleet: what machines the sites have.
-        seed: of everything that is left to chance about the machines; the plan has its own.
-        initial: the first model; unset, what the task of the first site that can do the run begins with.
-        seconds: after so many virtual seconds the run is stopped.
+        plan: the run's plan.
+        tasks: each site's task, by site name; may include attackers from ``simulations.attacks``.
+        fleet: the sites' speeds, links and failure rates.
+        seed: the seed for the fleet's randomness, separate from the plan's seed.
+        initial: the initial model; by default that of the first site with the plan's task.
+        seconds: stop the run after this much virtual time.
 
     Raises:
-        ConfigError: the plan cannot be run, or not here.
-        Deadlock: the run waits for what can never come, such as more sites than there are.
+        ConfigError: the plan is invalid or cannot be simulated.
+        Deadlock: the run can never proceed, for example because it needs more sites than exist.
     """
 
     async def main() -> TimedRun:
@@ -72,53 +71,55 @@ def run_in_time(
 
 
 class VirtualFederation:
-    """A server and its sites while an ``async with`` block lasts, on a ``VirtualLoop``.
+    """An async context manager that runs a server and its sites. Use it inside ``run_virtually``.
 
     Args:
-        tasks, fleet, seed: as for ``run_in_time``.
+        tasks: each site's task, by site name.
+        fleet: the sites' speeds, links and failure rates.
+        seed: the seed for the fleet's randomness.
         config: the server's settings.
 
     Attributes:
-        server: the one that is up, whose ``fed`` and ``runs`` are the real ones; None while there is none.
-        stints: what the sites have done so far.
+        server: the running server; None while it is down.
+        stints: the sites' completed activities.
     """
 
     def __init__(
         self, tasks: Mapping[str, Task], fleet: Fleet = INSTANT_FLEET, *, seed: int = 0, config: ServerConfig = CONFIG
     ) -> None:
         if not tasks:
-            raise ConfigError("a federation has at least one site")
+            raise ConfigError("a federation needs at least one site")
         self.tasks, self.fleet, self.seed, self.config = dict(tasks), fleet, seed, config
         self.server: VirtualServer | None = None
         self.stints: list[Activity] = []
         self._sites: dict[str, VirtualSite] = {}
         self._num_runs = 0
         self._background: set[asyncio.Task[None]] = set()
-        self._left_open = ExitStack()
+        self._exit_stack = ExitStack()
 
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
         if not isinstance(loop, VirtualLoop):
-            raise ConfigError("a virtual federation needs a virtual loop", hint="begin with run_virtually(main())")
+            raise ConfigError("a virtual federation needs a virtual loop", hint="start it with run_virtually(main())")
         self._loop, self._started = loop, asyncio.Event()
         self._failure: asyncio.Future[None] = loop.create_future()
-        self._left_open.enter_context(disable_fsync())
-        self._folder = Path(self._left_open.enter_context(TemporaryDirectory(prefix="foedus-virtual-")))
-        server, office = self._start(), PeerNetwork(self._folder / "post", carrying(self._sites))
+        self._exit_stack.enter_context(disable_fsync())
+        self._folder = Path(self._exit_stack.enter_context(TemporaryDirectory(prefix="foedus-virtual-")))
+        server, network = self._start(), PeerNetwork(self._folder / "post", self._transfer)
         for name, task in self.tasks.items():
-            server.enrol(name, office.attach(name).record.signing_key)
+            server.enrol(name, network.attach(name).record.signing_key)
             machine, folder = self.fleet.machine(name, self.seed), private_folder(self._folder / "sites" / name)
-            site = VirtualSite(name, task, machine, self.seed, server.clock, folder, office, self._begin, self.stints)
-            site.meet(server)
+            site = VirtualSite(name, task, machine, self.seed, server.clock, folder, network, self._spawn, self.stints)
+            site.set_server(server)
             self._sites[name] = site
-            self._begin(site.live())
-        await asyncio.sleep(0)  # in which they connect
+            self._spawn(site.run())
+        await asyncio.sleep(0)  # let the sites connect
         return self
 
     async def __aexit__(
         self, _kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
     ) -> None:
-        with self._left_open:
+        with self._exit_stack:
             tasks = list(self._background)
             for task in tasks:
                 task.cancel()
@@ -127,16 +128,16 @@ class VirtualFederation:
                 await self.server.kill()
 
     def submit(self, plan: Plan, initial: Model | None = None) -> Run:
-        """Begin a run, after the checks that any submission goes through; ``finished`` waits for it.
+        """Validate and start a run, from ``initial`` or the task's initial model. Await it with ``finished``.
 
         Raises:
-            ConfigError: the plan cannot be run, or not here.
-            ServerUnreachable: there is no server at the moment.
+            ConfigError: the plan is invalid or cannot be simulated.
+            ServerUnreachable: the server is down.
         """
         if self.server is None:
             raise ServerUnreachable("the server is down")
         if plan.protection != "none" or plan.evaluation.protection != "none":
-            raise ConfigError("simulated sites take part in no secure sums", hint='take protection "none"')
+            raise ConfigError("simulated sites do not support secure aggregation", hint='set protection = "none"')
         plan, blobs = prepare_plan(plan), self.server.fed.blobs
         task = next((task for task in self.tasks.values() if task.name == plan.task), None)
         if task is None:
@@ -152,48 +153,44 @@ class VirtualFederation:
         return run
 
     async def run(self, plan: Plan, initial: Model | None = None, *, seconds: float = float("inf")) -> TimedRun:
-        """``submit`` and ``finished`` in one."""
+        """Submit a plan and wait for the result; see ``submit`` and ``finished``."""
         return await self.finished(self.submit(plan, initial).id, seconds=seconds)
 
     async def finished(self, id: str, *, seconds: float = float("inf")) -> TimedRun:
-        """Wait until a run has ended or is paused; what it has come to.
-
-        Args:
-            id: of the run.
-            seconds: after so many it is stopped.
+        """Wait until the run ``id`` ends or pauses, stopping it after ``seconds`` of virtual time.
 
         Raises:
-            Deadlock: it waits for what can never come.
+            Deadlock: the run can never proceed.
         """
-        ends = self._loop.time() + seconds
+        deadline = self._loop.time() + seconds
         while True:
-            while self.server is None:  # another one may have been killed since it started
+            while self.server is None:  # the restarted server may already have crashed again
                 await self._started.wait()
             run = self.server.fed.runs.find(id)
             if run.state.terminal or run.state is RunState.PAUSED:
-                return self._timed(self.server, run)
-            if self._loop.time() >= ends:
+                return self._build_result(self.server, run)
+            if self._loop.time() >= deadline:
                 await self.server.runs.stop(id)
                 continue
             over = asyncio.ensure_future(self.server.runs.wait(id))
             stuck = asyncio.ensure_future(self._loop.stuck())
-            left = None if ends == float("inf") else ends - self._loop.time()
-            await asyncio.wait({over, stuck, self._failure}, timeout=left, return_when=asyncio.FIRST_COMPLETED)
+            remaining = None if deadline == float("inf") else deadline - self._loop.time()
+            await asyncio.wait({over, stuck, self._failure}, timeout=remaining, return_when=asyncio.FIRST_COMPLETED)
             if self._failure.done():
                 self._failure.result()
             if stuck.done() and not over.done():
-                raise Deadlock(f"run {id} cannot go on: {self.server.fed.runs.find(id).reason or 'nobody is left'}")
+                raise Deadlock(f"run {id} is stuck: {self.server.fed.runs.find(id).reason or 'no sites remain'}")
             over.cancel()
             stuck.cancel()
 
     def own_models(self, id: str) -> dict[str, Model]:
-        """The model of each site that has one of a gossip run, as it is now."""
+        """Return each site's current model in a gossip run, omitting sites that have none."""
         return {name: model for name, site in self._sites.items() if (model := site.own_model(id)) is not None}
 
     async def leave(self, site: str) -> None:
-        """Tell a site to stop, as SIGTERM does; this returns when others have what a gossip run would miss.
+        """Stop a site as SIGTERM does, and wait until it has handed over its gossip state.
 
-        It comes back after its machine's ``away_seconds``, unless these are infinite.
+        The site returns after its machine's ``away_seconds``, unless that is infinite.
         """
         await self._sites[site].leave()
 
@@ -202,42 +199,44 @@ class VirtualFederation:
         self._sites[site].kill()
 
     async def crash(self, down_seconds: float = 0.0) -> None:
-        """Kill the server as ``kill -9`` does, and start it again from its records.
+        """Kill the server as ``kill -9`` does, and restart it from its database after ``down_seconds``.
 
-        The sites go on with what they are doing, and connect again as soon as there is a server. If that is at once,
-        and no deadline was near, the run goes on as if nothing had happened, and to the same models.
+        Sites keep working and reconnect. With no downtime and no deadline near, the run produces the same models.
         """
         if self.server is None:
             raise ServerUnreachable("the server is down already")
         killed, self.server = self.server, None
         self._started.clear()
         for site in self._sites.values():
-            site.meet(None)
+            site.set_server(None)
         await killed.kill()
         await asyncio.sleep(down_seconds)
         server = self._start()
         for site in self._sites.values():
-            site.meet(server)
+            site.set_server(server)
         server.recover()
+
+    async def _transfer(self, sender: str, receiver: str, num_bytes: int) -> bool:
+        return await self._sites[sender].transfer_to(self._sites[receiver], num_bytes)
 
     def _start(self) -> VirtualServer:
         self.server = VirtualServer(ServerHome(self._folder), self.config, LoopClock(self._loop))
         self._started.set()
         return self.server
 
-    def _begin(self, what: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Let a site do something; if that fails, and not by its task's own code, so does the simulation."""
-        task = asyncio.create_task(what)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a background task whose failure ends the simulation."""
+        task = asyncio.create_task(coroutine)
         self._background.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._reap)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _reap(self, task: asyncio.Task[None]) -> None:
         self._background.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None and not self._failure.done():
             self._failure.set_exception(error)
 
-    def _timed(self, server: VirtualServer, run: Run) -> TimedRun:
+    def _build_result(self, server: VirtualServer, run: Run) -> TimedRun:
         last = server.fed.rounds.last(run.id)
         sha256 = last.latest[0] if last else run.initial_sha256
         model = ModelFile.open(server.fed.blobs.path(sha256)).read()
@@ -250,5 +249,5 @@ class VirtualFederation:
             model=model,
             model_sha256=sha256,
             seconds=self._loop.time() - run.created,
-            stints=tuple(stint for stint in self.stints if stint.ended >= run.created),
+            stints=tuple(activity for activity in self.stints if activity.ended >= run.created),
         )

@@ -1,6 +1,6 @@
-"""How fast the sites of a simulated federation are, what lines they have, and how often they are gone.
+"""Models of site speed, network links and availability.
 
-Everything is drawn from a seed and the site's name, so that a site is the same in every run and beside any others.
+Random values depend only on the seed and the site's name, so adding sites does not change the existing ones.
 """
 
 from __future__ import annotations
@@ -13,25 +13,26 @@ from random import Random
 from ...errors import ConfigError
 
 
-def _require_share(of: object, name: str) -> None:
-    if not 0 <= (value := getattr(of, name)) <= 1:
-        raise ConfigError(f"{name} is {value}, expected a share between 0 and 1")
+def _require_fraction(settings: object, name: str) -> None:
+    if not 0 <= (value := getattr(settings, name)) <= 1:
+        raise ConfigError(f"{name} is {value}, expected a value between 0 and 1")
 
 
-def _require_from(of: object, least: float, *names: str) -> None:
+def _require_at_least(settings: object, minimum: float, *names: str) -> None:
     for name in names:
-        if not (value := getattr(of, name)) >= least:
-            raise ConfigError(f"{name} is {value}, expected {least} or more")
+        if not (value := getattr(settings, name)) >= minimum:
+            raise ConfigError(f"{name} is {value}, expected {minimum} or more")
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A site's connection, in bytes a second and seconds each way.
+    """A site's network link. Values out of range raise ``ConfigError``.
 
-    ``loss`` is the probability that a model which it sends to another site never arrives.
-
-    Raises:
-        ConfigError: a probability, a speed or a latency that cannot be.
+    Attributes:
+        down_bytes_per_second: The download bandwidth.
+        up_bytes_per_second: The upload bandwidth.
+        latency_seconds: The one-way latency.
+        loss: The probability that a message to another site is lost.
     """
 
     down_bytes_per_second: float = math.inf
@@ -40,21 +41,21 @@ class Line:
     loss: float = 0.0
 
     def __post_init__(self) -> None:
-        _require_share(self, "loss")
-        _require_from(self, 0, "latency_seconds")
+        _require_fraction(self, "loss")
+        _require_at_least(self, 0, "latency_seconds")
         if not min(self.down_bytes_per_second, self.up_bytes_per_second) > 0:
             raise ConfigError("down_bytes_per_second and up_bytes_per_second must be more than 0")
 
     def down_seconds(self, num_bytes: int) -> float:
-        """How long so many bytes take to the site."""
+        """Return the time to download ``num_bytes``."""
         return self.latency_seconds + num_bytes / self.down_bytes_per_second
 
     def up_seconds(self, num_bytes: int) -> float:
-        """How long they take to the server."""
+        """Return the time to upload ``num_bytes``."""
         return self.latency_seconds + num_bytes / self.up_bytes_per_second
 
 
-INSTANT_LINE = Line()  # nothing takes any time on it
+INSTANT_LINE = Line()
 CABLE = Line(12.5e6, 2.5e6, 0.01)  # 100 and 20 Mbit/s
 DSL = Line(2e6, 0.5e6, 0.02)  # 16 and 4 Mbit/s
 MOBILE = Line(1e6, 0.25e6, 0.05)  # 8 and 2 Mbit/s
@@ -62,19 +63,15 @@ MOBILE = Line(1e6, 0.25e6, 0.05)  # 8 and 2 Mbit/s
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One site's machine.
+    """One site's speed and availability. Values out of range raise ``ConfigError``.
 
     Attributes:
-        step_seconds: what a training step takes; an evaluation takes as long as one.
-        line: its connection.
-        drop_out: the probability that a piece of work is lost on the way; the site then disconnects, and is back after
-            ``away_seconds``.
-        away_seconds: see there.
-        on_seconds: how long it is there at a time, on average (exponential); by default always.
-        off_seconds: how long it is gone between, on average; infinite for a site that leaves for good.
-
-    Raises:
-        ConfigError: a probability or a length of time that cannot be.
+        step_seconds: The duration of one training step, and of one evaluation.
+        line: The network link.
+        drop_out: The probability, per job, that the site loses the result and disconnects.
+        away_seconds: The time offline after a dropout.
+        on_seconds: The mean of the exponentially distributed online periods; by default always online.
+        off_seconds: The mean offline period; infinite for a site that never returns.
     """
 
     step_seconds: float = 0.0
@@ -85,13 +82,13 @@ class Machine:
     off_seconds: float = 0.0
 
     def __post_init__(self) -> None:
-        _require_share(self, "drop_out")
-        _require_from(self, 0, "step_seconds", "away_seconds", "on_seconds", "off_seconds")
+        _require_fraction(self, "drop_out")
+        _require_at_least(self, 0, "step_seconds", "away_seconds", "on_seconds", "off_seconds")
         if self.on_seconds == 0:
-            raise ConfigError("on_seconds is 0: a site that is never there is none")
+            raise ConfigError("on_seconds is 0, expected more than 0")
 
     def periods(self, random: Random) -> Iterator[tuple[float, float]]:
-        """How long the site is there, then gone, again and again; nothing if it is always there."""
+        """Yield successive (online, offline) durations; nothing if the site is always online."""
         while self.on_seconds < math.inf:
             off = random.expovariate(1 / self.off_seconds) if 0 < self.off_seconds < math.inf else self.off_seconds
             yield random.expovariate(1 / self.on_seconds), off
@@ -102,19 +99,19 @@ INSTANT_MACHINE = Machine()
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """Of what kind the sites' machines are. Without arguments, nothing takes any time.
+    """A distribution of machines. By default, all work and transfers are instantaneous.
 
     Attributes:
-        typical: the median machine.
-        spread: σ of the logarithm of ``step_seconds`` over the sites (lognormal); 0 makes all alike, at 1 one in six is
-            2.7 times slower.
-        stragglers: the share of sites that are ``straggler_factor`` times slower than that.
-        straggler_factor: see there.
-        lines: the classes of connection; a site has one of them, each as likely. Without any, the typical one.
-        named: machines of single sites, instead of what would be drawn for them.
+        typical: The median machine.
+        spread: The σ of the lognormal distribution of ``step_seconds``. At 0 all sites are equal; at 1, one in six is
+            at least 2.7 times slower than the median.
+        stragglers: The fraction of sites that are slowed further by ``straggler_factor``.
+        straggler_factor: The slowdown of a straggler.
+        lines: The links to choose from uniformly; if empty, that of ``typical``.
+        named: Fixed machines for individual sites, by name.
 
     Raises:
-        ConfigError: a share or a factor that cannot be.
+        ConfigError: a value is out of range.
     """
 
     typical: Machine = INSTANT_MACHINE
@@ -125,11 +122,11 @@ class Fleet:
     named: Mapping[str, Machine] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        _require_share(self, "stragglers")
-        _require_from(self, 0, "spread", "straggler_factor")
+        _require_fraction(self, "stragglers")
+        _require_at_least(self, 0, "spread", "straggler_factor")
 
     def machine(self, site: str, seed: int) -> Machine:
-        """A site's machine."""
+        """Return a site's machine for a seed."""
         if site in self.named:
             return self.named[site]
         random = make_rng(seed, site, "machine")
@@ -143,5 +140,5 @@ INSTANT_FLEET = Fleet()
 
 
 def make_rng(seed: int, site: str, what: str) -> Random:
-    """What decides about one thing at one site, whatever else is drawn."""
+    """Return an independent random stream for one purpose at one site."""
     return Random(f"foedus/fleet/{seed}/{site}/{what}")

@@ -1,7 +1,6 @@
-"""An event loop whose time is virtual: whenever nothing is ready it jumps to the next timer, and nobody waits.
+"""An asyncio event loop with virtual time: when nothing is ready, the clock jumps to the next timer.
 
-``asyncio.sleep``, ``timeout`` and every other coroutine work on it as they are. What is given to a thread is done at
-once, in this one, so that the order of things is the same every time.
+``asyncio.sleep`` and ``timeout`` work unchanged. Work submitted to a thread runs inline, so the order is deterministic.
 """
 
 from __future__ import annotations
@@ -19,25 +18,25 @@ T = TypeVar("T")
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """Runs callbacks in one thread, without sockets, signals or any other thing from outside."""
+    """A single-threaded event loop without sockets, signals or other external events."""
 
     _scheduled: list[asyncio.TimerHandle]  # BaseEventLoop's heap of timers
 
     def __init__(self) -> None:
         super().__init__()
-        # What BaseEventLoop asks of those that derive from it; ``select`` is where it would wait.
+        # BaseEventLoop waits in ``_selector.select``.
         self._selector = self
         self._jump(0.0)
         self._stuck: asyncio.Future[None] | None = None
 
     def time(self) -> float:
-        """Virtual seconds since the loop was made."""
+        """Return the virtual seconds since the loop was created."""
         return self._seconds
 
     async def stuck(self) -> None:
-        """Return once nothing can happen any more, since everybody waits and no timer is left.
+        """Wait until all tasks are blocked and no timer remains.
 
-        Somebody who awaits this can say why; otherwise the loop ends with ``Deadlock``.
+        This lets the caller explain the deadlock; without a waiter, the loop raises a generic ``Deadlock``.
         """
         if self._stuck is None or self._stuck.done():
             self._stuck = self.create_future()
@@ -46,7 +45,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, _executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        """Call ``func`` now. As with a thread, the others have their turn before what comes of it is seen."""
+        """Call ``func`` inline. As with a thread, other tasks run before the caller sees the result."""
         done: asyncio.Future[T] = self.create_future()
         try:
             result = func(*args)
@@ -57,11 +56,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return done
 
     def select(self, timeout: float | None) -> list[Any]:
-        """Be at the next timer, instead of waiting for it.
-
-        Raises:
-            Deadlock: there is none.
-        """
+        """Advance the clock to the next timer, or report a deadlock if there is none."""
         if timeout is not None:
             if timeout > 0:
                 self._jump(self._scheduled[0].when())
@@ -72,7 +67,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return []
 
     def _jump(self, seconds: float) -> None:
-        # A timer is due at its very time, neither sooner, as one within asyncio's resolution would be, nor later.
+        # Fire timers at their exact time; asyncio's default resolution would fire nearby ones early.
         self._seconds, self._clock_resolution = seconds, math.ulp(seconds)
 
     def _process_events(self, event_list: list[Any]) -> None: ...
@@ -82,24 +77,24 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 @dataclass(frozen=True, slots=True)
 class LoopClock:
-    """The clock of a loop, which begins with the year 1970: every date is virtual seconds."""
+    """A ``Clock`` that reads a loop's time, starting at the Unix epoch."""
 
     loop: asyncio.AbstractEventLoop
 
     def now(self) -> float:
-        """Seconds since the Unix epoch."""
+        """Return the seconds since the Unix epoch."""
         return self.loop.time()
 
     def monotonic(self) -> float:
-        """Seconds since the loop was made."""
+        """Return the seconds since the loop was created."""
         return self.loop.time()
 
 
 def run_virtually(main: Coroutine[Any, Any, T]) -> T:
-    """As ``asyncio.run``, under virtual time.
+    """Run the coroutine ``main`` like ``asyncio.run``, but in virtual time.
 
     Raises:
-        Deadlock: everybody waits for somebody else.
+        Deadlock: all tasks are blocked and no timer remains.
     """
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main)

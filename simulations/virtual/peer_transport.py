@@ -1,4 +1,4 @@
-"""The post between sites of one process: the same calls as over the network, and the same files, without a network."""
+"""A site-to-site transport that copies files within one process."""
 
 from __future__ import annotations
 
@@ -25,36 +25,36 @@ Carry = Callable[[str, str, int], Awaitable[bool]]
 
 
 async def deliver_instantly(_sender: str, _receiver: str, _num_bytes: int) -> bool:
-    """Every parcel arrives, and takes no time."""
+    """Deliver every message without delay."""
     return True
 
 
 @dataclass(slots=True)
 class PeerNetwork:
-    """Where the sites of one simulation send and fetch.
+    """The network between simulated sites.
 
     Attributes:
-        folder: where what has arrived lies.
-        carry: takes as long as a parcel does from sender to receiver, given its size in bytes, and says whether it
-            arrives. One that is lost was sent as far as its sender knows.
+        folder: the storage for received messages.
+        carry: waits for a transfer, given sender, receiver and size, and returns whether it arrives. The sender is not
+            notified of a loss.
     """
 
     folder: Path
     carry: Carry = deliver_instantly
-    _posts: dict[str, SimulatedPeerTransport] = field(default_factory=dict)
+    _transports: dict[str, SimulatedPeerTransport] = field(default_factory=dict)
 
     def attach(self, site: str) -> SimulatedPeerTransport:
-        """The post of a site; after a restart of the site the same, with what has arrived."""
-        if site not in self._posts:
-            self._posts[site] = SimulatedPeerTransport(self, site)
-        return self._posts[site]
+        """Return a site's transport. It survives restarts of the site, along with the received messages."""
+        if site not in self._transports:
+            self._transports[site] = SimulatedPeerTransport(self, site)
+        return self._transports[site]
 
 
 @dataclass(slots=True)
 class SimulatedPeerTransport:
-    """One site's ``Post``; ``signer`` is the key that signs for it."""
+    """One simulated site's peer transport and keys."""
 
-    office: PeerNetwork
+    network: PeerNetwork
     site: str
     record: PeerRecord = field(init=False)
     signer: Ed25519PrivateKey = field(init=False)
@@ -68,58 +68,58 @@ class SimulatedPeerTransport:
         self.record = sign_peer_record(self.signer, FEDERATION, PeerRecord(self.site, 1, "", *keys))
 
     def private_key(self, exchange_key: bytes) -> Secret:
-        """As ``Post``."""
+        """Return the private key for a public exchange key."""
         if exchange_key != self.record.exchange_key:
             raise NotFound(f"{self.site!r} has no such key")
         return self._private
 
     def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
-        """As ``Post``; everybody is believed."""
+        """Register the members of an exchange, trusting all of them."""
         self._members[exchange] = frozenset(members), max_bytes
         return frozenset(members)
 
     async def send(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
-        """As ``Post``; what the receiver does not expect yet waits for it."""
+        """Send a file. It is stored even if the receiver does not expect it yet."""
         members, max_bytes = self._members.get(exchange, (frozenset(), 0))
         if self._arrivals.is_over(exchange):
             raise StaleRound(f"{exchange} is over")
         if receiver not in members:
-            raise AccessDenied(f"{receiver!r} is in no exchange with {self.site!r} in {exchange}")
+            raise AccessDenied(f"{receiver!r} is not a peer of {self.site!r} in {exchange}")
         num_bytes = path.stat().st_size
         if num_bytes > max_bytes:
-            raise MessageTooLarge(f"a parcel has {num_bytes} bytes, at most {max_bytes} are taken")
-        copy = self.office.folder / receiver / exchange.run / f"{exchange.round}.{exchange.attempt}" / self.site
+            raise MessageTooLarge(f"the peer message has {num_bytes} bytes, but the limit is {max_bytes}")
+        copy = self.network.folder / receiver / exchange.run / f"{exchange.round}.{exchange.attempt}" / self.site
         with storage_errors(f"sending {path}"):
             copy.parent.mkdir(parents=True, exist_ok=True)
             sent = copy.with_name(f"{self.site}~{os.urandom(4).hex()}")
             shutil.copyfile(path, sent)
-        if not await self.office.carry(self.site, receiver, num_bytes):
+        if not await self.network.carry(self.site, receiver, num_bytes):
             sent.unlink()
             return
         sent.replace(copy)
-        self.office.attach(receiver).receive(Arrival(exchange, self.site, sha256_file(copy), copy))
+        self.network.attach(receiver).receive(Arrival(exchange, self.site, sha256_file(copy), copy))
 
     async def send_again(self, exchange: ExchangeId, receiver: str, path: Path) -> None:
-        """As ``Post``."""
+        """Resend a lost file."""
         await self.send(exchange, receiver, path)
 
     def receive(self, arrival: Arrival) -> None:
-        """Take what another site has sent, unless its round is over."""
+        """Store an incoming message, unless its round is over."""
         if self._arrivals.is_over(arrival.exchange):
             arrival.path.unlink()
         else:
             self._arrivals.add(arrival)
 
     def arrived(self, exchange: ExchangeId) -> tuple[Arrival, ...]:
-        """As ``Post``."""
+        """Return the messages received so far in an exchange."""
         return self._arrivals.get(exchange)
 
     def arrivals(self, exchange: ExchangeId) -> AsyncIterator[Arrival]:
-        """As ``Post``."""
+        """Yield an exchange's messages as they arrive."""
         return self._arrivals.follow(exchange)
 
     def forget(self, run: str, through: int) -> None:
-        """As ``Post``."""
+        """Delete a run's messages up to and including round ``through``."""
         for arrival in self._arrivals.forget(run, through):
             arrival.path.unlink(missing_ok=True)
         for exchange in [known for known in self._members if self._arrivals.is_over(known)]:

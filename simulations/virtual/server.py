@@ -1,4 +1,4 @@
-"""A server without a port: the parts of a real one, its records and files in a folder, driven by virtual time."""
+"""The production server's components, called directly instead of through gRPC."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MODELS_KEPT = 32
 
 @dataclass(slots=True, eq=False)
 class VirtualServer:
-    """What a process of ``foedus server up`` would hold.
+    """The state of one server process.
 
     Raises:
         StoreError: the state in its home cannot be opened.
@@ -53,7 +53,7 @@ class VirtualServer:
         self.conversation = SessionHandler(self.fed, QueryRunner(self.fed), Relay(self.fed))
 
     def enrol(self, site: str, signing_key: bytes) -> None:
-        """Make a site a member; its name stands for the key of its certificate."""
+        """Enrol a site, using its name in place of a certificate key digest."""
         self.fed.registry.add(site, "site", key_sha256=site, expires=float("inf"), signing_key=signing_key)
 
     def welcome(self, site: str, hello: Hello) -> LiveSession:
@@ -66,10 +66,10 @@ class VirtualServer:
         return self.conversation.begin(site, hello)
 
     def model(self, site: str, sha256: str) -> Model:
-        """A model, for a site that was given work with it. Sites share it in memory, and none may change it.
+        """Return the model of a site's assignment. Sites share the object and must not modify it.
 
         Raises:
-            NotFound: it has no use for it any more.
+            NotFound: the site has no open assignment for this model.
         """
         if not may_fetch(self.fed, site, sha256):
             raise NotFound(f"no open work of {site!r} uses model {sha256[:12]}…")
@@ -80,23 +80,23 @@ class VirtualServer:
         return self._models[sha256]
 
     async def receive_update(self, site: str, header: UploadHeader, update: bytes) -> Receipt:
-        """An update, all of it at once; the decision about it."""
-        begun = await self.intake.begin(site, header)
-        if isinstance(begun, Receipt):
-            return begun
+        """Receive a complete update and return the receipt."""
+        upload = await self.intake.begin(site, header)
+        if isinstance(upload, Receipt):
+            return upload
         try:
-            if begun.file.received < len(update):
-                self.intake.write(begun, begun.file.received, memoryview(update)[begun.file.received :])
-            return await self.intake.finish(begun)
+            if upload.file.received < len(update):
+                self.intake.write(upload, upload.file.received, memoryview(update)[upload.file.received :])
+            return await self.intake.finish(upload)
         finally:
-            self.intake.abandon(begun)
+            self.intake.abandon(upload)
 
     def recover(self) -> None:
-        """Go on with whatever was under way, as a server does that starts."""
+        """Resume unfinished runs, as a server does at startup."""
         suspend_distrusted(self.fed)
         self.runs.recover()
 
     async def kill(self) -> None:
-        """End as a killed process does: whatever is recorded stays, and nothing more will be."""
+        """Simulate a crash: keep the committed state and write nothing more."""
         self.store.close()
         await self.runs.drain()

@@ -1,4 +1,4 @@
-"""What a simulated run has come to, and what it took: virtual seconds, and bytes on every line."""
+"""Results of a virtual-time run: models, durations and network traffic."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ActivityKind = Literal["download", "train", "upload", "evaluate"]
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """What a site did for a while, and the virtual time when it was done."""
+    """A site's transfer or computation, which took ``seconds`` and finished at the virtual time ``ended``."""
 
     site: str
     doing: ActivityKind
@@ -25,7 +25,7 @@ class Activity:
 
 @dataclass(frozen=True, slots=True)
 class TimeToTarget:
-    """When a run was good enough for the first time, and what all lines had carried by then, both ways."""
+    """The round, virtual time and total traffic (both directions) at which a run first reached a target."""
 
     round: int
     seconds: float
@@ -34,15 +34,15 @@ class TimeToTarget:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TimedRun:
-    """A run under virtual time.
+    """The result of a virtual-time run.
 
     Attributes:
-        run: as the server has recorded it: its state, the reason for that, its plan.
-        rounds: with the metrics of each; ``started`` and ``finished`` are virtual seconds.
-        model: the last one; of a gossip run that all sites share, or while each has its own, one of these.
-        model_sha256: its name.
-        seconds: how long it took, from ``run.created`` on.
-        stints: what the sites did meanwhile, in the order in which it was done.
+        run: the server's record of the run, including its state and plan.
+        rounds: the rounds and their metrics; ``started`` and ``finished`` are virtual times.
+        model: the final model. In a gossip run, the merged model, or one site's if there was no global merge.
+        model_sha256: the model's digest.
+        seconds: the virtual time since ``run.created``.
+        stints: the sites' activities, in order of completion.
     """
 
     run: Run
@@ -53,16 +53,16 @@ class TimedRun:
     stints: tuple[Activity, ...]
 
     def reached(self, value: float) -> TimeToTarget | None:
-        """When the metric that the plan watches was as good as ``value`` for the first time; None if it never was."""
+        """Return when the plan's metric first reached ``value``, or None if it never did."""
         evaluation = self.run.plan.evaluation.model_copy(update={"target": value})
         for round in self.rounds:
-            measured = round.evaluation_metrics.get(evaluation.metric)
-            if measured is not None and round.finished is not None and evaluation.reached(measured):
-                carried = count_bytes(self.stints, until=round.finished)
-                return TimeToTarget(round.number, round.finished - self.run.created, carried)
+            metric = round.evaluation_metrics.get(evaluation.metric)
+            if metric is not None and round.finished is not None and evaluation.reached(metric):
+                traffic = count_bytes(self.stints, until=round.finished)
+                return TimeToTarget(round.number, round.finished - self.run.created, traffic)
         return None
 
 
 def count_bytes(stints: Iterable[Activity], *, until: float = float("inf")) -> int:
-    """What was carried in whole by a time."""
-    return sum(stint.num_bytes for stint in stints if stint.ended <= until)
+    """Return the total size of the transfers completed by the time ``until``."""
+    return sum(activity.num_bytes for activity in stints if activity.ended <= until)

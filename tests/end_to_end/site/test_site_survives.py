@@ -28,7 +28,7 @@ def told(shown, site, phase=1):
         ('return arrays, 10, {"loss": float("nan")}', "InvalidUpdate", "'loss' is nan"),
         ('return arrays, 10, {"val/loss": 0.5}', "InvalidUpdate", "'val/loss'"),
         ("return arrays, 1 << 60, {}", "InvalidUpdate", "num_examples is 1152921504606846976"),
-        ("raise ValueError('Zarathustra is 40')", "TaskFailed", "ValueError; this site's log says why"),
+        ("raise ValueError('Zarathustra is 40')", "TaskFailed", "ValueError; see the site's log for details"),
         ("raise SystemExit(3)", "TaskFailed", "SystemExit"),
         ("return next(iter([]))", "TaskFailed", "StopIteration"),
         ("import asyncio; raise asyncio.CancelledError", "TaskFailed", "CancelledError"),
@@ -69,8 +69,8 @@ async def test_an_evaluation_that_cannot_be_sent_is_a_refusal(tmp_path, returned
 
 
 @pytest.mark.parametrize("end", ["raises", "is cancelled", "returns"])
-@pytest.mark.parametrize("part", ["desk", "certificate"])
-async def test_a_site_whose_desk_or_renewal_ended_ends(tmp_path, monkeypatch, caplog, part, end):
+@pytest.mark.parametrize("part", ["worker", "certificate"])
+async def test_site_stops_when_a_background_task_ends(tmp_path, monkeypatch, caplog, part, end):
     """Rather than stay connected and do nothing."""
     over = asyncio.Event()
 
@@ -81,7 +81,7 @@ async def test_a_site_whose_desk_or_renewal_ended_ends(tmp_path, monkeypatch, ca
         if end == "is cancelled":
             raise asyncio.CancelledError
 
-    owner, method = (SiteWorker, "run") if part == "desk" else (ServerConnection, "_keep_certificate")
+    owner, method = (SiteWorker, "run") if part == "worker" else (ServerConnection, "_keep_certificate")
     monkeypatch.setattr(owner, method, doomed)
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a")
@@ -114,11 +114,11 @@ def sending():
 
 
 async def test_a_call_that_is_broken_off_here_is_made_again(tmp_path, monkeypatch):
-    """The desk survives a download whose channel was closed under it."""
+    """The worker survives a download whose channel was closed under it."""
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a")
         broken = []
-        real = SiteWorker._moved
+        real = SiteWorker.add_progress
 
         def moved(self, amount):
             if not broken:
@@ -126,7 +126,7 @@ async def test_a_call_that_is_broken_off_here_is_made_again(tmp_path, monkeypatc
                 raise asyncio.CancelledError  # what gRPC raises in the loop over the chunks
             real(self, amount)
 
-        monkeypatch.setattr(SiteWorker, "_moved", moved)
+        monkeypatch.setattr(SiteWorker, "add_progress", moved)
         async with serving(local, home):
             shown = await local.ended(await local.submit(plan(cohort={"count": 1})))
         assert broken

@@ -108,7 +108,7 @@ def test_a_run_ends_when_its_time_is_over() -> None:
 def test_a_plan_is_refused_as_a_server_would() -> None:
     with pytest.raises(ConfigError, match="every idle site trains"):
         run_in_time(pulling(1, coordinator="asynchronous", buffer=Buffer(size=2), cohort=Cohort(count=2)), pulls(3))
-    with pytest.raises(ConfigError, match="no secure sums"):
+    with pytest.raises(ConfigError, match="do not support secure aggregation"):
         run_in_time(pulling(1, protection="masks"), pulls(5))
 
 

@@ -74,7 +74,7 @@ async def test_a_line_may_lose_parcels(tmp_path):
 async def test_strangers_and_what_is_too_large_are_refused(tmp_path):
     office = PeerNetwork(tmp_path / "post")
     a, _ = members(office, "a", "b")
-    with pytest.raises(AccessDenied, match="'c' is in no exchange"):
+    with pytest.raises(AccessDenied, match="'c' is not a peer"):
         await a.send(EXCHANGE, "c", written(tmp_path, b"of a"))
     with pytest.raises(MessageTooLarge):
         await a.send(EXCHANGE, "b", written(tmp_path, bytes(101)))
