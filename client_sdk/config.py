@@ -1,4 +1,4 @@
-"""``site.toml``: where the server is, and which tasks are installed at this site."""
+"""The schema of ``site.toml``, and functions that generate the file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ..protos.address import split_address
 from .cluster_settings import ClusterSettings, LayoutChoice
 
 
-def _address(address: str) -> str:
+def _validate_address(address: str) -> str:
     try:
         split_address(address)
     except ConfigError as error:
@@ -23,15 +23,18 @@ def _address(address: str) -> str:
     return address
 
 
-Address = Annotated[str, AfterValidator(_address)]
+Address = Annotated[str, AfterValidator(_validate_address)]
 
 
 class TaskEntry(Settings):
-    """Where a task's code is: ``package.module:attribute`` or ``path/to/file.py:attribute``.
+    """A task installed at the site.
 
-    A path is relative to the site's home. The attribute is a task, or something that returns one
-    when called with ``parameters``. ``layout`` spreads a torch task's training over this site's processes and machines;
-    "auto" lets the planner choose. Without it the site's own process trains.
+    Attributes:
+        entry: The task, or a function that returns it, as ``package.module:attribute`` or
+            ``path/to/file.py:attribute``. Paths are relative to the site's home.
+        parameters: Keyword arguments for the function.
+        layout: Parallel layout for training a torch task on several processes or machines; "auto" lets the planner
+            choose. If unset, the site's own process trains.
     """
 
     entry: Annotated[str, Field(pattern=r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$")]
@@ -40,10 +43,13 @@ class TaskEntry(Settings):
 
 
 class RecordsEntry(Settings):
-    """Where this site's records come from, about which it may be asked.
+    """The source of the site's records for federated analytics.
 
-    ``entry`` is as a task's: a function that is called with ``parameters`` for each query, and returns columns by
-    name: lists or 1-d arrays of equal length. ``person`` names the column that says whose record each is.
+    Attributes:
+        entry: A function, written like a task's entry, that is called for each query. It returns columns by name, as
+            lists or 1-d arrays of equal length.
+        parameters: Keyword arguments for the function.
+        person: The column with each record's person ID. If unset, each record counts as a different person.
     """
 
     entry: Annotated[str, Field(pattern=r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$")]
@@ -52,11 +58,12 @@ class RecordsEntry(Settings):
 
 
 class LedgerSettings(Settings):
-    """Where the site's privacy ledger is, relative to its home.
+    """The location of the privacy ledger, relative to the site's home.
 
-    ``folder`` may be shared by the homes of one site in several federations: what their data were used for then adds
-    up. ``counter`` is a file that tells an old ledger, restored from a backup, from the newest: it can only where it is
-    not restored with it, and so belongs on other storage.
+    Attributes:
+        folder: The ledger's folder. Share it between the homes of one site to compose privacy loss across federations.
+        counter: A file that detects a ledger restored from an old backup. Keep it on separate storage, so that it is
+            not restored together with the ledger.
     """
 
     folder: str = "ledger"
@@ -64,11 +71,11 @@ class LedgerSettings(Settings):
 
 
 class PeerSettings(Settings):
-    """Where other sites bring what they have learnt. Without it, it comes through the relay at the server.
+    """The listener for direct connections from other sites in gossip runs.
 
     Attributes:
-        listen: ``host:port`` to listen on.
-        address: the same as other sites see it; unset, it is ``listen``.
+        listen: The ``host:port`` to listen on.
+        address: The ``host:port`` that other sites connect to; defaults to ``listen``.
     """
 
     listen: str
@@ -76,22 +83,31 @@ class PeerSettings(Settings):
 
     @field_validator("listen")
     @classmethod
-    def _a_place(cls, listen: str) -> str:
-        return listen if listen.endswith(":0") else _address(listen)
+    def _validate_listen(cls, listen: str) -> str:
+        return listen if listen.endswith(":0") else _validate_address(listen)
 
     @model_validator(mode="after")
-    def _can_be_dialled(self) -> PeerSettings:
+    def _require_reachable(self) -> PeerSettings:
         if self.address is None and self.listen.startswith(("0.0.0.0:", "[::]:")):
-            raise ValueError(f"nobody can dial {self.listen}: say under which address other sites see this one")
+            raise ValueError(f"other sites cannot connect to {self.listen}: set peers.address to a reachable address")
         return self
 
 
 class SiteConfig(Settings):
-    """One site. ``keep_free_bytes`` is how much of the disk the doctor wants to find free.
+    """The settings in ``site.toml``.
 
-    ``cluster`` is how tasks with a ``layout`` train here, ``ledger`` where it is written down what its data were used
-    for, ``peers`` where other sites can dial this one. ``drain_seconds`` is how long SIGTERM waits for others to take
-    over what a gossip run would miss.
+    Attributes:
+        name: The site's name, as in its certificate.
+        federation: The federation's name.
+        server: The server's ``host:port``.
+        tasks: The installed tasks, by name. The policy must also allow them.
+        records: The records for federated analytics. If unset, the site refuses all queries.
+        cluster: Cluster settings for tasks that have a ``layout``.
+        ledger: The location of the privacy ledger.
+        peers: The listener for other sites. If unset, their messages arrive through the server's relay.
+        keep_free_bytes: Free disk space that ``foedus site doctor`` requires beyond the needs of the tasks.
+        drain_seconds: The longest wait, after SIGTERM, for other sites to take over this site's gossip state.
+        log_level: The lowest level that is logged.
     """
 
     name: Name
@@ -108,11 +124,7 @@ class SiteConfig(Settings):
 
 
 def format_site_toml(name: str, federation: str, server: str, tasks: Mapping[str, TaskEntry]) -> str:
-    """The text of a new ``site.toml``.
-
-    Raises:
-        ConfigError: a parameter is nothing that TOML can hold.
-    """
+    """Return the text of a new ``site.toml``."""
     lines = [f"name = {quote_toml(name)}", f"federation = {quote_toml(federation)}", f"server = {quote_toml(server)}"]
     for task, entry in tasks.items():
         lines += ["", f"[tasks.{quote_toml(task)}]", f"entry = {quote_toml(entry.entry)}"]
@@ -125,11 +137,7 @@ def format_site_toml(name: str, federation: str, server: str, tasks: Mapping[str
 
 
 def format_records_toml(entry: RecordsEntry) -> str:
-    """The text that names a site's records, to go behind what is in ``site.toml``.
-
-    Raises:
-        ConfigError: a parameter is nothing that TOML can hold.
-    """
+    """Return a ``[records]`` table to append to ``site.toml``."""
     lines = ["", "[records]", f"entry = {quote_toml(entry.entry)}"]
     if entry.person is not None:
         lines.append(f"person = {quote_toml(entry.person)}")
@@ -139,10 +147,10 @@ def format_records_toml(entry: RecordsEntry) -> str:
 
 
 def format_toml_value(value: object) -> str:
-    """A value as TOML on one line.
+    """Format a value as inline TOML.
 
     Raises:
-        ConfigError: TOML has no such value.
+        ConfigError: TOML cannot represent the value.
     """
     match value:
         case str():
@@ -161,5 +169,5 @@ def format_toml_value(value: object) -> str:
 
 
 def quote_toml(text: str) -> str:
-    """A TOML basic string. TOML escapes as JSON does, save for DEL, which it wants escaped."""
+    """Return a TOML basic string. TOML uses JSON's escapes, but also requires DEL to be escaped."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,10 +1,7 @@
-"""Joining a federation, and staying in it.
+"""Join a federation, renew the certificate, and leave.
 
-The keys are made here and never leave the home. The server is authenticated by the authority in
-the invitation before anything is said to it. Every step may be repeated: after a crash, joining
-again with the same invitation continues with the same keys.
-
-Leaving a federation: what a home loses.
+Keys are generated locally and never leave the home. The certificate authority in the invitation authenticates the
+server before anything is sent. Joining is idempotent: after a crash, the same invitation resumes with the same keys.
 """
 
 from __future__ import annotations
@@ -39,7 +36,7 @@ CALL_SECONDS: Final = 30.0
 
 
 class ChannelFactory(Protocol):
-    """``protos.channel.secure_channel``, or what a test puts in its place."""
+    """The signature of ``protos.channel.secure_channel``."""
 
     def __call__(
         self, address: str, *, authority_pem: bytes, key_pem: bytes, certificate_pem: bytes
@@ -56,23 +53,22 @@ async def join(
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     connect: ChannelFactory = secure_channel,
 ) -> Identity:
-    """Enrol this home, waiting as long as it takes the operator to approve.
+    """Enrol a home, waiting indefinitely for the operator's approval.
 
-    ``tasks`` are written into ``site.toml``, and the policy allows them with exactly the code they
-    have now. ``pending`` is called once, with the key's digest, if there is something to wait for:
-    the operator sees the same digest and can compare it by telephone.
+    ``tasks`` are written to ``site.toml`` and pinned to their current code in the policy. If approval is needed,
+    ``pending`` is called once with the key's fingerprint, which the operator can compare out of band.
 
     Raises:
-        ConfigError: a task cannot be loaded, or the home belongs to somebody else.
-        TokenRefused, NotApproved: the server will not have it.
-        PeerUntrusted: the server is not the one that invited, or answers with a wrong certificate.
-        ServerUnreachable: nobody answers the first call; later ones are repeated.
+        ConfigError: a task cannot be loaded, or the home belongs to another member.
+        TokenRefused, NotApproved: the server rejected the request.
+        PeerUntrusted: the server does not match the invitation, or returned a wrong certificate.
+        ServerUnreachable: the first call failed; later calls are retried.
     """
     tasks = tasks or {}
     if not verify_issued(invitation.authority_pem, invitation.authority_pem):
-        raise ConfigError("the invitation carries no certificate of an authority", hint="ask for a new invitation")
+        raise ConfigError("the invitation contains no valid CA certificate", hint="ask for a new invitation")
     codes = {name: installed.code_sha256 for name, installed in load_tasks(tasks, home.path).items()}
-    _require_home_of(invitation, home, tasks)
+    _require_same_member(invitation, home, tasks)
 
     private_folder(home.path)
     if not home.key.exists():
@@ -81,9 +77,9 @@ async def join(
     if not home.authority.exists():
         write(home.authority, invitation.authority_pem)
 
-    signing_key = _signing_key(invitation, home)
-    certificate = await _certificate(invitation, key, signing_key, clock, pending, sleep, connect)
-    identity = _accepted(certificate, invitation.authority_pem, key)
+    signing_key = _set_up_signing(invitation, home)
+    certificate = await _poll_certificate(invitation, key, signing_key, clock, pending, sleep, connect)
+    identity = _verify_certificate(certificate, invitation.authority_pem, key)
     if (identity.role, identity.name) != (invitation.role, invitation.name):
         raise PeerUntrusted(
             f"the server certified {identity.role} {identity.name!r}, "
@@ -102,30 +98,29 @@ async def join(
 
 
 async def renew(channel: grpc.aio.Channel, home: SiteHome) -> bytes:
-    """Replace the home's certificate by a fresh one for the same key; returns it.
+    """Replace the home's certificate with a new one for the same key, and return it.
 
-    ``channel`` is authenticated by the present certificate; connections made from now on should
-    use the new one. ``privacy.certificates.renew_at`` says when this is due.
+    The current certificate authenticates ``channel``; later connections should use the new one.
 
     Raises:
-        NotApproved, CertificateExpired: the server no longer wants this site, or it came too late.
-        PeerUntrusted: the server answered with a wrong certificate; the old one stays.
+        NotApproved, CertificateExpired: the site is no longer approved, or the renewal is too late.
+        PeerUntrusted: the server returned a wrong certificate; the old one is kept.
     """
-    present = home.credentials()
-    identity = read_identity(present.certificate_pem)
-    request = new_request(present.key_pem, identity.name).decode()
+    current = home.credentials()
+    identity = read_identity(current.certificate_pem)
+    request = new_request(current.key_pem, identity.name).decode()
     stub = enrolment_pb2_grpc.EnrolmentStub(channel)
     with translate_rpc_errors():
         reply = await stub.Renew(enrolment_pb2.RenewRequest(request_pem=request), timeout=CALL_SECONDS)
     certificate: bytes = reply.certificate_pem.encode()
-    renewed = _accepted(certificate, present.authority_pem, present.key_pem)
+    renewed = _verify_certificate(certificate, current.authority_pem, current.key_pem)
     if renewed != identity:
         raise PeerUntrusted(f"the server renewed {identity.uri} as {renewed.uri}")
     write(home.certificate, certificate)
     return certificate
 
 
-def _require_home_of(invitation: Invitation, home: SiteHome, tasks: Mapping[str, TaskEntry]) -> None:
+def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[str, TaskEntry]) -> None:
     """Refuse to mix two memberships in one folder."""
     other = ConfigError(
         f"{home.path} already belongs to another member or federation", hint="choose an empty folder with --home"
@@ -154,8 +149,8 @@ def _require_home_of(invitation: Invitation, home: SiteHome, tasks: Mapping[str,
             )
 
 
-def _signing_key(invitation: Invitation, home: SiteHome) -> bytes:
-    """The public half of the key with which this site signs; with it, the roster key of the invitation is pinned."""
+def _set_up_signing(invitation: Invitation, home: SiteHome) -> bytes:
+    """Create the signing key if needed, pin the invitation's roster key, and return the public signing key."""
     if invitation.role != "site":
         return b""
     if not home.signing_key.exists():
@@ -166,7 +161,7 @@ def _signing_key(invitation: Invitation, home: SiteHome) -> bytes:
     return key.public_key().public_bytes_raw()
 
 
-async def _certificate(
+async def _poll_certificate(
     invitation: Invitation,
     key: bytes,
     signing_key: bytes,
@@ -183,7 +178,7 @@ async def _certificate(
     waiting = False
     while True:
         try:
-            certificate = await _ask(invitation, request, clock, connect)
+            certificate = await _request_certificate(invitation, request, clock, connect)
         except (ServerUnreachable, Draining, RateLimited):
             if not waiting:
                 raise
@@ -196,10 +191,10 @@ async def _certificate(
         await sleep(POLL_SECONDS)
 
 
-async def _ask(
+async def _request_certificate(
     invitation: Invitation, request: enrolment_pb2.JoinRequest, clock: Clock, connect: ChannelFactory
 ) -> bytes:
-    # A certificate for each question: an approval may take longer than an anonymous one lives.
+    # Use a new anonymous certificate for each request, because approval may take longer than its lifetime.
     own_key, own_certificate = anonymous_certificate(clock.now())
     async with connect(
         invitation.address,
@@ -214,8 +209,8 @@ async def _ask(
     return certificate
 
 
-def _accepted(certificate: bytes, authority: bytes, key: bytes) -> Identity:
-    """The identity in a certificate the server sent, if it is one of the federation for our key."""
+def _verify_certificate(certificate: bytes, authority: bytes, key: bytes) -> Identity:
+    """Check that the federation issued a certificate for our key, and return its identity."""
     if not verify_issued(certificate, authority):
         raise PeerUntrusted("the server answered with a certificate that the federation's authority did not issue")
     if not certifies(certificate, key):
@@ -224,7 +219,7 @@ def _accepted(certificate: bytes, authority: bytes, key: bytes) -> Identity:
 
 
 def list_removable(folder: Path) -> list[Path]:
-    """What leaving deletes: keys, certificate, and everything received or made in runs."""
+    """List what ``leave`` deletes: keys, certificates, models, updates and checkpoints."""
     home = SiteHome(folder)
     keys = (home.key, home.signing_key, home.certificate, home.authority, home.roster_key)
     candidates = (*keys, home.outbox, home.models, home.peers, home.gossip, home.checkpoints, home.cluster, home.status)
@@ -232,7 +227,7 @@ def list_removable(folder: Path) -> list[Path]:
 
 
 def leave(folder: Path) -> None:
-    """Delete it, the keys first.
+    """Delete a site's credentials and run data, starting with the keys.
 
     Raises:
         StoreError: something could not be deleted.

@@ -19,14 +19,14 @@ PIN_ROSTER_KEY = "get the output of 'foedus roster key' from the operator and ru
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """What a member of a federation presents and trusts, all PEM."""
+    """A member's mutual TLS credentials, in PEM format."""
 
     authority_pem: bytes
     certificate_pem: bytes
     key_pem: bytes = field(repr=False)
 
     def channel(self, address: str, name: str = SERVER_NAME) -> grpc.aio.Channel:
-        """A channel to the server, or to the site whose certificate has another name. The caller closes it."""
+        """Open a channel to the server, or to the peer with the certificate name ``name``. The caller closes it."""
         return secure_channel(
             address,
             authority_pem=self.authority_pem,
@@ -49,7 +49,7 @@ class SiteHome:
 
     @property
     def signing_key(self) -> Path:
-        """The Ed25519 key with which this site signs in secure sums; it never leaves this folder either."""
+        """The Ed25519 private key that signs protocol messages; it never leaves this folder."""
         return self.path / "signing.pem"
 
     @property
@@ -64,47 +64,47 @@ class SiteHome:
 
     @property
     def authority(self) -> Path:
-        """The federation's authority, pinned when joining."""
+        """The federation's CA certificate, pinned when joining."""
         return self.path / "authority.pem"
 
     @property
     def config(self) -> Path:
-        """Where the server is, and which tasks are installed here."""
+        """The site's settings."""
         return self.path / "site.toml"
 
     @property
     def policy(self) -> Path:
-        """What this site allows."""
+        """The site's policy."""
         return self.path / "policy.toml"
 
     @property
     def address(self) -> Path:
-        """In an operator's home, which has no ``site.toml``: one line with the server's address."""
+        """The file with the server's address in an operator's home, which has no ``site.toml``."""
         return self.path / "address"
 
     @property
     def outbox(self) -> Path:
-        """Updates on their way to the server."""
+        """Updates waiting for delivery or release."""
         return self.path / "outbox"
 
     @property
     def sums(self) -> Path:
-        """What was said in secure sums."""
+        """Secure aggregation state."""
         return self.path / "sums"
 
     @property
     def sum_files(self) -> Path:
-        """What is too long to be said in secure sums, or to be kept beside it."""
+        """Secure aggregation data that is too large for messages or the database."""
         return self.sums / "files"
 
     @property
     def peers(self) -> Path:
-        """What is sent to other sites and comes from them, and the keys to which they seal it."""
+        """Messages to and from other sites, and their encryption keys."""
         return self.path / "peers"
 
     @property
     def neighbours(self) -> Path:
-        """Where the sites can be dialled that this one met last in a gossip run, by name."""
+        """The addresses of the latest gossip neighbours, by name."""
         return self.peers / "neighbours.json"
 
     @property
@@ -114,35 +114,31 @@ class SiteHome:
 
     @property
     def gossip(self) -> Path:
-        """This site's own models, of gossip runs."""
+        """This site's models in gossip runs."""
         return self.path / "gossip"
 
     @property
     def checkpoints(self) -> Path:
-        """What a task keeps to resume inside a round."""
+        """Checkpoints for resuming within a round."""
         return self.path / "checkpoints"
 
     @property
     def cluster(self) -> Path:
-        """Jobs of this machine's ranks while they run, and what ranks that hung were doing."""
+        """Running cluster jobs, and diagnostics of ranks that hung."""
         return self.path / "cluster"
 
     @property
     def merges(self) -> Path:
-        """Who merged what: a ledger for each gossip run."""
+        """One merge ledger per gossip run."""
         return self.path / "merges"
 
     @property
     def status(self) -> Path:
-        """What the running client last said of itself."""
+        """The status that the running site last wrote."""
         return self.path / "status.json"
 
     def create(self) -> None:
-        """Make the folders that are missing, for their owner alone.
-
-        Raises:
-            StoreError: a folder cannot be made.
-        """
+        """Create missing folders with owner-only permissions."""
         for folder in (self.path, self.outbox, self.models, self.checkpoints):
             private_folder(folder)
 
@@ -159,20 +155,20 @@ class SiteHome:
         )
 
     def signer(self) -> Ed25519PrivateKey | None:
-        """The key with which this site signs; None in a home that has joined without one.
+        """Read the signing key; return None if the site joined without one.
 
         Raises:
-            ConfigError: the file cannot be read, or holds no such key.
+            ConfigError: the file cannot be read, or is not a valid key.
         """
         if not self.signing_key.exists():
             return None
         return read_signing_key(self._read(self.signing_key), str(self.signing_key))
 
     def pinned_roster_key(self) -> bytes | None:
-        """The Ed25519 key, 32 bytes, that signs rosters; None if none is pinned.
+        """Read the pinned 32-byte Ed25519 roster key; return None if there is none.
 
         Raises:
-            ConfigError: the file cannot be read, or holds no such key.
+            ConfigError: the file cannot be read, or is not a valid key.
         """
         if not self.roster_key.exists():
             return None

@@ -1,4 +1,4 @@
-"""From the words in ``site.toml`` to a task, and to the digest of the code behind it."""
+"""Load the tasks listed in ``site.toml``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NO_CLUSTER = ClusterSettings()
 
 @dataclass(frozen=True, slots=True)
 class InstalledTask:
-    """A task that is ready at this site, and the SHA-256 of its code."""
+    """A loaded task and the SHA-256 of its code."""
 
     task: Task
     code_sha256: str
@@ -26,18 +26,22 @@ class InstalledTask:
 def load_tasks(
     entries: Mapping[str, TaskEntry], base_folder: Path, cluster: ClusterSettings = NO_CLUSTER
 ) -> dict[str, InstalledTask]:
-    """The tasks of ``site.toml`` by name; one with a layout trains as ``cluster`` says.
+    """Load the configured tasks and return them by name.
+
+    Args:
+        entries: the ``tasks`` table of ``site.toml``.
+        base_folder: the folder that file entries are relative to, usually the site's home.
+        cluster: the cluster settings for tasks that have a layout.
 
     Raises:
-        ConfigError: as ``load_task``, or a task calls itself by another name than the file does, or has a layout
-            and cannot have one.
+        ConfigError: a task cannot be loaded, differs from its configured name, or does not support a layout.
     """
-    found: dict[str, InstalledTask] = {}
+    tasks: dict[str, InstalledTask] = {}
     for name, entry in entries.items():
         task = load_task(entry.entry, entry.parameters, base_folder)
         if task.name != name:
             raise ConfigError(
-                f"the task {entry.entry} calls itself {task.name!r}, but is configured as {name!r}",
+                f"the task {entry.entry} is named {task.name!r}, but is configured as {name!r}",
                 hint=f"rename the table to [tasks.{task.name}]",
             )
         code = code_sha256(entry.entry, base_folder)
@@ -45,5 +49,5 @@ def load_tasks(
             from .cluster.task import make_cluster_task
 
             task = make_cluster_task(task, entry, code, base_folder, cluster)
-        found[name] = InstalledTask(task, code)
-    return found
+        tasks[name] = InstalledTask(task, code)
+    return tasks

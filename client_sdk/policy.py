@@ -1,7 +1,4 @@
-"""``policy.toml``: what a site allows. What is not named is refused; a refusal is a value.
-
-``[analytics]`` in ``policy.toml``: which questions about its records a site answers. By default none.
-"""
+"""The schema of ``policy.toml`` and its checks. Tasks, query columns and peers are denied unless listed."""
 
 from __future__ import annotations
 
@@ -29,19 +26,19 @@ from .ledger.settings import DatasetSettings
 
 
 class QuerySettings(Settings):
-    """What a site demands of a query; what it demands of a secure sum holds beside it.
+    """Limits on federated analytics queries. The limits in ``[secure]`` also apply.
 
     Attributes:
-        columns: what may be asked about, or "any".
-        kinds: which kinds of question are answered.
-        min_sites: fewest sites in an answer.
-        min_records: with fewer records for a question this site does not answer.
-        min_noise_multiplier: least noise, in units of what one person can add; 0 allows exact answers.
-        max_epsilon: how much all answers together may cost a person in this site's records, at δ = 10⁻⁶; None is no
-            limit. An exact answer costs more than any.
-        dataset: whose records these are, whose privacy budget answers then count in too; None is nobody's.
-        max_counters: without noise, so many counters of a question at most.
-        max_records_per_person: so many records of one person at most.
+        columns: The columns that may be queried, or "any".
+        kinds: The allowed kinds of statistic.
+        min_sites: The minimum number of sites in a result.
+        min_records: The site refuses a query if a statistic has fewer local records.
+        min_noise_multiplier: The minimum noise, relative to one person's largest contribution; 0 allows exact answers.
+        max_epsilon: The total ε per person over all queries, at δ = 10⁻⁶; unlimited if unset. Any limit forbids exact
+            answers.
+        dataset: A dataset whose privacy budget queries are also charged to.
+        max_counters: The maximum number of counters, such as histogram bins, in a statistic without noise.
+        max_records_per_person: The maximum number of records that one person may contribute.
     """
 
     columns: tuple[Column, ...] | Literal["any"] = ()
@@ -55,10 +52,10 @@ class QuerySettings(Settings):
     max_records_per_person: PositiveInt = 1
 
     def require(self, query: Query) -> None:
-        """Check a query, before a record is looked at.
+        """Check a query before any record is read.
 
         Raises:
-            SiteVeto: with the first condition that does not hold.
+            SiteVeto: with the first violated condition.
         """
         QueryPolicy(
             columns=None if self.columns == "any" else frozenset(self.columns),
@@ -70,10 +67,10 @@ class QuerySettings(Settings):
         ).require(query)
 
     def require_budget(self, query: Query, spent: Iterable[Event]) -> None:
-        """Check what answering would have cost together with all that was answered before.
+        """Check the composed privacy loss of ``spent``, which includes this query.
 
         Raises:
-            BudgetExhausted: it is too much.
+            BudgetExhausted: the loss exceeds ``max_epsilon``.
         """
         if self.max_epsilon is not None and (total := epsilon(spent, DELTA)) > self.max_epsilon:
             raise BudgetExhausted(
@@ -82,7 +79,7 @@ class QuerySettings(Settings):
             )
 
     def require_records(self, query: Query, num_records: tuple[float, ...]) -> None:
-        """Check that there are enough records for each question. How many there are, the refusal does not say.
+        """Check that each statistic has enough records. The error does not reveal the count.
 
         Raises:
             SiteVeto: there are too few.
@@ -106,10 +103,12 @@ PeerKey = Annotated[str, Field(pattern=r"^(any|[0-9a-f]{32})$")]
 
 
 class TaskPolicy(Settings):
-    """An allowed task: the SHA-256 of the code that was looked at, or "any"; and the dataset that it uses.
+    """Permission to run a task.
 
-    Tasks that use the same records, or some derived from them, name the same dataset. Unset, it is the task's own, and
-    has the task's name.
+    Attributes:
+        code_sha256: The digest of the reviewed code, from ``foedus task digest``, or "any".
+        dataset: The dataset to charge; defaults to the task's name. Tasks that use the same records, or data derived
+            from them, must name the same dataset.
     """
 
     code_sha256: Annotated[str, Field(pattern=r"^(any|[0-9a-f]{64})$")]
@@ -121,27 +120,29 @@ class TaskPolicy(Settings):
 
 
 class SecAggSettings(Settings):
-    """What a site demands of a secure sum, whatever the server asks for.
+    """Limits on secure aggregation, which the site enforces whatever the server requests.
 
-    The defaults are lowered for a site that allows plain updates and sets no limit here (``Policy.for_updates``).
+    The defaults are relaxed for a site that allows plain updates and sets no limit here (``Policy.for_updates``).
 
     Attributes:
-        min_sites: fewest sites at any stage.
-        min_survivors: fewest sites in a sum.
-        min_honest: fewest sites beside those that may collude with the server.
-        colluding_percent: how many of the sites must be assumed to collude.
-        colluding_percent_in_groups: the same where sums are over groups, since all of them may be in one.
-        regrouping: whether groups may be drawn anew in every round, which lets more be worked out.
-        trainings_per_model: in how many rounds an update of one model may be sent; with 2, once more after a round
-            that came to nothing once its sum was open, to a server that is trusted not to make up such rounds.
-        repeat_starts: further cases in which a model may be trained from again: "same-participants" (every sum is over
+        min_sites: The minimum number of sites at any stage of the protocol.
+        min_survivors: The minimum number of sites in the sum.
+        min_honest: The minimum number of sites besides those that may collude with the server.
+        colluding_percent: The percentage of sites that must be assumed to collude with the server.
+        colluding_percent_in_groups: The assumed percentage when sums are over groups, where all colluders may be in one
+            group.
+        regrouping: Allow new groups in every round, which lets the server infer more.
+        trainings_per_model: The number of rounds in which an update from the same model may be sent. 2 allows one retry
+            after a round that aborted after unmasking, and trusts the server not to fake such aborts.
+        repeat_starts: Further cases in which a model may be trained from again: "same-participants" (every sum is over
             exactly the same sites) and "dp-sgd" (the training is charged against the dataset's ``max_epsilon``).
-        unequal_weights: whether a sum may weigh one update more than another, which can show the whole of one.
-        example_weights: whether masks may weight updates by example counts, which can reveal one update.
-        mixed_models: whether the updates in a sum may start from different models, as those of asynchronous runs do; to
-            a server that is trusted not to choose models so that one update is left.
-        min_noise_multiplier: least noise in a sum, in units of the clip norm.
-        smallest_clip_norm, largest_clip_norm: what an update may be clipped to.
+        unequal_weights: Allow a sum to weight updates unequally, which can reveal one update entirely.
+        example_weights: Allow masked updates to be weighted by example counts, which can reveal one update.
+        mixed_models: Allow sums of updates that start from different models, as in asynchronous runs. This trusts the
+            server not to choose models that isolate one update.
+        min_noise_multiplier: The minimum distributed DP noise in a sum, relative to the clip norm.
+        smallest_clip_norm: The smallest clip norm that a run may use.
+        largest_clip_norm: The largest clip norm that a run may use.
     """
 
     min_sites: PositiveInt = 5
@@ -161,21 +162,20 @@ class SecAggSettings(Settings):
 
 
 class Policy(Settings):
-    """What a site allows.
+    """The site's policy, which is reloaded for every request.
 
     Attributes:
-        tasks: the tasks that may run; none unless named.
-        datasets: what all work on a dataset together may cost whoever is in it; no limit, unless named.
-        hours: "20:00-06:00" in local time, the end excluded; None is always.
-        smallest_cohort: refuse a round with fewer sites, in which one update could be guessed.
-        max_rounds: refuse to train in more rounds of one run than this; None is no limit.
-        evaluate: whether it measures models, and tells the server what it found.
-        protections: how its updates may be protected; where "none" is not among them, the server never
-            sees one.
-        secure: what it demands of a secure sum.
-        analytics: which questions about its records it answers; none, unless columns are named.
-        peers: with which other sites it exchanges models, by name: the id of the key with which that site must sign, or
-            "any" of the operator's roster. "*" is every site.
+        tasks: The allowed tasks, by name.
+        datasets: Privacy budgets, by dataset. An unlisted dataset has no limit.
+        hours: Working hours in local time, such as "20:00-06:00" (end excluded); always if unset.
+        smallest_cohort: Refuse rounds with fewer sites, where a single update is easier to infer.
+        max_rounds: The maximum number of training rounds per run; unlimited if unset.
+        evaluate: Allow evaluating models and reporting the metrics to the server.
+        protections: The allowed secure aggregation modes. Omit "none" to refuse sending plain updates.
+        secure: Limits on secure aggregation.
+        analytics: Limits on federated analytics. All queries are refused unless columns are listed.
+        peers: The sites allowed as gossip peers. Each name, or "*" for all sites, maps to a signing key ID or to "any"
+            key on the operator's roster.
     """
 
     tasks: dict[Name, TaskPolicy] = Field(default_factory=dict)
@@ -224,74 +224,74 @@ class Policy(Settings):
 
     def for_sums(self) -> SumPolicy:
         """Return the limits of ``[secure]``, without any relaxation."""
-        wanted = self.secure
+        required = self.secure
         return SumPolicy(
             modes=frozenset(Mode[name.upper()] for name in self.protections if name != "none"),
-            min_sites=wanted.min_sites,
-            min_survivors=wanted.min_survivors,
-            min_honest=wanted.min_honest,
-            colluding_percent=wanted.colluding_percent,
-            colluding_percent_in_groups=wanted.colluding_percent_in_groups,
-            regrouping=wanted.regrouping,
-            trainings_per_model=wanted.trainings_per_model,
-            repeats="same-participants" if "same-participants" in wanted.repeat_starts else "never",
-            unequal_weights=wanted.unequal_weights,
-            example_weights=wanted.example_weights,
-            mixed_models=wanted.mixed_models,
-            min_noise_multiplier=wanted.min_noise_multiplier,
-            clip_norms=(wanted.smallest_clip_norm, wanted.largest_clip_norm),
+            min_sites=required.min_sites,
+            min_survivors=required.min_survivors,
+            min_honest=required.min_honest,
+            colluding_percent=required.colluding_percent,
+            colluding_percent_in_groups=required.colluding_percent_in_groups,
+            regrouping=required.regrouping,
+            trainings_per_model=required.trainings_per_model,
+            repeats="same-participants" if "same-participants" in required.repeat_starts else "never",
+            unequal_weights=required.unequal_weights,
+            example_weights=required.example_weights,
+            mixed_models=required.mixed_models,
+            min_noise_multiplier=required.min_noise_multiplier,
+            clip_norms=(required.smallest_clip_norm, required.largest_clip_norm),
         )
 
     def dataset_of(self, task: str) -> str:
-        """The dataset that a task uses."""
+        """Return the name of the dataset that a task uses."""
         allowed = self.tasks.get(task)
         return (allowed and allowed.dataset) or task
 
     def limits_of(self, dataset: str) -> DatasetSettings:
-        """What work on a dataset may cost."""
+        """Return a dataset's privacy budget."""
         return self.datasets.get(dataset, DatasetSettings())
 
     @model_validator(mode="after")
-    def _no_budget_is_of_nothing(self) -> Policy:
+    def _require_datasets_used(self) -> Policy:
         used = {self.analytics.dataset, *map(self.dataset_of, self.tasks)}
         if unused := sorted(set(self.datasets) - used):
             raise ValueError(
-                f"datasets.{unused[0]} limits nothing, as no task uses it: set dataset = {quote_toml(unused[0])} under "
-                "those that do"
+                f"datasets.{unused[0]} is not used by any task: set dataset = {quote_toml(unused[0])} under "
+                "the tasks that read it"
             )
         return self
 
     @field_validator("peers")
     @classmethod
-    def _one_key_is_one_sites(cls, peers: dict[str, str]) -> dict[str, str]:
+    def _validate_peers(cls, peers: dict[str, str]) -> dict[str, str]:
         if peers.get(ANY_SITE, ANY_KEY) != ANY_KEY:
-            raise ValueError(f'"*" is every site, so its key can only be "{ANY_KEY}"')
+            raise ValueError(f'"*" matches every site, so its key can only be "{ANY_KEY}"')
         return peers
 
     @field_validator("hours")
     @classmethod
-    def _two_times(cls, hours: str | None) -> str | None:
+    def _validate_hours(cls, hours: str | None) -> str | None:
         if hours is not None and not _HOURS.fullmatch(hours):
             raise ValueError("hours are written like 20:00-06:00")
         if hours is not None and len(set(hours.split("-"))) == 1:
-            raise ValueError("hours that end when they begin are empty; leave them out to allow every hour")
+            raise ValueError("the range is empty because start and end are equal; omit hours to allow any time")
         return hours
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkRequest:
-    """What a policy is asked about.
+    """An assignment's details, as input to a policy check.
 
     Attributes:
-        task: the task the server names.
-        code_sha256: the digest of that task's code as installed here.
-        cohort_size: how many sites are asked in this round.
-        rounds_done: in how many rounds of this run the site has trained before.
-        rounds: how many rounds the run plans.
-        local_time: the site's wall clock.
-        trains: False for an evaluation, which spends no round.
-        protection: of the update.
-        prepares: whether the update is for a later secure sum, among others that start from other models.
+        task: the requested task.
+        code_sha256: the digest of the task's installed code.
+        cohort_size: the number of sites in the round.
+        rounds_done: the number of rounds that the site has already trained in this run.
+        rounds: the planned number of rounds.
+        local_time: the site's wall-clock time.
+        trains: False for an evaluation, which does not count towards ``max_rounds``.
+        protection: the secure aggregation mode.
+        prepares: whether the update will later be securely aggregated with updates from other models.
     """
 
     task: str
@@ -307,37 +307,39 @@ class WorkRequest:
 
 @dataclass(frozen=True, slots=True)
 class PolicyRefusal:
-    """No, and why: ``code`` names an error class, ``reason`` is one sentence for the operator."""
+    """A policy violation: ``code`` names an error class, and ``reason`` is one sentence for the operator."""
 
     code: str
     reason: str
 
     @property
     def error(self) -> PolicyRefused:
-        """The same as an exception."""
+        """The refusal as an exception."""
         return (BudgetExhausted if self.code == BudgetExhausted.__name__ else SiteVeto)(self.reason)
 
 
 def check(policy: Policy, request: WorkRequest) -> PolicyRefusal | None:
-    """The site's answer to a request: None is yes."""
+    """Return the first policy violation of a request, or None if it is allowed."""
     allowed = policy.tasks.get(request.task)
     if allowed is None:
-        return _no(SiteVeto, f"the site's policy does not allow the task {request.task}")
+        return _refuse(SiteVeto, f"the site's policy does not allow the task {request.task}")
     if not allowed.allows(request.code_sha256):
-        return _no(
+        return _refuse(
             SiteVeto,
             f"the code of task {request.task} changed since the site allowed it: its digest is "
             f"{request.code_sha256[:12]}…, allowed is {allowed.code_sha256[:12]}…",
         )
     if not request.trains and not policy.evaluate:
-        return _no(SiteVeto, "the site's policy does not allow evaluation")
+        return _refuse(SiteVeto, "the site's policy does not allow evaluation")
     if policy.hours is not None and not is_within_hours(policy.hours, request.local_time):
-        return _no(SiteVeto, f"it is {request.local_time:%H:%M} at the site, which works {policy.hours} only")
+        return _refuse(
+            SiteVeto, f"it is {request.local_time:%H:%M} at the site, whose policy allows only the hours {policy.hours}"
+        )
     protection = request.protection if request.trains else None
     if refusal := check_round(policy, request.cohort_size, protection, prepares=request.prepares):
         return refusal
     if request.trains and policy.max_rounds is not None and request.rounds_done >= policy.max_rounds:
-        return _no(
+        return _refuse(
             BudgetExhausted,
             f"the site has trained in {request.rounds_done} of the run's {request.rounds} rounds, "
             f"its policy allows {policy.max_rounds}",
@@ -348,17 +350,17 @@ def check(policy: Policy, request: WorkRequest) -> PolicyRefusal | None:
 def check_round(
     policy: Policy, cohort_size: int, protection: Protection | None, *, prepares: bool = False
 ) -> PolicyRefusal | None:
-    """The site's answer to what every round of a plan has in common, with a protection if it trains: None is yes."""
+    """Check the cohort size and, for training, the secure aggregation mode. Return None if allowed."""
     if cohort_size < policy.smallest_cohort:
-        return _no(
-            SiteVeto, f"the round asks {cohort_size} sites, the site's policy demands at least {policy.smallest_cohort}"
+        return _refuse(
+            SiteVeto, f"the round has {cohort_size} sites, but the site's smallest_cohort is {policy.smallest_cohort}"
         )
     if protection is not None and protection not in policy.protections:
-        return _no(
+        return _refuse(
             SiteVeto, f"the run's protection is {protection}, the site's policy allows {', '.join(policy.protections)}"
         )
     if prepares and not (policy.relaxed or policy.secure.mixed_models):
-        return _no(
+        return _refuse(
             SiteVeto,
             "the run sums updates that start from different models, the site's policy does not allow "
             "secure.mixed_models",
@@ -367,40 +369,34 @@ def check_round(
 
 
 def check_peer(policy: Policy, site: str, id: bytes | None = None) -> PolicyRefusal | None:
-    """Whether this site exchanges models with another: None is yes.
-
-    Args:
-        policy: this site's.
-        site: the other's name, as the federation certifies it.
-        id: of the key with which it signs; None before that is known.
-    """
-    wanted = policy.peers.get(site, policy.peers.get(ANY_SITE))
-    if wanted is None:
-        return _no(
+    """Check a peer's certified name and, once known, its signing key ``id``. Return None if allowed."""
+    required = policy.peers.get(site, policy.peers.get(ANY_SITE))
+    if required is None:
+        return _refuse(
             SiteVeto,
-            f"the site's policy does not let it exchange models with {site!r}: "
-            f'{quote_toml(site)} = "{ANY_KEY}" under [peers] in its policy.toml would',
+            f"the site's policy does not allow exchanging models with {site!r}: "
+            f'add {quote_toml(site)} = "{ANY_KEY}" under [peers] in its policy.toml',
         )
-    if id is not None and wanted not in (ANY_KEY, id.hex()):
-        return _no(SiteVeto, f"{site!r} signs with the key {id.hex()}, the site's policy expects {wanted}")
+    if id is not None and required not in (ANY_KEY, id.hex()):
+        return _refuse(SiteVeto, f"{site!r} signs with the key {id.hex()}, the site's policy expects {required}")
     return None
 
 
 def is_within_hours(hours: str, moment: time) -> bool:
-    """Whether a local time lies in ``hours``, which may reach over midnight."""
-    start, end = (_minutes(part) for part in hours.split("-"))
+    """Return whether a local time is within ``hours``, which may span midnight."""
+    start, end = (_to_minutes(part) for part in hours.split("-"))
     now = moment.hour * 60 + moment.minute
     return start <= now < end if start < end else now >= start or now < end
 
 
 def format_policy_toml(allowed: Mapping[str, str]) -> str:
-    """The text of a new ``policy.toml`` that allows the given tasks with exactly this code."""
+    """Return the text of a new ``policy.toml`` that pins each task to the given code digest."""
     lines = [
-        "# What this site allows. A task that is not named here is refused.",
-        '# hours = "20:00-06:00"     # local time; outside of it all work is refused',
+        "# This site's policy. Tasks that are not listed here are refused.",
+        '# hours = "20:00-06:00"     # refuse work outside these hours (local time)',
         "# smallest_cohort = 3       # refuse rounds with fewer sites",
-        "# max_rounds = 100          # refuse to train in more rounds of one run",
-        "# evaluate = false          # tell no server how well a model does here",
+        "# max_rounds = 100          # limit the training rounds per run",
+        "# evaluate = false          # refuse to evaluate models",
         '# protections = ["masks"]   # refuse runs in which the server would see this site\'s updates',
     ]
     for task, code in allowed.items():
@@ -409,15 +405,15 @@ def format_policy_toml(allowed: Mapping[str, str]) -> str:
             f"[tasks.{quote_toml(task)}]",
             f"code_sha256 = {quote_toml(code)}",
             f"# [datasets.{quote_toml(task)}]",
-            "# max_epsilon = 8.0         # what all runs together may tell of an example; nothing leaves without noise",
+            "# max_epsilon = 8.0         # privacy budget across all runs; forbids releases without noise",
         ]
     return "\n".join(lines) + "\n"
 
 
-def _no(kind: type[PolicyRefused], reason: str) -> PolicyRefusal:
+def _refuse(kind: type[PolicyRefused], reason: str) -> PolicyRefusal:
     return PolicyRefusal(kind.__name__, reason)
 
 
-def _minutes(text: str) -> int:
+def _to_minutes(text: str) -> int:
     hour, minute = text.split(":")
     return int(hour) * 60 + int(minute)

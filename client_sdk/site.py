@@ -1,4 +1,4 @@
-"""A site: one home folder, one line to the server, until it is told to stop."""
+"""The site process: loads a home folder and serves the federation until stopped."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Site:
 
     @staticmethod
     def from_home(folder: str | Path) -> Site:
-        """Read ``site.toml`` and ``policy.toml`` and import the tasks.
+        """Read ``site.toml`` and ``policy.toml`` in the site's home ``folder``, and import the tasks.
 
         Raises:
             ConfigError: a file is missing or malformed, or a task cannot be loaded.
@@ -58,82 +58,82 @@ class Site:
         return Site(home, config, load_tasks(config.tasks, home.path, config.cluster))
 
     def run(self) -> None:
-        """Take part until SIGTERM or SIGINT; what is under way is taken up again by the next run.
+        """Serve until SIGTERM or SIGINT. Unfinished work resumes at the next start.
 
-        What a gossip run would miss other sites take over before; a second signal ends the wait.
+        The site first hands its gossip state to other sites; a second signal skips that wait.
 
         Raises:
-            StoreError: another process runs this site, or its disk fails.
-            VersionMismatch, CertificateExpired, AccessDenied: the server will not have this site.
+            StoreError: another process uses this home, or the disk fails.
+            VersionMismatch, CertificateExpired, AccessDenied: the server rejects the site.
         """
-        asyncio.run(self._until_signalled())
+        asyncio.run(self._serve_until_signal())
 
     async def serve(self) -> None:
-        """Take part until cancelled; for programs with an event loop of their own.
+        """Serve until cancelled; for programs that run their own event loop.
 
-        This may last ``drain_seconds`` longer, for what other sites take over, unless it is cancelled once more.
+        Handing over gossip state can delay cancellation by up to ``drain_seconds``. Cancel again to skip the wait.
         """
         outbox = Outbox.open(self.home.outbox, SystemClock())
-        sums = SecAggStore.open(self.home.sums)
-        accounts = PrivacyBudgets(self.home, self.config.federation, open_ledger(self.home, self.config.ledger))
-        line = ServerConnection(
+        secagg_store = SecAggStore.open(self.home.sums)
+        budgets = PrivacyBudgets(self.home, self.config.federation, open_ledger(self.home, self.config.ledger))
+        connection = ServerConnection(
             self.config.name,
             self.config.server,
             self.home,
             self.tasks,
             outbox,
-            sums,
-            accounts,
+            secagg_store,
+            budgets,
             self.config.records,
             self.config.peers,
         )
-        reporter, serving = asyncio.create_task(self._report(line)), asyncio.create_task(line.serve())
+        reporter, serving = asyncio.create_task(self._report(connection)), asyncio.create_task(connection.serve())
         try:
-            await serve_and_drain(serving, line.leave, self.config.drain_seconds)
+            await serve_and_drain(serving, connection.leave, self.config.drain_seconds)
         finally:
             reporter.cancel()
-            # What ended the site is the error to be seen, not that this could not be told as well.
+            # A failed status write must not hide the error that stopped the site.
             with suppress(StoreError):
-                self._write_status(line, running=False)
-            sums.close()
+                self._write_status(connection, running=False)
+            secagg_store.close()
             outbox.close()
 
-    async def _until_signalled(self) -> None:
+    async def _serve_until_signal(self) -> None:
         serving = asyncio.create_task(self.serve())
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
         await asyncio.wait([serving])
-        # Only a cancellation that a signal asked for is a good end.
+        # Only a cancellation requested by a signal is a clean exit.
         if not (serving.cancelled() and serving.cancelling()):
             serving.result()
 
-    async def _report(self, line: ServerConnection) -> None:
-        told = False
+    async def _report(self, connection: ServerConnection) -> None:
+        warned = False
         while True:
             try:
-                self._write_status(line, running=True)
-                told = False
+                self._write_status(connection, running=True)
+                warned = False
             except StoreError as error:
-                if not told:
+                if not warned:
                     log_event(log, "status_not_written", logging.WARNING, reason=str(error))
-                told = True
+                warned = True
             await asyncio.sleep(STATUS_SECONDS)
 
-    def _write_status(self, line: ServerConnection, *, running: bool) -> None:
+    def _write_status(self, connection: ServerConnection, *, running: bool) -> None:
         status: dict[str, Any] = {
             "unix_seconds": time.time(),
             "running": running,
-            "connected": line.connected.is_set(),
-            "working_on": str(line.worker.current) if line.worker.current else None,
-            "progress": line.worker.progress,
-            "waiting_updates": len(line.outbox.pending()),
-            "last_rejected": line.worker.last_rejected or None,
+            "connected": connection.connected.is_set(),
+            "working_on": str(connection.worker.current) if connection.worker.current else None,
+            "progress": connection.worker.progress,
+            "waiting_updates": len(connection.outbox.pending()),
+            "last_rejected": connection.worker.last_rejected or None,
         }
         write(self.home.status, json.dumps(status), durable=False)
 
 
 async def serve_and_drain(serving: asyncio.Task[None], leave: Callable[[], Awaitable[None]], seconds: float) -> None:
-    """Wait for what serves; when cancelled, let it ``leave`` for so long at most, and cancel it then."""
+    """Await ``serving``. On cancellation, give ``leave`` up to ``seconds`` before cancelling it."""
     try:
         await asyncio.wait({serving})
         serving.result()

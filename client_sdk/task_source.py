@@ -1,4 +1,4 @@
-""""""
+"""Import a task from its ``FILE.py:NAME`` or ``MODULE:NAME`` entry, and hash its source code."""
 
 from __future__ import annotations
 
@@ -17,25 +17,23 @@ from ..errors import ConfigError, FoedusError
 from .task import Task
 
 MAX_SOURCE_BYTES = 64 << 20
-
-
 _METHODS = ("layout", "initial", "train", "evaluate")
 
 
 def load_task(entry: str, parameters: Mapping[str, Any], base_folder: Path) -> Task:
-    """Import what ``entry`` names; a class or function is called with ``parameters``.
+    """Import a task. If ``entry`` names a class or function, call it with ``parameters``.
 
     Raises:
-        ConfigError: the file, module or attribute is missing, fails, or is no task.
+        ConfigError: the entry cannot be imported or does not produce a task.
     """
-    found = load_attribute(entry, base_folder)
-    if _is_task(found):
+    value = load_attribute(entry, base_folder)
+    if _is_task(value):
         if parameters:
             raise ConfigError(f"{entry} is a task already, so it takes no parameters", hint="remove parameters")
-        return cast("Task", found)
-    if not callable(found):
-        raise ConfigError(f"{entry} is a {type(found).__name__}, expected a task or a function that returns one")
-    task = _guarded(f"{entry} could not be made", lambda: found(**parameters))
+        return cast("Task", value)
+    if not callable(value):
+        raise ConfigError(f"{entry} is a {type(value).__name__}, expected a task or a function that returns one")
+    task = _call_user_code(f"{entry} failed to create the task", lambda: value(**parameters))
     if not _is_task(task):
         raise ConfigError(
             f"{entry} returned a {type(task).__name__}, expected a task",
@@ -45,7 +43,7 @@ def load_task(entry: str, parameters: Mapping[str, Any], base_folder: Path) -> T
 
 
 def load_attribute(entry: str, base_folder: Path) -> Any:
-    """Import what ``entry`` names.
+    """Import the object that ``entry`` names.
 
     Raises:
         ConfigError: the file, module or attribute is missing or fails.
@@ -53,19 +51,19 @@ def load_attribute(entry: str, base_folder: Path) -> Any:
     source, _, attribute = entry.partition(":")
     if not source or not attribute:
         raise ConfigError(f"{entry!r} is not FILE.py:NAME or MODULE:NAME", hint="for example training.py:task")
-    found: Any = _module(source, base_folder)
+    value: Any = _import_source(source, base_folder)
     for part in attribute.split("."):
-        if not hasattr(found, part):
-            raise ConfigError(f"{source} has no attribute {attribute!r}", hint=_nearby(found, part))
-        found = getattr(found, part)
-    return found
+        if not hasattr(value, part):
+            raise ConfigError(f"{source} has no attribute {attribute!r}", hint=_suggest_name(value, part))
+        value = getattr(value, part)
+    return value
 
 
 def code_sha256(entry: str, base_folder: Path) -> str:
-    """The hex SHA-256 of the task's source.
+    """Return the hex SHA-256 of a task's source.
 
-    Of a single file, its content. Of a package, or of a module in one, every ``.py`` file of that
-    package and below, in the order of their names, each with its name and length.
+    For a single file, it covers the content. For a package or a module in one, it covers the name, length and content
+    of every ``.py`` file in the package and its subfolders, sorted by name.
 
     Raises:
         ConfigError: the source cannot be found or read.
@@ -84,21 +82,22 @@ def code_sha256(entry: str, base_folder: Path) -> str:
 
 
 def require_code(entry: str, base_folder: Path, expected_sha256: str) -> None:
-    """Raise ConfigError unless the task's source is still, or here too, the one that was installed and allowed."""
-    found = code_sha256(entry, base_folder)
-    if found != expected_sha256:
+    """Raise ``ConfigError`` unless the task's source on this machine has the expected digest."""
+    value = code_sha256(entry, base_folder)
+    if value != expected_sha256:
         raise ConfigError(
-            f"the code of {entry} has the digest {found}, not {expected_sha256} as when the client was started",
+            f"the code of {entry} has the digest {value}, not {expected_sha256} as when the client was started",
             hint="install the same code on all machines, and start the client again after a change",
         )
 
 
-def _module(source: str, base_folder: Path) -> ModuleType:
+def _import_source(source: str, base_folder: Path) -> ModuleType:
     path = _source_path(source, base_folder)
     if not source.endswith(".py"):
-        return cast("ModuleType", _guarded(f"{source} could not be imported", lambda: importlib.import_module(source)))
-    path = _source_path(source, base_folder)
-    # Known to the interpreter under a name of its own, so that its classes can be pickled.
+        return cast(
+            "ModuleType", _call_user_code(f"{source} could not be imported", lambda: importlib.import_module(source))
+        )
+    # Register the module under a unique name, so that its classes can be pickled.
     name = f"foedus_task_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
@@ -106,7 +105,7 @@ def _module(source: str, base_folder: Path) -> ModuleType:
     module, loader = importlib.util.module_from_spec(spec), spec.loader
     sys.modules[name] = module
     try:
-        _guarded(f"{path} could not be imported", lambda: loader.exec_module(module))
+        _call_user_code(f"{path} could not be imported", lambda: loader.exec_module(module))
     except FoedusError as error:
         del sys.modules[name]
         error.hint = error.hint or _suggest_package(path, error.__cause__)
@@ -130,7 +129,7 @@ def _suggest_package(path: Path, error: BaseException | None) -> str:
 
 
 def _source_path(source: str, base_folder: Path) -> Path:
-    """The file of a single module; the folder of a package or of the package a module is in."""
+    """Return the file of a standalone module, or the folder of the enclosing package."""
     if source.endswith(".py"):
         path = (base_folder / source).resolve()
         if not path.is_file():
@@ -138,8 +137,8 @@ def _source_path(source: str, base_folder: Path) -> Path:
         if path.stat().st_size > MAX_SOURCE_BYTES:
             raise ConfigError(f"{path} is larger than {MAX_SOURCE_BYTES} bytes", hint="keep data in separate files")
         return path
-    _find_here(base_folder)
-    spec = _guarded(f"{source} could not be found", lambda: importlib.util.find_spec(source))
+    _extend_import_path(base_folder)
+    spec = _call_user_code(f"{source} could not be found", lambda: importlib.util.find_spec(source))
     if spec is None or not spec.origin:
         raise ConfigError(
             f"there is no module {source!r}", hint="install its package here, or write path/to/file.py:attribute"
@@ -148,14 +147,14 @@ def _source_path(source: str, base_folder: Path) -> Path:
     return path.parent if path.name == "__init__.py" or "." in source else path
 
 
-def _find_here(base_folder: Path) -> None:
-    """Let packages in the site's home be imported; last, so that they shadow nothing."""
+def _extend_import_path(base_folder: Path) -> None:
+    """Append the site's home to ``sys.path``, where it cannot shadow installed packages."""
     folder = str(base_folder.resolve())
     if folder not in sys.path:
         sys.path.append(folder)
 
 
-def _guarded(failure: str, run: Any) -> Any:
+def _call_user_code(failure: str, run: Any) -> Any:
     """Run the site's own code; whatever it raises becomes a ConfigError with the cause attached."""
     try:
         return run()
@@ -175,6 +174,6 @@ def _is_task(value: object) -> bool:
     )
 
 
-def _nearby(module: object, wanted: str) -> str:
+def _suggest_name(module: object, wanted: str) -> str:
     near = difflib.get_close_matches(wanted, [name for name in dir(module) if not name.startswith("_")], 1)
     return f"did you mean {near[0]}?" if near else ""

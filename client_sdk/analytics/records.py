@@ -1,4 +1,4 @@
-"""A site's records: columns by name, read by the site's own function, never sent.
+"""Load a site's records for federated analytics. The records never leave the site.
 
 Error messages go to the server. Anything that may quote a record belongs in the hint or the cause, which do not.
 """
@@ -25,32 +25,32 @@ _KEPT_LOCAL = "the cause is shown at the site only"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Records:
-    """Columns of values, one for each record.
+    """A table of records.
 
     Attributes:
-        columns: by name.
-        people_R: whose record each is; None where each is of another person.
+        columns: the values of each column, by name.
+        people_R: the person ID of each record; None if every record belongs to a different person.
     """
 
     columns: Mapping[str, Values] = field(repr=False)
     people_R: Values | None = field(default=None, repr=False)
 
     def compute_counters(self, query: Query) -> Integers:
-        """What this site adds to the sum of a query: K counters, int64.
+        """Return this site's contribution to a query as int64 counters.
 
         Raises:
-            ConfigError: a column is missing, or is not as the query needs it.
-            InvalidUpdate: there are more records than the query takes of a site.
+            ConfigError: a column is missing or has the wrong type.
+            InvalidUpdate: the site has more records than the query allows.
         """
         return encode(query, self.columns, self.people_R)
 
 
 def read_records(entry: RecordsEntry, base_folder: Path) -> Records:
-    """Call the site's function. It may take its time: run it in a thread.
+    """Call the function configured under ``[records]``. This blocks, so run it in a thread.
 
     Raises:
-        ConfigError: it is missing, or returns no columns.
-        TaskFailed: it raised an error, which is the cause of this one and is told to nobody else.
+        ConfigError: the function is missing or does not return columns.
+        TaskFailed: the function raised an exception.
     """
     try:
         function = load_attribute(entry.entry, base_folder)
@@ -62,7 +62,7 @@ def read_records(entry: RecordsEntry, base_folder: Path) -> Records:
         raise ConfigError(f"{entry.entry} could not be imported; {_KEPT_LOCAL}", hint=hint) from error.__cause__
     if not callable(function):
         raise ConfigError(f"{entry.entry} is a {type(function).__name__}, expected a function that returns columns")
-    columns = _columns(entry.entry, _called(entry.entry, lambda: function(**entry.parameters)))
+    columns = _to_columns(entry.entry, _call_reader(entry.entry, lambda: function(**entry.parameters)))
     if entry.person is None:
         return Records(columns)
     try:
@@ -72,11 +72,11 @@ def read_records(entry: RecordsEntry, base_folder: Path) -> Records:
         raise ConfigError(f"{entry.entry} returns no column {entry.person!r}", hint=hint) from None
 
 
-def _called(entry: str, call: Callable[[], Any]) -> Any:
+def _call_reader(entry: str, call: Callable[[], Any]) -> Any:
     try:
         return call()
     except Exception as error:
-        # What a parser says of a record may hold the record.
+        # A parser's error message may quote a record.
         raise TaskFailed(f"{entry} failed with {type(error).__name__}; {_KEPT_LOCAL}", hint=_describe(error)) from error
 
 
@@ -87,12 +87,12 @@ def _describe(error: BaseException) -> str:
     return cause
 
 
-def _columns(entry: str, found: Any) -> dict[str, Values]:
-    """Mappings as they are, and what looks like one, such as a data frame."""
-    if not callable(getattr(found, "items", None)):
-        raise ConfigError(f"{entry} returned a {type(found).__name__}, expected columns by name")
+def _to_columns(entry: str, table: Any) -> dict[str, Values]:
+    """Convert a mapping or data frame to one-dimensional columns."""
+    if not callable(getattr(table, "items", None)):
+        raise ConfigError(f"{entry} returned a {type(table).__name__}, expected columns by name")
     columns: dict[str, Values] = {
-        str(name): values if isinstance(values, list) else to_array(values) for name, values in found.items()
+        str(name): values if isinstance(values, list) else to_array(values) for name, values in table.items()
     }
     for name, values in columns.items():
         if isinstance(values, np.ndarray) and values.ndim != 1:

@@ -1,6 +1,6 @@
-"""Questions about the site's records: judged by the policy, counted here, answered in a secure sum.
+"""Answer federated analytics queries through secure aggregation.
 
-What leaves are masked counters. No refusal tells how many records there are, or what is in them.
+Only masked counters leave the site. Refusals reveal neither the number of records nor their content.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class QueryResponder:
-    """Answers each question beside whatever the site is doing.
+    """Query handler that runs concurrently with the site's training.
 
     Args:
-        home: where the policy is, which is read anew for each question.
-        records: where the records come from; None where there are none.
-        sums: this site's part in secure sums.
-        accounts: what answers cost this site's datasets.
-        say: sends on the session, or drops the message while there is none; the server asks again.
+        home: holds the policy, which is reloaded for each query.
+        records: the source of the records, if the site has any.
+        sums: the secure aggregation client.
+        accounts: the privacy budgets that answers are charged to.
+        send: sends a message, or drops it while disconnected; the server repeats open requests.
     """
 
     home: SiteHome
@@ -52,10 +52,10 @@ class QueryResponder:
     accounts: PrivacyBudgets
     send: Callable[[SiteMessage], None]
     _answering: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
-    _counted: dict[Work, tuple[Query, Integers]] = field(default_factory=dict)
+    _counters: dict[Work, tuple[Query, Integers]] = field(default_factory=dict)
 
     def ask(self, question: Question) -> None:
-        """Take a question; when it comes again, for another attempt perhaps, what was counted is used again."""
+        """Start answering a query. A repeated request reuses the counters already computed."""
         self.cancel(question.work)
         self.sums.announce(question)
         self._answering[question.work] = asyncio.create_task(self._answer(question))
@@ -66,14 +66,14 @@ class QueryResponder:
             task.cancel()
 
     def release(self, release: Release) -> None:
-        """The server has no more use for an answer."""
+        """Discard the state of a query that the server has closed."""
         self.cancel(release.work)
-        self._counted.pop(release.work, None)
+        self._counters.pop(release.work, None)
         # A released evaluation has no further attempt, so its state is erased like that of an earlier round.
         self.sums.forget(release.work.run, release.work.round + bool(release.work.pooled_evaluation))
 
     def interrupt(self) -> None:
-        """Stop everything, for shutting down."""
+        """Cancel all queries for shutdown."""
         for work in list(self._answering):
             self.cancel(work)
 
@@ -86,33 +86,33 @@ class QueryResponder:
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
             self._refuse(work, error.code, str(error), error.__cause__)
         except Exception as error:  # noqa: BLE001  (the site's own code may raise anything)
-            self._refuse(work, TaskFailed.__name__, f"{type(error).__name__}; this site's log says why", error)
+            self._refuse(work, TaskFailed.__name__, f"{type(error).__name__}; see the site's log for details", error)
 
     async def _mask(self, question: Question) -> Step:
         query, counters_K = await self._count(question)
         await self.sums.expect(question, describe_local_query(query), query)
-        return await self.sums.mask(question, lambda session: self._charged(session, query, counters_K))
+        return await self.sums.mask(question, lambda session: self._charge(session, query, counters_K))
 
     async def _count(self, question: Question) -> tuple[Query, Integers]:
         query = validate_json(Query, question.query_json, "the query")
         policy = load(Policy, self.home.policy)
         require_allowed(policy, query, question.cohort_size, datetime.now().time())
-        if (found := self._counted.get(question.work)) is not None and found[0] == query:
-            return found
+        if (cached := self._counters.get(question.work)) is not None and cached[0] == query:
+            return cached
         if self.records is None:
-            raise SiteVeto("this site has no records to be asked about", hint="name them in site.toml under [records]")
+            raise SiteVeto("this site has no records configured", hint="add [records] to site.toml")
         records = await run_task_code(read_records, self.records, self.home.path)
         counters_K = await run_task_code(records.compute_counters, query)
         policy.analytics.require_records(query, num_records(query, counters_K))
-        self._counted[question.work] = query, counters_K
+        self._counters[question.work] = query, counters_K
         log_event(log, "query_counted", work=str(question.work), name=query.name, counters=len(counters_K))
         return query, counters_K
 
-    def _charged(self, session: SessionDescriptor, query: Query, counters_K: Integers) -> Integers:
-        """The counters, once what a sum with them costs is in the ledger: whether it is opened, no site can know.
+    def _charge(self, session: SessionDescriptor, query: Query, counters_K: Integers) -> Integers:
+        """Charge the query and return its counters. A site cannot know whether the sum will be unmasked.
 
         Raises:
-            BudgetExhausted: it costs too much.
+            BudgetExhausted: the query exceeds a privacy budget.
         """
         store, event = self.sums.store, build_query_event(query, session)
         load(Policy, self.home.policy).analytics.require_budget(query, [*store.spent(beside=session.sid), event])
@@ -127,13 +127,13 @@ class QueryResponder:
 
 
 def require_allowed(policy: Policy, query: Query, cohort_size: int, local_time: time) -> None:
-    """Check all that can be said of a query before a record is looked at.
+    """Check a query against the policy before any record is read.
 
     Raises:
-        SiteVeto: with the first condition of the policy that does not hold.
+        SiteVeto: with the first violated condition.
     """
     policy.analytics.require(query)
     if policy.hours is not None and not is_within_hours(policy.hours, local_time):
-        raise SiteVeto(f"it is {local_time:%H:%M} at the site, which works {policy.hours} only")
+        raise SiteVeto(f"it is {local_time:%H:%M} at the site, whose policy allows only the hours {policy.hours}")
     if cohort_size < policy.smallest_cohort:
-        raise SiteVeto(f"{cohort_size} sites are asked, the site's policy demands at least {policy.smallest_cohort}")
+        raise SiteVeto(f"the query has {cohort_size} sites, but the site's smallest_cohort is {policy.smallest_cohort}")

@@ -1,4 +1,4 @@
-"""``foedus audit verify``: what sites' merge ledgers say of each other, without any of them."""
+"""``foedus audit verify``: cross-check the merge ledgers of gossip runs offline."""
 
 from __future__ import annotations
 
@@ -23,37 +23,37 @@ if TYPE_CHECKING:
 @click.option(
     "--roster",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="What 'foedus roster show --json' prints: then every key is held against it.",
+    help="Check signing keys against this output of 'foedus roster show --json'.",
 )
 @click.option(
     "--server",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="What 'foedus run show RUN --json' prints: the server keeps the last seal of each ledger.",
+    help="Check signed ledger heads against this output of 'foedus run show RUN --json'.",
 )
 @json_option
 def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as_json: bool) -> None:
-    """Check who merged what in gossip runs: each site's ledger, and all of them against each other.
+    """Verify the merge ledgers of gossip runs.
 
-    FILES are ledgers of one site or of several, HOME/merges/RUN of each. Nothing else is needed, no server and no site.
-    Exits with 1 if anything was changed, cut off, swapped or not countersigned.
+    FILES are the ledgers (HOME/merges/RUN) of one or more sites. Each is checked on its own and against the others,
+    offline. Exits with 1 if a ledger was modified, truncated, swapped or not countersigned.
     """
     from ...privacy.merges.audit import audit
     from ..gossip.merge_ledger import read_ledger
 
-    key_ids, told = _key_ids(roster) if roster else None, _told(server) if server else []
+    key_ids, heads = _read_key_ids(roster) if roster else None, _read_heads(server) if server else []
     ledgers = {path: read_ledger(path) for path in files}
     findings: list[Finding] = []
     rows, lines = [], []
     for federation, run in dict.fromkeys(ledger.run for ledger in ledgers.values()):
-        of_run = {path: ledger for path, ledger in ledgers.items() if ledger.run == (federation, run)}
-        evidence, found = audit(of_run.values(), key_ids, told)
+        run_ledgers = {path: ledger for path, ledger in ledgers.items() if ledger.run == (federation, run)}
+        evidence, found = audit(run_ledgers.values(), key_ids, heads)
         findings += found
-        for path, ledger in of_run.items():
+        for path, ledger in run_ledgers.items():
             site, count, vouched = ledger.site, len(ledger.entries), evidence.count_witnessed(ledger.site)
             row = {"federation": federation, "run": run, "site": site, "entries": count, "vouched": vouched}
             rows.append({"file": str(path), **row, "sha256": ledger.hashes[-1]})
-            lines.append(f"{path}: {count} entries of {site} in run {run}; others vouch for the first {vouched}")
-    lines += [f"{finding.fault}: {finding.text}" for finding in findings] or ["nothing contradicts anything else"]
+            lines.append(f"{path}: {count} entries of {site} in run {run}; others confirm the first {vouched}")
+    lines += [f"{finding.fault}: {finding.text}" for finding in findings] or ["no inconsistencies found"]
     emit(
         {"ledgers": rows, "findings": [asdict(one) for one in findings]}, "\n".join(map(escape, lines)), as_json=as_json
     )
@@ -61,24 +61,16 @@ def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as
         raise SystemExit(EXIT_FAILED)
 
 
-def _key_ids(path: Path) -> Mapping[str, str]:
-    """Each site's key on a roster, as its operator has printed it.
-
-    Raises:
-        ConfigError: the file holds something else.
-    """
+def _read_key_ids(path: Path) -> Mapping[str, str]:
+    """Read each site's key ID from the output of ``foedus roster show --json``."""
     try:
         return {str(site["name"]): str(site["key_id"]) for site in read_json(path)["data"]["sites"]}
     except (ValueError, KeyError, TypeError):
-        raise ConfigError(f"{path} is no roster", hint="write it with 'foedus roster show --json'") from None
+        raise ConfigError(f"{path} is not a roster", hint="write it with 'foedus roster show --json'") from None
 
 
-def _told(path: Path) -> list[Seal]:
-    """The seals that a server was told in a run, as an operator has printed it.
-
-    Raises:
-        ConfigError: the file holds something else.
-    """
+def _read_heads(path: Path) -> list[Seal]:
+    """Read the signed ledger heads from the output of ``foedus run show --json``."""
     from ...privacy.merges.entries import read_seal
 
     try:
@@ -86,4 +78,6 @@ def _told(path: Path) -> list[Seal]:
         texts = [part["seal"] for one in rounds for part in one["participations"] if part["seal"]]
         return [read_seal(text.encode()) for text in texts]
     except (ValueError, KeyError, TypeError, AttributeError, Corrupt):
-        raise ConfigError(f"{path} is no run", hint="write it with 'foedus run show RUN --json'") from None
+        raise ConfigError(
+            f"{path} is not a run description", hint="write it with 'foedus run show RUN --json'"
+        ) from None

@@ -1,4 +1,4 @@
-"""``foedus ledger``: what a site's data were used for, and what that has cost."""
+"""``foedus ledger``: inspect a site's privacy ledger."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def ledger() -> None:
-    """See what this site's data were used for, and what that has cost.
+    """Inspect this site's privacy ledger.
 
     \b
     foedus ledger show
@@ -31,55 +31,57 @@ def ledger() -> None:
 @home_option
 @json_option
 def show(home: Path, as_json: bool) -> None:
-    """Say of each dataset what all work on it has cost, and how many rounds its budget lasts."""
+    """Show each dataset's privacy loss and remaining budget."""
     from ...core.configuration import load
     from ..home import SiteHome
     from ..ledger.balance import summarise_dataset
     from ..ledger.entries import Charge
     from ..policy import Policy
 
-    entries, policy = _chain(home).entries(), load(Policy, SiteHome(home).policy)
+    entries, policy = _open_chain(home).entries(), load(Policy, SiteHome(home).policy)
     used = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
-    found = [summarise_dataset(entries, name, policy.limits_of(name)) for name in sorted(used | set(policy.datasets))]
-    data = [asdict(one) for one in found]
-    for one, source in zip(data, found, strict=True):
-        one["guarantee"] = source.guarantee.to_json()
-        one["runs"] = [asdict(run) | {"guarantee": run.guarantee.to_json()} for run in source.runs]
-        if math.isinf(one["price"]["epsilon"]):
-            one["price"]["epsilon"] = None
-    emit(data, "\n".join(map(str, found)) or "nothing was charged yet", as_json=as_json)
+    statements = [
+        summarise_dataset(entries, name, policy.limits_of(name)) for name in sorted(used | set(policy.datasets))
+    ]
+    data = [asdict(row) for row in statements]
+    for row, source in zip(data, statements, strict=True):
+        row["guarantee"] = source.guarantee.to_json()
+        row["runs"] = [asdict(run) | {"guarantee": run.guarantee.to_json()} for run in source.runs]
+        if math.isinf(row["price"]["epsilon"]):
+            row["price"]["epsilon"] = None
+    emit(data, "\n".join(map(str, statements)) or "nothing was charged yet", as_json=as_json)
 
 
 @ledger.command()
 @home_option
 @json_option
 def verify(home: Path, as_json: bool) -> None:
-    """Check that no entry was changed or removed, and that the ledger is no older than its counter."""
-    chain = _chain(home)
+    """Check the ledger for tampering and rollback."""
+    chain = _open_chain(home)
     entries = chain.entries()
     last = chain.hashes[-1] if entries else ""
     data = {"path": str(chain.path), "entries": len(entries), "sha256": last}
-    emit(data, f"{chain.path}: {len(entries)} entries, as they were written {last}".rstrip(), as_json=as_json)
+    emit(data, f"{chain.path}: {len(entries)} entries, intact {last}".rstrip(), as_json=as_json)
 
 
 @ledger.command()
 @home_option
 @json_option
 def export(home: Path, as_json: bool) -> None:
-    """Print all entries for whoever audits this site, each with the hash that chains it to the one before."""
+    """Print all entries with their chain hashes, for an audit."""
     from ..ledger.entries import entry_fields, format_entry
 
-    chain = _chain(home)
+    chain = _open_chain(home)
     entries = chain.entries()
     lines = (f"{digest} {format_entry(entry)}" for digest, entry in zip(chain.hashes, entries, strict=True))
     emit([entry_fields(entry) for entry in entries], "\n".join(lines), as_json=as_json)
 
 
-def _chain(home: Path) -> Chain:
+def _open_chain(home: Path) -> Chain:
     from ...core.configuration import load
     from ..config import SiteConfig
     from ..home import SiteHome
     from ..rounds.budget import open_ledger
 
-    place = SiteHome(home)
-    return open_ledger(place, load(SiteConfig, place.config).ledger).chain
+    site_home = SiteHome(home)
+    return open_ledger(site_home, load(SiteConfig, site_home.config).ledger).chain

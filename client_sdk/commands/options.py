@@ -1,4 +1,4 @@
-"""Options that commands of a site share."""
+"""Options shared by the site commands."""
 
 from __future__ import annotations
 

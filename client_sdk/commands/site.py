@@ -1,4 +1,4 @@
-"""``foedus site``: what a site's administrator types."""
+"""``foedus site``: commands for a site's administrator."""
 
 from __future__ import annotations
 
@@ -38,12 +38,13 @@ site.add_command(profile)
 @site.command()
 @click.argument("invitation")
 @click.option("--task", "entries", multiple=True, help="A task to install and allow: FILE.py:NAME or MODULE:NAME.")
-@click.option("--with", "parameters", multiple=True, help="KEY=VALUE for a task that is made by a function.")
+@click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @home_option
 def join(invitation: str, entries: tuple[str, ...], parameters: tuple[str, ...], home: Path) -> None:
-    """Enrol with an INVITATION (the line itself, or a file with it): make a key here, get it certified.
+    """Join a federation with an invitation.
 
-    The given tasks are allowed by the new policy.toml, with the code that they have now.
+    INVITATION is the invitation text or a file that contains it. The site generates its keys locally and requests a
+    certificate. The new policy.toml allows each --task, pinned to its current code.
     """
     from ...protos.invitation import read_invitation
     from ..config import TaskEntry
@@ -55,26 +56,38 @@ def join(invitation: str, entries: tuple[str, ...], parameters: tuple[str, ...],
     values = dict(map(parse_parameter, parameters))
     tasks: dict[str, TaskEntry] = {}
     for entry in entries:
-        absolute = _absolute(entry)
+        absolute = _resolve_entry(entry)
         tasks[load_task(absolute, values, home).name] = TaskEntry(entry=absolute, parameters=values)
     identity = asyncio.run(
         enrol(
-            invited, SiteHome(home), clock=SystemClock(), tasks=tasks, pending=lambda key: _pending(invited.name, key)
+            invited,
+            SiteHome(home),
+            clock=SystemClock(),
+            tasks=tasks,
+            pending=lambda key: _print_pending(invited.name, key),
         )
     )
     echo(f"{identity.name} is a member of {identity.federation}; its key and settings are in {home}")
     if identity.role == "site":
         allowed = ", ".join(tasks) or "no task yet: add one to site.toml and policy.toml"
         echo(f"allowed by {home / 'policy.toml'}: {allowed}")
-        echo(_secure_sums(SiteHome(home)))
+        echo(_describe_keys(SiteHome(home)))
         echo(f"Next: foedus site up --home {home}")
 
 
 @site.command()
 @home_option
-@click.option("--log-format", type=click.Choice(["auto", "text", "json"]), default="auto")
+@click.option(
+    "--log-format",
+    type=click.Choice(["auto", "text", "json"]),
+    default="auto",
+    help="Log format; auto is text on a terminal and JSON otherwise.",
+)
 def up(home: Path, log_format: Any) -> None:
-    """Take part until SIGTERM; what is under way is taken up again by the next start."""
+    """Run the site until it is stopped.
+
+    Stop it with Ctrl-C or SIGTERM. Unfinished work resumes at the next start.
+    """
     from ...core import logs
     from ..site import Site
 
@@ -87,7 +100,10 @@ def up(home: Path, log_format: Any) -> None:
 @home_option
 @json_option
 def doctor(home: Path, as_json: bool) -> None:
-    """Check name, clock, TLS, disk, certificate, tasks and data, each with its mend."""
+    """Check the site's setup and suggest fixes.
+
+    Covers tasks, data, policy, privacy ledger, disk space, keys, certificate, network and clock.
+    """
     from ..diagnostics.doctor import examine
     from ..home import SiteHome
 
@@ -110,17 +126,18 @@ def doctor(home: Path, as_json: bool) -> None:
     "--model", type=click.Path(path_type=Path, dir_okay=False), help="Start from this model, not a fresh one."
 )
 @click.option(
-    "--plan", type=click.Path(path_type=Path, dir_okay=False), help="Train as this plan says; default: 1 step."
+    "--plan", type=click.Path(path_type=Path, dir_okay=False), help="Train with this plan instead of for one step."
 )
-@click.option("--query", type=click.Path(path_type=Path, dir_okay=False), help="Count for this query, without a TASK.")
+@click.option("--query", type=click.Path(path_type=Path, dir_okay=False), help="Preview this query instead of a TASK.")
 @home_option
 @json_option
 def preview(
     task: str | None, folder: Path, model: Path | None, plan: Path | None, query: Path | None, home: Path, as_json: bool
 ) -> None:
-    """Train TASK here and write exactly what would leave the site to FOLDER, sending nothing.
+    """Show what would leave the site, sending nothing.
 
-    With --query, count this site's records instead: foedus site preview --query ages.toml [FOLDER].
+    Trains TASK for one round and writes every outgoing message to FOLDER (default: preview).
+    To preview an analytics query instead: foedus site preview --query ages.toml [FOLDER].
     """
     if query is not None:
         from ..diagnostics.preview_query import preview_query
@@ -131,7 +148,7 @@ def preview(
         emit(data, json.dumps(data, indent=2), as_json=as_json)
         return
     if task is None:
-        raise click.UsageError("name a TASK, or a --query")
+        raise click.UsageError("specify a TASK or --query")
     from ..diagnostics.preview import preview as write_preview
 
     data = write_preview(home, task, folder, model=model, plan=plan)
@@ -141,12 +158,19 @@ def preview(
 @site.command()
 @click.argument("run")
 @click.option(
-    "--out", type=click.Path(path_type=Path, dir_okay=False), default=Path("model.safetensors"), show_default=True
+    "--out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    default=Path("model.safetensors"),
+    show_default=True,
+    help="File to write.",
 )
 @home_option
 @json_option
 def model(run: str, out: Path, home: Path, as_json: bool) -> None:
-    """Write this site's own model of a gossip RUN to a file: the server has none."""
+    """Export this site's model of a gossip run.
+
+    RUN is the run's ID. In gossip runs only the sites hold the trained models.
+    """
     from ...modelfile import write_model
     from ..gossip.model_store import GossipStore
     from ..home import SiteHome
@@ -160,30 +184,30 @@ def model(run: str, out: Path, home: Path, as_json: bool) -> None:
 @home_option
 @json_option
 def status(home: Path, as_json: bool) -> None:
-    """What the running client last said of itself, how long the certificate lasts, and its keys for secure sums."""
+    """Show the site's connection, work and keys."""
     import time
 
     from ...privacy.pki.certificates import expires
     from ..home import SiteHome
 
-    place = SiteHome(home)
-    ends = expires(place.credentials().certificate_pem)
+    site_home = SiteHome(home)
+    expiry = expires(site_home.credentials().certificate_pem)
     try:
-        data = json.loads(place.status.read_text())
+        data = json.loads(site_home.status.read_text())
     except FileNotFoundError:
         data = {"running": False, "connected": False, "unix_seconds": 0.0}
     data["running"] = data["running"] and time.time() - data["unix_seconds"] < 10
-    data["certificate_expires"] = ends
-    data["signing_key_id"], data["roster_key"] = signing = _signing(place)
-    data["answers"], data["epsilon"] = _answered(place)
+    data["certificate_expires"] = expiry
+    data["signing_key_id"], data["roster_key"] = signing = _read_keys(site_home)
+    data["answers"], data["epsilon"] = _summarise_queries(site_home)
     lines = [
-        f"running: {'yes' if data['running'] else 'no'}, last heard {format_time(data['unix_seconds'])}",
+        f"running: {'yes' if data['running'] else 'no'}, last updated {format_time(data['unix_seconds'])}",
         f"connected: {'yes' if data['running'] and data['connected'] else 'no'}",
         f"working on: {data.get('working_on') or 'nothing'}",
         f"updates not delivered: {data.get('waiting_updates', 0)}",
-        f"last left out by the server: {data.get('last_rejected') or 'never, since it was started'}",
-        f"certificate until: {format_time(ends)}",
-        f"questions answered: {data['answers']}, {_cost(data)}",
+        f"last excluded by the server: {data.get('last_rejected') or 'never since the site started'}",
+        f"certificate expires: {format_time(expiry)}",
+        f"queries answered: {data['answers']}, {_format_epsilon(data)}",
         f"signing key: {signing[0] or 'none'}",
         f"roster key: {signing[1] or 'none pinned, so rosters are not verified (foedus site pin-roster-key)'}",
     ]
@@ -195,23 +219,27 @@ def status(home: Path, as_json: bool) -> None:
 @home_option
 @json_option
 def pin_roster_key(key: str, home: Path, as_json: bool) -> None:
-    """Accept only rosters signed by KEY, the output of 'foedus roster key'.
+    """Pin the operator's roster key.
 
-    Get KEY from the operator through a channel that the server does not control.
+    The site then accepts only rosters signed by KEY, the output of 'foedus roster key'. Get KEY from the operator
+    through a channel that the server does not control.
     """
     from ..home import SiteHome
 
-    place = SiteHome(home)
-    place.pin_roster_key(key)
-    id, pinned = _signing(place)
-    emit({"roster_key": pinned, "signing_key_id": id}, f"pinned {pinned}\n{_secure_sums(place)}", as_json=as_json)
+    site_home = SiteHome(home)
+    site_home.pin_roster_key(key)
+    id, pinned = _read_keys(site_home)
+    emit({"roster_key": pinned, "signing_key_id": id}, f"pinned {pinned}\n{_describe_keys(site_home)}", as_json=as_json)
 
 
 @site.command()
 @home_option
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 def leave(home: Path, yes: bool) -> None:
-    """Leave: delete keys, certificate, models and updates from this home; settings and policy stay."""
+    """Leave the federation and delete the site's keys.
+
+    Also deletes the certificate, models and updates. The settings, policy and ledgers are kept.
+    """
     from ..enrolment import leave as remove
     from ..enrolment import list_removable
 
@@ -226,7 +254,7 @@ def leave(home: Path, yes: bool) -> None:
 
 
 def parse_parameter(text: str) -> tuple[str, Any]:
-    """``KEY=VALUE`` as a key and a JSON value, or text where the value is no JSON."""
+    """Parse ``KEY=VALUE``, reading the value as JSON if possible and as text otherwise."""
     key, sign, value = text.partition("=")
     if not sign:
         raise ConfigError(f"--with {text!r} is not KEY=VALUE")
@@ -238,22 +266,22 @@ def parse_parameter(text: str) -> tuple[str, Any]:
         raise ConfigError(f"the value of --with {key!r} is nested too deeply") from None
 
 
-def _absolute(entry: str) -> str:
-    """Files are found from where the command is typed; the configuration needs them absolute."""
+def _resolve_entry(entry: str) -> str:
+    """Resolve a file entry against the working directory, because ``site.toml`` would resolve it against the home."""
     source, _, attribute = entry.partition(":")
     return f"{Path(source).resolve()}:{attribute}" if source.endswith(".py") else entry
 
 
-def _signing(home: SiteHome) -> tuple[str, str]:
-    """The id under which the site signs and the pinned roster key, both in hex; "" for what there is not."""
+def _read_keys(home: SiteHome) -> tuple[str, str]:
+    """Return the signing key ID and the pinned roster key in hex; "" for a missing one."""
     from ...privacy.secagg.crypto.signing import site_id
 
     signer, roster_key = home.signer(), home.pinned_roster_key()
     return site_id(signer.public_key().public_bytes_raw()).hex() if signer else "", (roster_key or b"").hex()
 
 
-def _answered(home: SiteHome) -> tuple[int, float | None]:
-    """How many sums of queries this site has counters in, and the ε of all together; None where no ε holds."""
+def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
+    """Return the number of answered queries and their composed ε, which is None if unbounded."""
     import math
 
     from ...privacy.accounting.renyi import epsilon
@@ -269,17 +297,17 @@ def _answered(home: SiteHome) -> tuple[int, float | None]:
     return len(spent), total if math.isfinite(total) else None
 
 
-def _cost(status: dict[str, Any]) -> str:
-    return "some exactly, so that no ε holds" if status["epsilon"] is None else f"ε = {status['epsilon']:.4g} together"
+def _format_epsilon(status: dict[str, Any]) -> str:
+    return "ε unbounded (exact answers)" if status["epsilon"] is None else f"ε = {status['epsilon']:.4g} in total"
 
 
-def _secure_sums(home: SiteHome) -> str:
-    id, roster_key = _signing(home)
+def _describe_keys(home: SiteHome) -> str:
+    id, roster_key = _read_keys(home)
     if not roster_key:
-        return f"it signs as {id}; the invitation names no roster key: 'foedus site pin-roster-key' adds one later"
-    return f"in secure sums it signs as {id}; tell the operator by telephone, who compares it"
+        return f"signing key ID: {id}; the invitation has no roster key, add one with 'foedus site pin-roster-key'"
+    return f"signing key ID: {id}; confirm it with the operator out of band, for example by telephone"
 
 
-def _pending(name: str, key_sha256: str) -> None:
+def _print_pending(name: str, key_sha256: str) -> None:
     echo(f"waiting for the operator to run: foedus server sites approve {escape(name)}", err=True)
-    echo(f"the operator sees this key, compare it by telephone: {key_sha256}", err=True)
+    echo(f"confirm this key fingerprint with the operator, for example by telephone: {key_sha256}", err=True)

@@ -1,4 +1,4 @@
-"""``foedus task``: try a task without any federation."""
+"""``foedus task``: work with a task without a federation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ...core.output import emit, json_option
 
 @click.group()
 def task() -> None:
-    """Try a task: its initial model, its code's digest.
+    """Export a task's initial model or code digest.
 
     \b
     foedus task init training.py:task initial.safetensors
@@ -23,11 +23,14 @@ def task() -> None:
 @task.command()
 @click.argument("entry")
 @click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default=Path("initial.safetensors"))
-@click.option("--with", "parameters", multiple=True, help="KEY=VALUE for a task that is made by a function.")
-@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True)
+@click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
+@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Seed for the initial weights.")
 @json_option
 def init(entry: str, path: Path, parameters: tuple[str, ...], seed: int, as_json: bool) -> None:
-    """Write the initial model of ENTRY, FILE.py:NAME or MODULE:NAME, for 'foedus run submit'."""
+    """Write a task's initial model for 'foedus run submit'.
+
+    ENTRY is FILE.py:NAME or MODULE:NAME. PATH defaults to initial.safetensors.
+    """
     from ...modelfile import write_model
     from ..task_source import load_task
     from .site import parse_parameter
@@ -42,7 +45,7 @@ def init(entry: str, path: Path, parameters: tuple[str, ...], seed: int, as_json
         "tensors": [[t.name, list(t.shape), t.dtype, t.role.value] for t in model.layout.tensors],
     }
     layout = model.layout
-    text = f"{path}: task {found.name}, {layout.num_trainable} trainable values, {layout.update_bytes} bytes an update"
+    text = f"{path}: task {found.name}, {layout.num_trainable} trainable values, {layout.update_bytes} bytes per update"
     emit(data, text, as_json=as_json)
 
 
@@ -50,7 +53,10 @@ def init(entry: str, path: Path, parameters: tuple[str, ...], seed: int, as_json
 @click.argument("entry")
 @json_option
 def digest(entry: str, as_json: bool) -> None:
-    """The SHA-256 of ENTRY's code, as a policy.toml names it."""
+    """Print a task's code_sha256 for policy.toml.
+
+    ENTRY is FILE.py:NAME or MODULE:NAME.
+    """
     from ..task_source import code_sha256
 
     found = code_sha256(entry, Path.cwd())

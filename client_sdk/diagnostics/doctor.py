@@ -1,4 +1,4 @@
-"""Will this site work? One finding per question, each with its mend."""
+"""The health checks of ``foedus site doctor``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from .findings import Finding, fail_check
 WAIT_SECONDS: Final = 10.0
 DAY_SECONDS: Final = 86_400.0
 MAX_SKEW_SECONDS: Final = 60.0
-# At most one model, one update and one checkpoint of a task lie on the disk at a time.
+# A task keeps at most one model, one update and one checkpoint on disk at a time.
 COPIES: Final = 3
 PROXIES: Final = (*FOLLOWED, *IGNORED)
 
@@ -44,7 +44,7 @@ _SERVING = b"\x08\x01"  # HealthCheckResponse { status: SERVING }
 
 
 async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
-    """Ask every question that can be asked; what fails does not keep the others from being asked."""
+    """Run all checks, continuing after a failure where possible."""
     try:
         config = load(SiteConfig, home.config)
     except FoedusError as error:
@@ -54,14 +54,14 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
     findings += [*tasks, check_policy_file(home.policy, codes), check_ledger(home, config.ledger)]
     if config.records is not None:
         findings.append(check_records(config.records, home.path))
-    findings.append(Finding("kernel", True, f"what combines updates on this machine: {best_kernel().name}"))
+    findings.append(Finding("kernel", True, f"aggregation kernel on this machine: {best_kernel().name}"))
     findings.append(check_disk(shutil.disk_usage(home.path).free, config.keep_free_bytes + needed_bytes))
     try:
         credentials = home.credentials()
     except FoedusError as error:
         return [*findings, fail_check("certificate", error)]
     findings += [check_key(home.key), check_certificate(credentials, clock.now())]
-    findings.append(check_signing(home, required=_needs_a_roster(home.policy)))
+    findings.append(check_signing(home, required=_needs_roster(home.policy)))
     findings += await examine_peers(home, config.peers, credentials)
     if ignored := describe_ignored_proxy():
         findings.append(Finding("proxy", True, f"warning: {ignored}"))
@@ -72,7 +72,7 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
 
 
 def check_tasks(entries: Mapping[str, TaskEntry], base_folder: Path) -> tuple[list[Finding], dict[str, str], int]:
-    """A finding per task, the digests of those that load, and the bytes the largest one needs."""
+    """Load each task; return the findings, the code digests and the disk space that the largest task needs."""
     if not entries:
         return [Finding("tasks", False, "no task is installed", "add [tasks.NAME] to site.toml")], {}, 0
     findings, codes, needed_bytes = [], {}, 0
@@ -87,8 +87,8 @@ def check_tasks(entries: Mapping[str, TaskEntry], base_folder: Path) -> tuple[li
             findings.append(fail_check(label, error))
             continue
         except Exception as error:  # noqa: BLE001  # the site's own code may raise anything
-            mend = "run the task's code by itself; are its data where it looks for them?"
-            findings.append(Finding(label, False, f"{type(error).__name__}: {error}", mend))
+            hint = "run the task's code on its own and check its data paths"
+            findings.append(Finding(label, False, f"{type(error).__name__}: {error}", hint))
             continue
         codes[name] = installed.code_sha256
         needed_bytes = max(needed_bytes, COPIES * model_bytes(layout))
@@ -103,24 +103,24 @@ def check_tasks(entries: Mapping[str, TaskEntry], base_folder: Path) -> tuple[li
 
 
 def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
-    """Whether the ledger is as it was written; this site refuses all work otherwise."""
+    """Check that the privacy ledger is intact; otherwise the site refuses all work."""
     try:
-        return Finding("ledger", True, f"whole, {len(open_ledger(home, place).chain.entries())} entries")
+        return Finding("ledger", True, f"intact, {len(open_ledger(home, place).chain.entries())} entries")
     except FoedusError as error:
         return fail_check("ledger", error)
 
 
 def check_records(entry: RecordsEntry, base_folder: Path) -> Finding:
-    """Whether the records that this site may be asked about can be read."""
+    """Check that the records for federated analytics can be read."""
     try:
         columns = read_records(entry, base_folder).columns
     except FoedusError as error:
-        return fail_check("records", error, "run the function by itself; are its data where it looks for them?")
+        return fail_check("records", error, "run the function on its own and check its data paths")
     return Finding("records", True, f"{len(columns)} columns: {', '.join(columns)}")
 
 
 def check_policy_file(path: Path, codes: Mapping[str, str]) -> Finding:
-    """Whether the policy can be read and allows an installed task."""
+    """Check that the policy can be read and allows an installed task."""
     try:
         return check_policy(load(Policy, path), codes)
     except FoedusError as error:
@@ -128,7 +128,7 @@ def check_policy_file(path: Path, codes: Mapping[str, str]) -> Finding:
 
 
 def check_policy(policy: Policy, codes: Mapping[str, str]) -> Finding:
-    """Whether the policy allows at least one installed task with the code it has now."""
+    """Check that the policy allows the current code of at least one installed task."""
     allowed = [n for n, code in codes.items() if n in policy.tasks and policy.tasks[n].allows(code)]
     if allowed:
         return Finding("policy", True, f"allows {', '.join(allowed)}, {policy.hours or 'at all hours'}")
@@ -137,24 +137,24 @@ def check_policy(policy: Policy, codes: Mapping[str, str]) -> Finding:
         return Finding(
             "policy",
             False,
-            f"the code of {changed[0]} is not the code that is allowed",
-            f'look at the code; to allow it, set code_sha256 = "{codes[changed[0]]}" in policy.toml',
+            f"the code of {changed[0]} differs from the pinned code",
+            f'review the code; to allow it, set code_sha256 = "{codes[changed[0]]}" in policy.toml',
         )
-    mend = "name a task in policy.toml"
+    hint = "name a task in policy.toml"
     if codes:
         name, code = next(iter(codes.items()))
-        mend = f'to allow {name}, add [tasks.{name}] with code_sha256 = "{code}" to policy.toml'
-    return Finding("policy", False, "allows none of the installed tasks", mend)
+        hint = f'to allow {name}, add [tasks.{name}] with code_sha256 = "{code}" to policy.toml'
+    return Finding("policy", False, "allows none of the installed tasks", hint)
 
 
 def check_disk(free_bytes: int, needed_bytes: int) -> Finding:
-    """Whether there is room for the largest task and what is to be kept free."""
+    """Check that there is enough free disk space."""
     detail = f"{free_bytes / 1e9:.1f} GB free, {needed_bytes / 1e9:.1f} GB needed"
     return Finding("disk", free_bytes >= needed_bytes, detail, "" if free_bytes >= needed_bytes else "free some space")
 
 
 def check_key(path: Path) -> Finding:
-    """Whether nobody but its owner can read the private key."""
+    """Check that only its owner can access a private key."""
     try:
         mode = stat.S_IMODE(path.stat().st_mode)
     except OSError as error:
@@ -164,99 +164,99 @@ def check_key(path: Path) -> Finding:
 
 
 def check_signing(home: SiteHome, *, required: bool) -> Finding:
-    """Whether this site and others can know each other, for secure sums and to exchange models.
+    """Check the signing and roster keys, which identify sites in secure aggregation and gossip runs.
 
-    That they cannot is well, unless the site's policy wants either.
+    A site may lack both keys unless its policy makes them ``required``.
     """
     name = "secure sums"
-    joins = "ask the operator to run 'foedus roster key', and join again with a new invitation"
+    rejoin = "ask the operator to run 'foedus roster key', and join again with a new invitation"
     try:
         signer, roster_key = home.signer(), home.pinned_roster_key()
     except FoedusError as error:
-        return fail_check(name, error, "put the file back from a backup, or leave and join again with a new invitation")
+        return fail_check(name, error, "restore the file from a backup, or leave and join again with a new invitation")
     if signer is None:
-        wanting = required or roster_key is not None
-        return Finding(name, not wanting, f"none for this site: it has no {home.signing_key.name}", joins * wanting)
+        needed = required or roster_key is not None
+        return Finding(name, not needed, f"unavailable: this site has no {home.signing_key.name}", rejoin * needed)
     private = check_key(home.signing_key)
     if not private.ok:
         return Finding(name, False, f"signing key: {private.detail}", private.hint)
-    signs = f"this site signs as {site_id(signer.public_key().public_bytes_raw()).hex()}"
+    identity = f"signing key ID {site_id(signer.public_key().public_bytes_raw()).hex()}"
     if roster_key is None:
-        detail = f"no roster key is pinned, so rosters are not verified; {signs}"
+        detail = f"no roster key is pinned, so rosters are not verified; {identity}"
         return Finding(name, not required, detail, PIN_ROSTER_KEY * required)
-    return Finding(name, True, f"{signs}, rosters are signed by {roster_key.hex()}")
+    return Finding(name, True, f"{identity}, rosters are signed by {roster_key.hex()}")
 
 
-def _needs_a_roster(policy: Path) -> bool:
+def _needs_roster(policy: Path) -> bool:
     try:
         allowed = load(Policy, policy)
         return (not allowed.relaxed and allowed.protections != ("none",)) or bool(allowed.peers)
     except FoedusError:
-        return False  # another finding says so
+        return False  # reported by the policy check
 
 
 def check_certificate(credentials: Credentials, now: float) -> Finding:
-    """Whether the certificate is the federation's, belongs to the key, and lasts."""
-    again = "join again with a new invitation"
+    """Check that the certificate was issued by the federation, matches the key and has not expired."""
+    rejoin = "join again with a new invitation"
     try:
         identity = read_identity(credentials.certificate_pem)
         if not verify_issued(credentials.certificate_pem, credentials.authority_pem):
-            return Finding("certificate", False, "not issued by the authority in authority.pem", again)
+            return Finding("certificate", False, "not issued by the authority in authority.pem", rejoin)
         if not certifies(credentials.certificate_pem, credentials.key_pem):
-            return Finding("certificate", False, "belongs to another key than key.pem", again)
+            return Finding("certificate", False, "does not match key.pem", rejoin)
     except FoedusError as error:
         return fail_check("certificate", error)
     days = (expires(credentials.certificate_pem) - now) / DAY_SECONDS
     if days <= 0:
-        return Finding("certificate", False, f"{identity.uri} expired {-days:.1f} days ago", again)
-    return Finding("certificate", True, f"{identity.uri}, {days:.1f} days left, renews itself")
+        return Finding("certificate", False, f"{identity.uri} expired {-days:.1f} days ago", rejoin)
+    return Finding("certificate", True, f"{identity.uri}, {days:.1f} days left, renewed automatically")
 
 
 @dataclass(frozen=True, slots=True)
 class Skew:
-    """How far this clock is ahead of the server's (behind, if negative), give or take half a round trip."""
+    """The local clock's lead over the server's (negative if behind), accurate to half a round trip."""
 
     seconds: float
     within_seconds: float
 
     @property
     def min_seconds(self) -> float:
-        """The least it can be, without its sign."""
+        """A lower bound on the absolute skew."""
         return max(0.0, abs(self.seconds) - self.within_seconds)
 
 
 def check_clock(certificate_pem: bytes, now: float, skew: Skew | None) -> Finding:
-    """Whether this clock agrees with the server's to a minute.
+    """Check that the local clock is within a minute of the server's.
 
-    Without an answer from the server, whether it can be right at all: a certificate that begins in
-    the future was issued in the past. It is backdated by a few minutes, so a small lag passes unseen.
+    If the server's time is unknown, check that the certificate is already valid. Certificates are backdated by a few
+    minutes, so this misses a small lag.
     """
-    mend = "set the clock, best by NTP"
+    hint = "synchronise the clock, preferably with NTP"
     if skew is not None:
         side = "ahead of" if skew.seconds > 0 else "behind"
         detail = f"{abs(skew.seconds):.1f} s {side} the server's, give or take {skew.within_seconds:.1f} s"
         ok = skew.min_seconds <= MAX_SKEW_SECONDS
-        return Finding("clock", ok, detail, "" if ok else mend)
+        return Finding("clock", ok, detail, "" if ok else hint)
     try:
         behind = starts(certificate_pem) - now
     except FoedusError as error:
         return fail_check("clock", error)
     if behind > 0:
-        return Finding("clock", False, f"at least {behind:.0f} s behind the server's", mend)
-    return Finding("clock", True, "not before the certificate's beginning; the server's time is not known")
+        return Finding("clock", False, f"at least {behind:.0f} s behind the server's", hint)
+    return Finding("clock", True, "consistent with the certificate; the server's time is not known")
 
 
 async def check_port(address: str) -> Finding:
-    """Whether the server's name resolves and its port answers."""
+    """Check that the server's name resolves and its port accepts connections."""
     host, port = split_address(address)
     try:
         async with asyncio.timeout(WAIT_SECONDS):
             _, writer = await asyncio.open_connection(host, port)
     except socket.gaierror as error:
-        return Finding("network", False, f"{host} does not resolve: {error.strerror}", "check the name, and DNS here")
+        return Finding("network", False, f"{host} does not resolve: {error.strerror}", "check the host name and DNS")
     except TimeoutError:
-        mend = "let this machine open connections to that port; is there a firewall or a proxy?"
-        return Finding("network", False, f"{address} does not answer within {WAIT_SECONDS:.0f} s", mend)
+        hint = "allow outgoing connections to that port in the firewall or proxy"
+        return Finding("network", False, f"{address} does not answer within {WAIT_SECONDS:.0f} s", hint)
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno else str(error)
         return Finding("network", False, f"{address}: {reason}", "is the server running, and the port right?")
@@ -265,7 +265,7 @@ async def check_port(address: str) -> Finding:
 
 
 async def check_server(address: str, credentials: Credentials, clock: Clock) -> tuple[Finding, Skew | None]:
-    """Whether the server takes our certificate, and we its, and it is serving; and the skew, if it told its time."""
+    """Check mutual TLS and the server's health; also return the clock skew if the server reported its time."""
     try:
         async with credentials.channel(address) as channel:
             health = channel.unary_unary(_HEALTH, request_serializer=bytes, response_deserializer=bytes)
@@ -278,15 +278,15 @@ async def check_server(address: str, credentials: Credentials, clock: Clock) -> 
     except FoedusError as error:
         return fail_check("server", error, "" if isinstance(error, ConnectionFailed) else "ask the operator"), None
     if reply != _SERVING:
-        mend = "it starts or drains; try again later"
-        return Finding("server", False, "it answers, but takes no work now", mend), skew
+        hint = "the server is starting or shutting down; try again later"
+        return Finding("server", False, "reachable, but not accepting work", hint), skew
     return Finding("server", True, "authenticated on both sides, and serving"), skew
 
 
-def estimate_skew(told: str | bytes | None, asked: float, answered: float) -> Skew | None:
-    """The skew, when the server told its time (Unix seconds, as text) between ``asked`` and ``answered`` of ours."""
+def estimate_skew(timestamp: str | bytes | None, asked: float, answered: float) -> Skew | None:
+    """Estimate the clock skew from a server timestamp taken between the local times ``asked`` and ``answered``."""
     try:
-        server = float(told or "nan")
+        server = float(timestamp or "nan")
     except ValueError:
         return None
     if not math.isfinite(server):

@@ -1,4 +1,4 @@
-"""What the doctor of a site finds."""
+"""Results of ``foedus site doctor``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ...errors import FoedusError
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The answer to one question: what was seen and, unless it is well, what to do."""
+    """The result of one check, with a suggested fix if it failed."""
 
     name: str
     ok: bool
@@ -17,6 +17,6 @@ class Finding:
     hint: str = ""
 
 
-def fail_check(name: str, error: FoedusError, mend: str = "") -> Finding:
-    """The question could not be answered well; the error's own hint goes before ``mend``."""
-    return Finding(name, False, str(error), error.hint or mend)
+def fail_check(name: str, error: FoedusError, hint: str = "") -> Finding:
+    """Return a failed finding for an error. The error's own hint takes precedence over ``hint``."""
+    return Finding(name, False, str(error), error.hint or hint)

@@ -1,4 +1,4 @@
-"""What would leave the site, written down instead of sent."""
+"""``foedus site preview``: write a round's outgoing messages to files instead of sending them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from ..ledger.entries import Use
 from ..loading import InstalledTask, load_tasks
 from ..policy import Policy, check_round
 from ..rounds.budget import PrivacyBudgets, compute_session_epsilon, open_ledger
-from ..rounds.encoding import update_blocks
+from ..rounds.encoding import build_upload_header, update_blocks
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
 from ..secagg.client import compute_weight
@@ -44,71 +44,74 @@ from ..task import LocalResult, TrainingJob, job_seed, train_model
 from .preview_gossip import describe_peer_message, preview_exchange
 from .secagg_dry_run import DryRun, describe_payload, dry_run_plan
 
-RUN = "preview"  # stands for the run's id, which only a server can give
-REASON = f"what forbids or broke the work; of the task's own error its type alone; {MAX_REASON_LENGTH} characters"
+RUN = "preview"  # placeholder for the run ID, which the server assigns
+REASON = f"why the work was refused or failed (task errors: type only); up to {MAX_REASON_LENGTH} characters"
 
-IN_THE_CLEAR = "what training has changed of each value, and the buffers and counters as they are: the server sees it"
+IN_THE_CLEAR = "the change in each trainable value, plus buffers and counters, unmasked: the server sees it"
 
 
 def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Path | None) -> dict[str, Any]:
-    """Train one round of a task, evaluate, and write ``update.bin`` and ``update.json`` to ``folder``.
+    """Train and evaluate a task for one round, and write ``update.bin`` and ``update.json`` to ``folder``.
 
-    The bytes are made by the very function that makes a real update, and under protection by a real secure sum
-    with sites that are not there. Under gossip there is ``parcel.safetensors`` in its place, which a neighbour gets.
+    The production code encodes the update; secure aggregation runs against simulated sites. For a gossip plan,
+    ``parcel.safetensors``, the message to a neighbour, replaces ``update.bin``. Beyond these messages the server sees
+    only the certificate (the site's name and public key) and which models the site downloads.
 
-    Returns what ``update.json`` holds: every message of a round with every field, what the bytes hold, the tensors in
-    them, the ε of one round's sum to this site if it has noise, and what a round of the plan costs the site's examples
-    (``charge``). Run and the reason of a refusal are placeholders. ``evaluation`` is None if the plan has none or the
-    policy forbids it, ``secure`` empty without protection, ``peers`` None but under gossip. What leaves beyond that is
-    the certificate (the site's name and public key) and which models are asked for.
+    Returns:
+        The content of ``update.json``: every field of every message, a description of the payload and its tensors, the
+        site-level ``epsilon`` under distributed DP, and the example-level ``charge``. The run ID and the refusal reason
+        are placeholders. ``evaluation`` is None if the plan or policy rules it out, ``secure`` is empty without secure
+        aggregation, and ``peers`` is None without gossip.
 
     Raises:
-        ConfigError: no such task at this site, the model or plan cannot be read, or no server takes the plan.
-        PolicyRefused: the site's policy forbids a round of the plan, in the words in which it would be refused.
-        InvalidUpdate, TaskFailed: what the task returned could not be sent.
+        ConfigError: the task is not installed, or the model or plan is invalid.
+        PolicyRefused: the site's policy forbids the round.
+        InvalidUpdate, TaskFailed: the task's result cannot be sent.
     """
-    place = SiteHome(home)
-    config = load(SiteConfig, place.config)
+    site_home = SiteHome(home)
+    config = load(SiteConfig, site_home.config)
     tasks = load_tasks(config.tasks, home, config.cluster)
     if task not in tasks:
-        raise ConfigError(f"there is no task {task!r} at this site", hint=f"there are: {', '.join(tasks) or 'none'}")
+        raise ConfigError(
+            f"there is no task {task!r} at this site", hint=f"installed tasks: {', '.join(tasks) or 'none'}"
+        )
     installed = tasks[task].task
     received = ModelFile.open(model).read() if model else installed.initial(0)
     received.layout.require(installed.layout(), f"task {task!r}")
-    wanted = fit_cohort_to_masks(load(Plan, plan)) if plan else None
-    training = wanted.training if wanted else LocalTraining(steps=1)
+    run_plan = fit_cohort_to_masks(load(Plan, plan)) if plan else None
+    training = run_plan.training if run_plan else LocalTraining(steps=1)
     job = TrainingJob(
         run=RUN,
         round=1,
         site="preview",
         training=training,
-        privacy=wanted.example_privacy if wanted else None,
-        rounds=wanted.rounds if wanted else 1,
+        privacy=run_plan.example_privacy if run_plan else None,
+        rounds=run_plan.rounds if run_plan else 1,
         seed=job_seed(0, 1, "preview"),
     )
-    policy = load(Policy, place.policy)
-    accounts = PrivacyBudgets(place, config.federation, open_ledger(place, config.ledger))
-    protection: Protection = wanted.protection if wanted else "none"
+    policy = load(Policy, site_home.policy)
+    budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
+    protection: Protection = run_plan.protection if run_plan else "none"
     use = None
-    if wanted:
-        _require_possible(wanted, policy, received.layout)
-        use = accounts.plan_use(tasks[task], job, Phase.TRAIN, protection)
+    if run_plan:
+        _validate_plan(run_plan, policy, received.layout)
+        use = budgets.plan_use(tasks[task], job, Phase.TRAIN, protection)
     result = validate_result(train_model(installed, received, job))
-    rehearsal = _rehearsed(wanted, policy, received, result, home) if wanted else None
-    if rehearsal and use and not use.events:
-        use = accounts.plan_secagg_use(task, rehearsal.session)
+    dry_run = _dry_run(run_plan, policy, received, result, home) if run_plan else None
+    if dry_run and use and not use.events:
+        use = budgets.plan_secagg_use(task, dry_run.session)
     private_folder(folder)
-    gossip = wanted.gossip if wanted else None
-    card, peers = b"", None
+    gossip = run_plan.gossip if run_plan else None
+    peer_record, peers = b"", None
     if gossip:
-        card, peers = preview_exchange(place, config, gossip, result, RUN, folder / "parcel.safetensors")
-    evaluates = policy.evaluate and (wanted is None or wanted.evaluation.every > 0)
-    model_sha256 = ModelFile.open(model).digest() if model else _digest(received, folder)
-    measures = Phase.MIX if gossip else Phase.EVALUATE
-    work, hello = Work(RUN, 1, Phase.TRAIN), _hello(tasks, card)
-    upload = None if gossip else _upload(folder / "update.bin", received, result, model_sha256, rehearsal)
-    if upload and rehearsal:
-        limits = policy.for_updates(rehearsal.session.mode, dp_sgd_task=task if job.privacy else None)
+        peer_record, peers = preview_exchange(site_home, config, gossip, result, RUN, folder / "parcel.safetensors")
+    evaluates = policy.evaluate and (run_plan is None or run_plan.evaluation.every > 0)
+    model_sha256 = ModelFile.open(model).digest() if model else _hash_model(received, folder)
+    evaluation_phase = Phase.MIX if gossip else Phase.EVALUATE
+    work, hello = Work(RUN, 1, Phase.TRAIN), _build_hello(tasks, peer_record)
+    upload = None if gossip else _write_upload(folder / "update.bin", received, result, model_sha256, dry_run)
+    if upload and dry_run:
+        limits = policy.for_updates(dry_run.session.mode, dp_sgd_task=task if job.privacy else None)
         upload = replace(upload, allows_repeats=limits.repeats == "always")
     sent = {
         "protection": protection,
@@ -116,18 +119,18 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
         "heartbeat": asdict(Heartbeat(work, result.num_steps)),
         "upload": asdict(upload) | {"masked": upload.masked.hex()} if upload else None,
         "peers": peers,
-        "holds": _holds(gossip, rehearsal),
-        "epsilon": compute_session_epsilon(rehearsal.session) if rehearsal else None,
-        "charge": _charge(accounts, use) if use else None,
-        "privacy_report": _build_privacy_report(use, policy, wanted) if use and wanted else None,
-        "ready": asdict(Ready(Work(RUN, 1, Phase.PREPARE), model_sha256)) if wanted and _prepares(wanted) else None,
-        "secure": list(rehearsal.messages) if rehearsal else [],
+        "holds": _describe_upload(gossip, dry_run),
+        "epsilon": compute_session_epsilon(dry_run.session) if dry_run else None,
+        "charge": _compute_charge(budgets, use) if use else None,
+        "privacy_report": _build_privacy_report(use, policy, run_plan) if use and run_plan else None,
+        "ready": asdict(Ready(Work(RUN, 1, Phase.PREPARE), model_sha256)) if run_plan and _prepares(run_plan) else None,
+        "secure": list(dry_run.messages) if dry_run else [],
         "tensors": [
             {"name": t.name, "shape": list(t.shape), "role": t.role.value}
             for t in received.layout.tensors
             if t.role is not Role.FROZEN
         ],
-        "evaluation": _evaluation(accounts, tasks[task], job, received, model_sha256, measures, wanted)
+        "evaluation": _evaluate(budgets, tasks[task], job, received, model_sha256, evaluation_phase, run_plan)
         if evaluates
         else None,
         "refusal": asdict(Refusal(work, TaskFailed.__name__, REASON)),
@@ -136,29 +139,29 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
     return sent
 
 
-def _hello(tasks: Mapping[str, InstalledTask], card: bytes) -> Hello:
+def _build_hello(tasks: Mapping[str, InstalledTask], peer_record: bytes) -> Hello:
     offers = tuple(TaskOffer(name, found.code_sha256) for name, found in tasks.items())
-    return Hello(__version__, offers, SystemClock().now(), card, secagg_version=FIXED_POINT_VERSION)
+    return Hello(__version__, offers, SystemClock().now(), peer_record, secagg_version=FIXED_POINT_VERSION)
 
 
 def _prepares(plan: Plan) -> bool:
-    """Whether the site keeps its update until a secure sum asks for it."""
+    """Return whether the site holds its update until an asynchronous secure aggregation requests it."""
     return plan.buffer is not None and plan.protection != "none"
 
 
-def _require_possible(plan: Plan, policy: Policy, layout: Layout) -> None:
-    """What the server or this site would say before anything is trained."""
+def _validate_plan(plan: Plan, policy: Policy, layout: Layout) -> None:
+    """Run the checks that the server and the site apply before training."""
     sites_needed = to_round_plan(plan).cohort.sites_needed
     if refusal := check_round(policy, sites_needed, plan.protection, prepares=_prepares(plan)):
         raise SiteVeto(refusal.reason)
     if plan.gossip is not None and not policy.peers:
-        raise SiteVeto("the site's policy lets it exchange models with nobody: name other sites under [peers]")
+        raise SiteVeto("the site's policy allows no peers: list them under [peers] in policy.toml")
     if plan.protection != "none":
         validate_secagg_plan(plan)
         validate_secagg_model(plan, layout)
 
 
-def _rehearsed(plan: Plan, policy: Policy, received: Model, result: LocalResult, scratch: Path) -> DryRun | None:
+def _dry_run(plan: Plan, policy: Policy, received: Model, result: LocalResult, scratch: Path) -> DryRun | None:
     if plan.protection == "none":
         return None
     num_buffers = count_averaged_buffers(plan, received.layout)
@@ -169,36 +172,26 @@ def _rehearsed(plan: Plan, policy: Policy, received: Model, result: LocalResult,
     return dry_run_plan(floats, weight, to_round_plan(plan), limits, scratch, num_buffers)
 
 
-def _holds(gossip: Gossip | None, rehearsal: DryRun | None) -> str:
+def _describe_upload(gossip: Gossip | None, dry_run: DryRun | None) -> str:
     if gossip is not None:
         return describe_peer_message(gossip)
-    return describe_payload(rehearsal.session) if rehearsal else IN_THE_CLEAR
+    return describe_payload(dry_run.session) if dry_run else IN_THE_CLEAR
 
 
-def _upload(
-    path: Path, received: Model, result: LocalResult, model_sha256: str, rehearsal: DryRun | None
+def _write_upload(
+    path: Path, received: Model, result: LocalResult, model_sha256: str, dry_run: DryRun | None
 ) -> UploadHeader:
-    blocks = update_blocks(received, result.model) if rehearsal is None else [rehearsal.words.data.cast("B")]
+    blocks = update_blocks(received, result.model) if dry_run is None else [dry_run.words.data.cast("B")]
     digest, num_bytes = hashlib.sha256(), 0
     with atomic_write(path, mode=0o600) as file:
         for block in blocks:
             digest.update(block)
             num_bytes += len(block)
             file.write(block)
-    header = UploadHeader(
-        run=RUN,
-        round=1,
-        model_sha256=model_sha256,
-        layout_sha256=received.layout.digest,
-        num_bytes=num_bytes,
-        sha256=digest.hexdigest(),
-        num_examples=result.num_examples,
-        num_steps=result.num_steps,
-        metrics=result.metrics,
-    )
-    if rehearsal is None:
+    header = build_upload_header(Work(RUN, 1, Phase.TRAIN), model_sha256, result, num_bytes, digest.hexdigest())
+    if dry_run is None:
         return header
-    return replace(header, num_examples=0, num_steps=0, metrics={}, masked=rehearsal.masked)
+    return replace(header, num_examples=0, num_steps=0, metrics={}, masked=dry_run.masked)
 
 
 def _build_privacy_report(use: Use, policy: Policy, plan: Plan) -> dict[str, Any] | None:
@@ -208,9 +201,9 @@ def _build_privacy_report(use: Use, policy: Policy, plan: Plan) -> dict[str, Any
     return {"run": RUN, "round": 1} | compute_guarantee([use], policy.limits_of(use.dataset)).to_json()
 
 
-def _charge(accounts: PrivacyBudgets, use: Use) -> dict[str, Any]:
-    """What one round costs by itself, and together with all that was charged before."""
-    after = accounts.require(use)
+def _compute_charge(budgets: PrivacyBudgets, use: Use) -> dict[str, Any]:
+    """Return the privacy loss of one round, alone and composed with all earlier charges."""
+    after = budgets.require(use)
     alone = compute_privacy_loss(use.events, after.delta)
     return {
         "dataset": use.dataset,
@@ -221,8 +214,8 @@ def _charge(accounts: PrivacyBudgets, use: Use) -> dict[str, Any]:
     }
 
 
-def _evaluation(
-    accounts: PrivacyBudgets,
+def _evaluate(
+    budgets: PrivacyBudgets,
     task: InstalledTask,
     job: TrainingJob,
     model: Model,
@@ -232,16 +225,16 @@ def _evaluation(
 ) -> dict[str, Any] | None:
     settings = plan.evaluation if plan else None
     try:
-        use = accounts.plan_use(task, job, Phase.EVALUATE, "none", settings)
-        measured = evaluate_task(task.task, model, settings, job.rounds)
-        accounts.require_examples(use, measured.num_examples)
+        use = budgets.plan_use(task, job, Phase.EVALUATE, "none", settings)
+        result = evaluate_task(task.task, model, settings, job.rounds)
+        budgets.require_examples(use, result.num_examples)
     except PolicyRefused:
         return None
     if settings is not None and settings.pooled_metrics:
         return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, 0, {})) | {"masked": settings.pooled_metrics}
-    return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, measured.num_examples, measured.metrics))
+    return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, result.num_examples, result.metrics))
 
 
-def _digest(model: Model, folder: Path) -> str:
+def _hash_model(model: Model, folder: Path) -> str:
     with tempfile.TemporaryDirectory(dir=folder) as scratch:
         return write_model(Path(scratch) / "model", model).digest()

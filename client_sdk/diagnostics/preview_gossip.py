@@ -1,4 +1,4 @@
-"""What a site sends to others in a round of a gossip run, made by the functions that make it, and sent to nobody."""
+"""Preview the messages that a site sends in a gossip round."""
 
 from __future__ import annotations
 
@@ -26,31 +26,25 @@ from ..home import SiteHome
 from ..peers.identity import PeerIdentity
 from ..task import LocalResult
 
-NEIGHBOURS: Final = "neighbour-1", "neighbour-2"  # stand for the sites that a server would name
+NEIGHBOURS: Final = "neighbour-1", "neighbour-2"  # placeholders for the sites that the server assigns
 
 
 def preview_exchange(
     home: SiteHome, config: SiteConfig, settings: Gossip, trained: LocalResult, run: str, path: Path
 ) -> tuple[bytes, dict[str, Any]]:
-    """Write the file that a neighbour would open.
-
-    Args:
-        home, config: of this site.
-        settings: of the plan.
-        trained: the model that leaves, in the first round of a ``run``.
-        path: where the file goes.
+    """Write to ``path`` the file that a neighbour would decrypt in the first round of a run.
 
     Returns:
-        this site's card; and with what label the file is sent, sealed, and what the server is told of it, by kind.
+        This site's signed peer record, and the message's label together with the reports to the server.
 
     Raises:
-        ConfigError: this site has no key to sign with.
+        ConfigError: this site has no signing key.
     """
     signer, private = PeerIdentity(home, SystemClock()).signer(), generate_secret()
     address = (config.peers.address or config.peers.listen) if config.peers else ""
-    me = _card(signer, config, PeerRecord(config.name, 1, address, b"", public_key(private)))
+    me = _sign_record(signer, config, PeerRecord(config.name, 1, address, b"", public_key(private)))
     others = [
-        _card(Ed25519PrivateKey.generate(), config, PeerRecord(name, 1, "", b"", public_key(generate_secret())))
+        _sign_record(Ed25519PrivateKey.generate(), config, PeerRecord(name, 1, "", b"", public_key(generate_secret())))
         for name in NEIGHBOURS
     ]
     exchange, state = ExchangeId(run, 1), GossipState(flatten_model(trained.model))
@@ -65,7 +59,7 @@ def preview_exchange(
         label = encrypt_file(file, size, lambda _: None, exchange=exchange, sender=me, receiver=others[0])
     work, sha256 = Work(run, 1, Phase.TRAIN), label.sha256.hex()
     return me.to_bytes(), {
-        "label": _readable(asdict(sign_header(signer, label))),
+        "label": _to_json(asdict(sign_header(signer, label))),
         "trained": asdict(
             Evaluation(work, model_sha256(trained.model), trained.num_examples, dict(trained.metrics), attempt=1)
         ),
@@ -75,27 +69,27 @@ def preview_exchange(
 
 
 def describe_peer_message(settings: Gossip) -> str:
-    """What is in a parcel and who sees it, in one sentence."""
+    """Describe in one sentence what a peer message contains and who can read it."""
     if settings.mixing == "masked":
-        return "this site's model under masks: the sites of its group learn their mean, and nobody the model"
+        return "this site's masked model: the sites of its group learn only their mean"
     seen = "each neighbour sees it"
     if settings.topology in ("leader", "cyclic"):
         seen = "the site that merges the models sees it" if settings.topology == "leader" else "the next site sees it"
     elif settings.unites:
-        seen += ", and in the end the site that merges the models of all"
+        seen += ", as does the leader of the global merge"
     part = ""
     if settings.mixing == "choco":
-        part = f", whole at first, and then the {settings.compression:.0%} of its values that have changed most"
-    return f"this site's model as it has trained it{part}: {seen}"
+        part = f", in full at first, then the {settings.compression:.0%} of its values that have changed most"
+    return f"this site's trained model{part}: {seen}"
 
 
-def _card(signer: Ed25519PrivateKey, config: SiteConfig, card: PeerRecord) -> PeerRecord:
+def _sign_record(signer: Ed25519PrivateKey, config: SiteConfig, record: PeerRecord) -> PeerRecord:
     return sign_peer_record(
-        signer, config.federation, replace(card, signing_key=signer.public_key().public_bytes_raw())
+        signer, config.federation, replace(record, signing_key=signer.public_key().public_bytes_raw())
     )
 
 
-def _readable(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _readable(one) for key, one in value.items()}
+        return {key: _to_json(one) for key, one in value.items()}
     return value.hex() if isinstance(value, bytes) else value

@@ -1,4 +1,4 @@
-"""What would leave the site in answer to a query, written down instead of sent."""
+"""Preview a site's answer to a federated analytics query."""
 
 from __future__ import annotations
 
@@ -30,30 +30,32 @@ from ..home import SiteHome
 from ..policy import Policy
 from .secagg_dry_run import DryRun, describe_payload, dry_run_session
 
-RUN = "preview"  # stands for the query's id, which only a server can give
-REASON = "which condition of the policy does not hold, or that the records could not be read; never a value of one"
+RUN = "preview"  # placeholder for the query ID, which the server assigns
+REASON = "the violated policy condition, or that the records could not be read; never a record's value"
 
 
 def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str], None] | None = None) -> dict[str, Any]:
-    """Count this site's records for a query and write ``query.bin`` and ``query.json`` to ``folder``.
+    """Compute a query's counters and write ``query.bin`` and ``query.json`` to ``folder``.
 
-    The masked words and messages are those of a real secure sum with sites that are not there. Returns what
-    ``query.json`` holds: ``counters``, which do not leave the site, of each question, and what leaves.
-    ``warn`` receives a line for each question with clipped or unmatched values. It quotes them; the files do not.
+    Secure aggregation runs against simulated sites. ``warn`` receives a line for each statistic with clipped or
+    unmatched values. It quotes them; the files do not.
+
+    Returns:
+        The content of ``query.json``: the outgoing messages, and the unmasked ``counters``, which stay at the site.
 
     Raises:
-        ConfigError: the query or the site's settings cannot be read, or a column is not as it must be.
+        ConfigError: the query, the site's settings or a column is invalid.
         PolicyRefused: the site's policy forbids the query.
         InvalidUpdate, TaskFailed: the records cannot be counted.
     """
-    place = SiteHome(home)
-    config, policy, query = load(SiteConfig, place.config), load(Policy, place.policy), load(Query, path)
-    sums = policy.for_queries()
-    num_sites = max(sums.min_sites, sums.min_survivors, query.min_sites)
+    site_home = SiteHome(home)
+    config, policy, query = load(SiteConfig, site_home.config), load(Policy, site_home.policy), load(Query, path)
+    limits = policy.for_queries()
+    num_sites = max(limits.min_sites, limits.min_survivors, query.min_sites)
     require_allowed(policy, query, num_sites, datetime.now().time())
     if config.records is None:
-        raise SiteVeto("this site has no records to be asked about", hint="name them in site.toml under [records]")
-    records = read_records(config.records, place.path)
+        raise SiteVeto("this site has no records configured", hint="add [records] to site.toml")
+    records = read_records(config.records, site_home.path)
     counters_K = records.compute_counters(query)
     qualities = [inspect_column(question, records.columns) for question in query.questions]
     for quality in qualities:
@@ -62,11 +64,11 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     answers = decode(query.model_copy(update={"withhold_below": 0}), counters_K)
     numbers = num_records(query, counters_K)
     policy.analytics.require_records(query, numbers)
-    rehearsal = _rehearsed(counters_K, query, sums, num_sites)
-    words = rehearsal.words.tobytes()
+    dry_run = _dry_run(counters_K, query, limits, num_sites)
+    payload = dry_run.words.tobytes()
     private_folder(folder)
-    write_private(folder / "query.bin", words)
-    seen = {
+    write_private(folder / "query.bin", payload)
+    report = {
         "query": query.model_dump(mode="json"),
         "counters": [
             {
@@ -81,15 +83,15 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
             }
             for part, number, answer, quality in zip(query.parts, numbers, answers, qualities, strict=True)
         ],
-        "words": {"file": "query.bin", "num_bytes": len(words), "holds": describe_payload(rehearsal.session)},
-        "secure": list(rehearsal.messages),
+        "words": {"file": "query.bin", "num_bytes": len(payload), "holds": describe_payload(dry_run.session)},
+        "secure": list(dry_run.messages),
         "refusal": asdict(Refusal(Work(RUN, 1, Phase.QUERY), TaskFailed.__name__, REASON)),
     }
-    write_private(folder / "query.json", json.dumps(seen, indent=2) + "\n")
-    return seen
+    write_private(folder / "query.json", json.dumps(report, indent=2) + "\n")
+    return report
 
 
-def _rehearsed(counters_K: Integers, query: Query, policy: SumPolicy, num_sites: int) -> DryRun:
+def _dry_run(counters_K: Integers, query: Query, policy: SumPolicy, num_sites: int) -> DryRun:
     colluders = max(policy.colluders(num_sites), query.colluders or 0)
     fields: Mapping[str, Any] = session_fields(query)
 

@@ -1,9 +1,4 @@
-"""A secure sum played through on this machine, with sites that are not there, to see what this one would say.
-
-What leaves the site in a secure sum, in words for those who decide whether it may.
-
-The files of a secure sum that is only played through: what is sealed lies once, where its dealer has put it.
-"""
+"""Run secure aggregation locally against simulated sites, to show an administrator what this site would send."""
 
 from __future__ import annotations
 
@@ -49,101 +44,96 @@ from ..secagg.files import SecAggFiles
 
 
 def describe_message(kind: Kind, session: SessionDescriptor) -> str:
-    """What a message of this site holds, in one sentence.
-
-    Args:
-        kind: a kind that sites send, but a complaint.
-        session: the one that it is of; where sums are over groups, that of the site's group.
-    """
+    """Describe a site's message, other than a complaint. With groups, pass the session of the site's group."""
     shares = session.mode is Mode.SHARES
-    dealt, of_all = ("update", "updates") if shares else ("sketch", "sketches")
+    dealt, plural = ("update", "updates") if shares else ("sketch", "sketches")
     chosen = "selected" if session.mode in (Mode.SKETCH, Mode.SHARES) else "in the sum"
-    proof = ", and shares of a proof that what this site has dealt is short, sealed for each other site"
+    proof = ", and shares of a proof that this site's input has a bounded norm, encrypted for each other site"
     groups = f"for each group of {session.group_size} or more a share of the sum"
     summed = groups if session.in_groups else "a share of the sum"
-    unmasks = "shares of the masks of the others: of each, what takes its mask off the sum, and nothing else"
+    unmasks = "for each other site, only the share needed to remove its mask from the sum"
     return {
         Kind.KEYS: "two public keys of this session, and a commitment to this site's own mask",
-        Kind.SHARES: "shares of this site's two secrets, sealed for each other site; the server cannot read them",
-        Kind.MASKED: f"the digest of the {'sealed shares' if shares else 'masked words'}; they travel beside it",
-        Kind.DEAL: f"shares of this site's {dealt}, sealed for each other site; the server cannot read them",
-        Kind.AGREE: "the digest of who has dealt what" + proof * session.strict,
-        Kind.CONFIRM: "the digest of who has proved what",
-        Kind.PRODUCTS: f"shares of the products of every two sites' {of_all}, which together give the lengths and "
-        "distances that the rule decides by, and of what tells whether the sites have dealt as they must",
-        Kind.ACK: f"the digest of who is {chosen}"
+        Kind.SHARES: "shares of this site's two secrets, encrypted for each other site; the server cannot read them",
+        Kind.MASKED: f"the digest of the {'encrypted shares' if shares else 'masked vector'}, uploaded separately",
+        Kind.DEAL: f"shares of this site's {dealt}, encrypted for each other site; the server cannot read them",
+        Kind.AGREE: "the digest of all dealers' shares" + proof * session.strict,
+        Kind.CONFIRM: "the digest of all dealers' proofs",
+        Kind.PRODUCTS: f"shares of the pairwise inner products of the {plural}, which give the norms and "
+        "distances for the aggregation rule, and shares of the checks that every dealer followed the protocol",
+        Kind.ACK: f"the digest of the list of sites {chosen}"
         + ", which fixes the groups" * session.in_groups
-        + ", so that no two sums can be opened",
+        + ", so that only one sum can be unmasked",
         Kind.UNMASK: unmasks,
-        Kind.SUM: f"{summed} of the selected {of_all}" + f", and {unmasks}" * (not shares),
+        Kind.SUM: f"{summed} of the selected {plural}" + f", and {unmasks}" * (not shares),
     }[kind]
 
 
 def describe_payload(session: SessionDescriptor) -> str:
-    """What is in the file that travels beside the messages, in one sentence."""
+    """Describe the payload that is uploaded separately from the protocol messages."""
     noise = "" if session.noise is Noise.NONE else f" and {session.noise.name.lower().replace('_', '-')} noise"
-    what = "counters" if session.whole else "update"
+    content = "counters" if session.whole else "update"
     if session.fixed_point is not None:
-        what += ", its weight" * session.weighted + ", its floating buffers" * bool(session.num_buffers)
-        what += " and whether it hit a limit"
+        content += ", its weight" * session.weighted + ", its floating buffers" * bool(session.num_buffers)
+        content += " and whether it hit a limit"
     if session.mode is Mode.SHARES:
-        return f"this site's {what}, in shares sealed for each other site; the server cannot read them"
-    return f"this site's {what}{noise}, masked: random numbers to whoever has not the masks of all the others"
+        return f"this site's {content}, in shares encrypted for each other site; the server cannot read them"
+    return f"this site's {content}{noise}, masked: indistinguishable from random without all other sites' masks"
 
 
 @dataclass(frozen=True, slots=True)
 class DryRunSiteFiles:
-    """Those of one of the sites.
+    """One site's files in a dry run. Encrypted shares are read from their dealer's file instead of being copied.
 
     Attributes:
-        own: what it has written.
-        sealed: of all sites, the boxes that have been dealt: in which file, from which byte on, and how long.
+        own: the files that the site has written.
+        shares: the file, offset and length of every encrypted share, by digest.
     """
 
     own: SecAggFiles
-    sealed: Mapping[str, tuple[Path, int, int]]
+    shares: Mapping[str, tuple[Path, int, int]]
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
-        """A file of its own."""
+        """Create a file for this site."""
         return self.own.create(sid, name)
 
     def open(self, sid: bytes, name: str) -> BinaryIO:
-        """A file of its own, or a box, which is read into memory."""
-        if name not in self.sealed:
+        """Open one of the site's files, or read an encrypted share into memory."""
+        if name not in self.shares:
             return self.own.open(sid, name)
-        path, offset, num_bytes = self.sealed[name]
-        box = bytearray(num_bytes)
-        read_exactly(path, offset, memoryview(box))
-        return BytesIO(box)
+        path, offset, num_bytes = self.shares[name]
+        share = bytearray(num_bytes)
+        read_exactly(path, offset, memoryview(share))
+        return BytesIO(share)
 
     def has(self, sid: bytes, name: str) -> bool:
-        """Whether it has written such a file."""
+        """Return whether the site has written the file."""
         return self.own.has(sid, name)
 
 
 @dataclass(frozen=True, slots=True)
 class DryRunFiles:
-    """Those of all of them, under one folder."""
+    """The files of all sites in a dry run."""
 
     root: Path
-    sealed: dict[str, tuple[Path, int, int]] = field(default_factory=dict)
+    shares: dict[str, tuple[Path, int, int]] = field(default_factory=dict)
 
     def for_site(self, site: bytes) -> DryRunSiteFiles:
-        """One site's."""
-        return DryRunSiteFiles(SecAggFiles(self.root / site.hex()), self.sealed)
+        """Return one site's files."""
+        return DryRunSiteFiles(SecAggFiles(self.root / site.hex()), self.shares)
 
     def publish_deal(self, site: bytes, collection: SharingServer) -> DealInfo:
-        """What a site has dealt, whose boxes can be opened from now on."""
+        """Read a dealer's file and make its encrypted shares available to the other sites."""
         path = self.for_site(site).own.path(collection.descriptor.sid, DEAL)
         with path.open("rb") as file:
             seen = read_deal(file)
-        for place, box in enumerate(seen.boxes[holder] for holder in sorted(seen.boxes)):
-            offset = share_offset(len(collection.survivors), collection.dealing.num_elements(site), place)
-            self.sealed[box.sha256.hex()] = path, offset, box.num_bytes
+        for index, share in enumerate(seen.boxes[holder] for holder in sorted(seen.boxes)):
+            offset = share_offset(len(collection.survivors), collection.dealing.num_elements(site), index)
+            self.shares[share.sha256.hex()] = path, offset, share.num_bytes
         return seen
 
 
-Update: TypeAlias = npt.NDArray[Any]  # float32, or int64 where whole numbers are summed
+Update: TypeAlias = npt.NDArray[Any]  # float32 updates or int64 counters
 
 FEDERATION = "preview"
 RUN = "preview"
@@ -151,13 +141,13 @@ RUN = "preview"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DryRun:
-    """What left this site.
+    """The data that this site sent in a dry run.
 
     Attributes:
-        session: in which; where sums are over groups, that of this site's group.
-        words: the masked update, or the update in sealed shares (bytes).
-        masked: the message that names the words.
-        messages: each message with its name, bytes and what it holds.
+        session: the session; with groups, that of this site's group.
+        words: the masked vector, or the bytes of the encrypted shares.
+        masked: the signed message with the digest of ``words``.
+        messages: the name, bytes and description of each message.
     """
 
     session: SessionDescriptor
@@ -174,15 +164,14 @@ def dry_run_plan(
     scratch: Path,
     num_buffers: int = 0,
 ) -> DryRun:
-    """Take part in a sum of as few sites as the plan begins with, all with keys made for this.
+    """Run the session that a server would offer to the plan's smallest cohort, using throwaway keys.
 
-    The session is the one that a server would offer them. What is too long for messages lies under ``scratch`` until
-    this ends. The last ``num_buffers`` values of ``update_D`` are floating buffers.
+    Temporary files go under ``scratch``. The last ``num_buffers`` values of ``update_D`` are floating buffers.
 
     Raises:
-        ConfigError: there can be no such session.
-        PolicyRefused: the policy does not allow it.
-        InvalidUpdate: the update cannot be used.
+        ConfigError: the plan has no valid session.
+        PolicyRefused: the policy forbids the session.
+        InvalidUpdate: the update is invalid.
     """
     digest = hashlib.sha256(plan.model_dump_json().encode()).digest()
 
@@ -214,116 +203,113 @@ def dry_run_session(
     describe: Callable[[Roster], SessionDescriptor],
     files: DryRunFiles | None = None,
 ) -> DryRun:
-    """Take part in a sum with so many sites; the others send zeros, and a rule that selects would select everybody.
+    """Run a session in which the other sites send zeros and the aggregation rule selects every site.
 
     Args:
-        update_D: this site's update, or its counters.
-        weight: in the sum; None where it is not weighted.
-        policy: of every site.
-        num_sites: this one included.
-        describe: the session among the sites of a roster.
-        files: where what is too long for messages lies; None where nothing is.
-
-    Raises:
-        ConfigError, PolicyRefused, InvalidUpdate: as ``rehearse``.
+        update_D: this site's update or counters.
+        weight: this site's weight; None for an unweighted sum.
+        policy: the limits that every site applies.
+        num_sites: the number of sites, including this one.
+        describe: builds the session descriptor from a roster.
+        files: storage for out-of-band data, if the mode has any.
     """
     operator, keys = Ed25519PrivateKey.generate(), [Ed25519PrivateKey.generate() for _ in range(num_sites)]
     roster = create_roster(operator, FEDERATION, 1, tuple(key.public_key().public_bytes_raw() for key in keys))
-    people = [Member(key, FEDERATION, operator.public_key().public_bytes_raw(), policy) for key in keys]
-    whole, me = describe(roster), people[0].site
-    session = find_group_session(whole, me) if whole.mode is Mode.GROUPS else whole
+    sites = [Member(key, FEDERATION, operator.public_key().public_bytes_raw(), policy) for key in keys]
+    descriptor, me = describe(roster), sites[0].site
+    session = find_group_session(descriptor, me) if descriptor.mode is Mode.GROUPS else descriptor
     members = {
         member.site: replace(member, files=files.for_site(member.site)) if files else member
-        for member in people
+        for member in sites
         if member.site in session.participants
     }
-    cast = _Cast(_collection(session, roster), members, me, files)
-    cast.join(encode_offer(whole, roster), whole)
-    while not cast.collection.revealing:
-        cast.answer()
-        cast.send_updates(update_D, weight)
-    assert cast.words is not None  # noqa: S101  (a sum is not revealed before its updates have left)
-    return DryRun(session, cast.words, cast.masked, tuple(_shown(message, session) for message in cast.said))
+    parties = _LocalSession(_create_server(session, roster), members, me, files)
+    parties.join(encode_offer(descriptor, roster), descriptor)
+    while not parties.collection.revealing:
+        parties.answer()
+        parties.send_updates(update_D, weight)
+    assert parties.words is not None  # noqa: S101  (updates are sent before unmasking)
+    return DryRun(
+        session, parties.words, parties.masked, tuple(_summarise_message(message, session) for message in parties.sent)
+    )
 
 
 @dataclass(slots=True)
-class _Cast:
-    """All sites of a sum, with an honest server between them.
+class _LocalSession:
+    """All sites of a session and an honest server.
 
     Attributes:
-        collection: the server's half.
-        members: this site first.
-        me: its id.
-        files: of all of them.
-        said: every message that this site has sent.
-        masked, words: the one that names what left beside it, and that.
+        collection: the server's state machine.
+        me: this site's ID.
+        sent: every message that this site has sent.
+        masked, words: see ``DryRun``.
     """
 
     collection: MaskingServer | SharingServer
     members: Mapping[bytes, Member]
     me: bytes
     files: DryRunFiles | None = None
-    said: list[bytes] = field(default_factory=list)
+    sent: list[bytes] = field(default_factory=list)
     masked: bytes = b""
     words: Words | None = None
     _states: dict[bytes, SiteState] = field(default_factory=dict)
 
-    def join(self, offer: bytes, whole: SessionDescriptor) -> None:
-        """Everybody answers the offer."""
+    def join(self, offer: bytes, descriptor: SessionDescriptor) -> None:
+        """Let every site answer the offer."""
         local = LocalContext(
-            num_coordinates=whole.num_coordinates,
-            num_buffers=whole.num_buffers,
-            layout_digest=whole.layout_digest,
-            model_digest=whole.model_digest,
-            config_digest=whole.config_digest,
+            num_coordinates=descriptor.num_coordinates,
+            num_buffers=descriptor.num_buffers,
+            layout_digest=descriptor.layout_digest,
+            model_digest=descriptor.model_digest,
+            config_digest=descriptor.config_digest,
         )
         for site, member in self.members.items():
-            self._take(site, join(offer, member, local))
+            self._apply_step(site, join(offer, member, local))
 
     def answer(self) -> None:
-        """Everybody answers what the server sends at the end of a phase."""
+        """Close the current phase and let every site answer the server's message."""
         for site, message in self.collection.close().items():
-            self._take(site, receive(self._states[site], message, self.members[site]))
+            self._apply_step(site, receive(self._states[site], message, self.members[site]))
 
     def send_updates(self, update_D: Update, weight: int | None) -> None:
-        """This site's update leaves, masked or in shares, or its sketch, if it is time; the others' are zero."""
+        """Send each site's masked update, shares or sketch if it is due. The other sites' updates are zero."""
         for site, member in self.members.items():
             mine = site == self.me
-            step = _leaving(
+            step = _encode_input(
                 self._states[site],
                 update_D if mine else np.zeros_like(update_D),
                 member,
                 weight if mine else weight and 1,
             )
             if step is not None:
-                self._take(site, step)
+                self._apply_step(site, step)
 
-    def _take(self, site: bytes, step: Step | Rejection) -> None:
+    def _apply_step(self, site: bytes, step: Step | Rejection) -> None:
         if isinstance(step, Rejection):
-            raise _forbidden(step)
+            raise _to_error(step)
         if step.refusal is not None:
-            raise _forbidden(step.refusal)
+            raise _to_error(step.refusal)
         self._states[site] = step.state
         if step.reply is None:
             return
         name = get_attachment_name(step.state, step.reply)
         if name:
-            self._pass_on_file(step.reply, name)
+            self._submit_file(step.reply, name)
         else:
-            self._pass_on(step.reply, step.words)
+            self._submit(step.reply, step.words)
         if site == self.me:
-            self.said.append(step.reply)
+            self.sent.append(step.reply)
             if step.words is not None:
                 self.masked, self.words = step.reply, step.words
             elif name == DEAL and self.files is not None:
                 path = self.files.for_site(site).own.path(step.state.descriptor.sid, name)
-                self.masked, self.words = step.reply, np.memmap(path, np.uint8, "r")  # after it is gone from the folder
+                self.masked, self.words = step.reply, np.memmap(path, np.uint8, "r")  # the mapping outlives the file
 
-    def _pass_on_file(self, reply: bytes, name: str) -> None:
-        """To the server, what has come as a file; nobody opens the sums."""
+    def _submit_file(self, reply: bytes, name: str) -> None:
+        """Submit an out-of-band file to the server. The sums are never reconstructed."""
         signed, collection = SignedMessage.from_bytes(reply), self.collection
-        assert isinstance(collection, SharingServer)  # noqa: S101  (nothing else goes with a file)
-        assert self.files is not None  # noqa: S101  (it was written there)
+        assert isinstance(collection, SharingServer)  # noqa: S101  (only shares use files)
+        assert self.files is not None  # noqa: S101  (the site wrote the file there)
         if name == DEAL:
             seen = self.files.publish_deal(signed.sender, collection)
             refusal = collection.receive(seen.signed, boxes=seen.boxes)
@@ -334,8 +320,8 @@ class _Cast:
         if refusal is not None:
             raise abort(refusal.code, refusal.reason, refusal.blamed)
 
-    def _pass_on(self, reply: bytes, words: Words | None) -> None:
-        """To the server, as it takes it: of an update in shares these, of a masked one the message that names it."""
+    def _submit(self, reply: bytes, words: Words | None) -> None:
+        """Submit a message to the server, with its shares or the digest of its masked vector."""
         if words is None:
             refusal = self.collection.receive(reply)
         elif self.collection.descriptor.mode is Mode.SHARES:
@@ -347,17 +333,17 @@ class _Cast:
             raise abort(refusal.code, refusal.reason, refusal.blamed)
 
 
-def _forbidden(refusal: Rejection) -> PolicyRefused:
+def _to_error(refusal: Rejection) -> PolicyRefused:
     return PolicyRefused(f"{refusal.code}: {refusal.reason}")
 
 
-def _collection(session: SessionDescriptor, roster: Roster) -> MaskingServer | SharingServer:
+def _create_server(session: SessionDescriptor, roster: Roster) -> MaskingServer | SharingServer:
     if session.mode in (Mode.SKETCH, Mode.SHARES):
-        return SharingServer(session, roster, generate_secret(), lambda judged: judged.sites)
+        return SharingServer(session, roster, generate_secret(), lambda candidates: candidates.sites)
     return MaskingServer(session, roster)
 
 
-def _leaving(state: SiteState, update_D: Update, member: Member, weight: int | None) -> Step | None:
+def _encode_input(state: SiteState, update_D: Update, member: Member, weight: int | None) -> Step | None:
     match state.descriptor.mode, state.stage:
         case Mode.SHARES, Stage.SETTLED:
             return share_update(state, update_D, member)
@@ -369,7 +355,7 @@ def _leaving(state: SiteState, update_D: Update, member: Member, weight: int | N
             return None
 
 
-def _shown(message: bytes, session: SessionDescriptor) -> dict[str, Any]:
+def _summarise_message(message: bytes, session: SessionDescriptor) -> dict[str, Any]:
     kind = detach_shares(message)[0].kind
-    holds = describe_message(kind, session)
-    return {"message": kind.label, "holds": holds, "num_bytes": len(message), "hex": message.hex()}
+    description = describe_message(kind, session)
+    return {"message": kind.label, "holds": description, "num_bytes": len(message), "hex": message.hex()}

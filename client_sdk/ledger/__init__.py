@@ -1,1 +1,1 @@
-"""What this site's data have been used for, and what that costs: durable, append-only, and the site's own."""
+"""The privacy ledger: a site's durable, append-only record of data use and privacy loss."""

@@ -1,7 +1,4 @@
-"""What a dataset was charged for, and whether it can bear more: pure functions of the ledger's entries.
-
-What a site's administrator is told of a dataset.
-"""
+"""Budget checks and privacy statements, as pure functions of the ledger's entries."""
 
 from __future__ import annotations
 
@@ -55,14 +52,14 @@ def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) 
     """Return the privacy loss of the records that ``use`` reads, including all earlier uses of them.
 
     Raises:
-        BudgetExhausted: it is more than the limits allow, with the arithmetic.
-        ConfigError: the events have no ε together with those before.
+        BudgetExhausted: the loss exceeds the limits.
+        ConfigError: the events cannot be composed with the earlier ones.
     """
     events = use.events if limits.counts(use) else ()
     groups = partition_uses([*list_uses(entries, use.dataset), use], limits)
     histories = {list_events(filter(limits.counts, uses[:-1])) for uses in groups if uses and uses[-1] is use}
-    prices = {history: compute_privacy_loss((*history, *events), limits.delta) for history in histories}
-    before, after = max(prices.items(), key=lambda item: item[1].epsilon)
+    losses = {history: compute_privacy_loss((*history, *events), limits.delta) for history in histories}
+    before, after = max(losses.items(), key=lambda item: item[1].epsilon)
     if events and limits.limited:
         alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
         limits.require(use, alone=alone, before=spent, after=after.epsilon)
@@ -81,18 +78,17 @@ class RunStatement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatasetStatement:
-    """A dataset's account.
+    """A dataset's privacy loss and remaining budget.
 
     Attributes:
-        guarantee: after everything that left the site, including metrics declared non-private.
-        runs: the same for each run that used noise.
-        price: what counts against the budget, for training or held-out records, whichever is higher.
-        max_epsilon: what the policy allows; None is no limit.
-        rounds_left: how many more rounds like the last there may be; None where nothing limits them, or none was
-            charged.
-        num_charges: all that there were.
-        num_not_counted: those for metrics that the policy declares non-private.
-        last_unix_seconds: when it was charged last; 0 if never.
+        guarantee: the guarantee over all releases, including metrics declared non-private.
+        runs: the guarantee of each run that used noise.
+        price: the loss that counts against the budget: that of training or held-out records, whichever is higher.
+        max_epsilon: the budget; None if unlimited.
+        rounds_left: how many more rounds like the last fit the budget; None without a budget or a charge.
+        num_charges: the total number of charges.
+        num_not_counted: the number of charges for metrics declared non-private.
+        last_unix_seconds: the time of the last charge; 0 if there is none.
     """
 
     dataset: str
@@ -108,7 +104,7 @@ class DatasetStatement:
     def __str__(self) -> str:
         budget = "no limit" if self.max_epsilon is None else f"{self.max_epsilon:g} allowed"
         left = "" if self.rounds_left is None else f", which lasts {self.rounds_left} more rounds like the last"
-        metrics = f"; metrics left {self.num_not_counted} times, declared non-private" if self.num_not_counted else ""
+        metrics = f"; metrics sent {self.num_not_counted} times, declared non-private" if self.num_not_counted else ""
         assumed = f"neighbours: {self.price.adjacency} one; {self.price.sampling}"
         spent = self.price if math.isfinite(self.price.epsilon) else f"exact releases cost an unbounded ε; {assumed}"
         runs = "".join(f"\n  run {one.run}: {one.guarantee}" for one in self.runs)
@@ -116,7 +112,7 @@ class DatasetStatement:
 
 
 def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> DatasetStatement:
-    """The account of a dataset under the limits that hold now. It can take seconds."""
+    """Return a dataset's statement under the current limits. This can take seconds."""
     charges = [entry for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
     uses = list_uses(entries, dataset)
     groups = {tuple(filter(limits.counts, group)) for group in partition_uses(uses, limits)}
@@ -164,8 +160,8 @@ def summarise_run(uses: Sequence[Use], limits: DatasetSettings) -> RunStatement:
 
 
 def _count_rounds_left(uses: Sequence[Use], limits: DatasetSettings) -> int | None:
-    priced = [use for use in uses if use.events]
-    if limits.max_epsilon is None or not priced:
+    charged = [use for use in uses if use.events]
+    if limits.max_epsilon is None or not charged:
         return None
-    last_round = {use.purpose: use for use in priced if use.work == priced[-1].work}
-    return rounds_left(list_events(priced), list_events(last_round.values()), limits.max_epsilon, limits.delta)
+    last_round = {use.purpose: use for use in charged if use.work == charged[-1].work}
+    return rounds_left(list_events(charged), list_events(last_round.values()), limits.max_epsilon, limits.delta)

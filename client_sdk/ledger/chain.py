@@ -1,8 +1,7 @@
-"""The ledger's entries in their file, and its counter.
+"""The privacy ledger's hash-chained file and its rollback counter.
 
-A file that only ever counts up, kept away from the ledger: a ledger that is behind it was restored from a backup.
-
-It tells nothing where the counter was restored as well, or where both were deleted: so keep it on other storage.
+A ledger with fewer entries than the counter was restored from a backup. The counter detects nothing if it is restored
+or deleted together with the ledger, so it belongs on separate storage.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from ...errors import Corrupt
 from ..storage.hash_chain import ChainedFile
 from .entries import Entry, format_entry, parse_entry
 
-HINT = "data were used that this ledger does not know of: restore the newer ledger, or give the datasets up"
+HINT = "this ledger may be missing charges: restore the newer ledger, or stop using the datasets"
 
 
 def write_counter(path: Path, number: int, digest: bytes) -> None:
-    """Remember, durably, how many entries there are and the last one's hash."""
+    """Durably store the number of entries and the last entry's hash."""
     write_private(path, json.dumps({"entries": number, "sha256": digest.hex()}))
 
 
 def read_counter(path: Path) -> tuple[int, bytes]:
-    """What was remembered last; (0, b"") before the first time.
+    """Return the stored entry count and hash; (0, b"") if there is no counter yet.
 
     Raises:
-        Corrupt: the file holds something else.
+        Corrupt: the file is malformed.
     """
     try:
         with storage_errors(f"reading {path}"):
@@ -39,29 +38,29 @@ def read_counter(path: Path) -> tuple[int, bytes]:
             found = json.loads(path.read_bytes())
         return int(found["entries"]), bytes.fromhex(found["sha256"])
     except (ValueError, KeyError, TypeError) as error:
-        raise Corrupt(f"{path} is no counter of a ledger", hint=HINT) from error
+        raise Corrupt(f"{path} is not a ledger counter", hint=HINT) from error
 
 
 def require_not_older(path: Path, hashes: list[bytes]) -> None:
-    """Check a ledger's hashes, the first entry's first, against the counter.
+    """Check a ledger's hashes, oldest first, against the counter.
 
     Raises:
-        Corrupt: the ledger is older than it was, or another one.
+        Corrupt: the ledger was rolled back or replaced.
     """
     number, digest = read_counter(path)
     if number > len(hashes):
         raise Corrupt(f"the ledger has {len(hashes)} entries, {path} has counted {number}", hint=HINT)
     if number and hashes[number - 1] != digest:
-        raise Corrupt(f"entry {number} of the ledger is not the one that {path} has counted", hint=HINT)
+        raise Corrupt(f"entry {number} of the ledger does not match the hash in {path}", hint=HINT)
 
 
 @dataclass(slots=True)
 class Chain:
-    """A ledger's file and its counter; threads and processes may share both, each with a chain of its own or not.
+    """A ledger file with its rollback counter. Threads and processes may share both.
 
     Attributes:
-        path: the file, whose lines hold an entry's JSON each; its folder is made when the ledger is first held.
-        counter: the file of ``counter``.
+        path: the ledger, with one JSON entry per line; its folder is created on first use.
+        counter: the rollback counter's file.
     """
 
     path: Path
@@ -72,11 +71,7 @@ class Chain:
         self._file = ChainedFile(self.path, parse_entry, HINT)
 
     def entries(self) -> tuple[Entry, ...]:
-        """All entries, the first first; none where there is no ledger yet, and none is made.
-
-        Raises:
-            Corrupt, StoreError: as ``held``.
-        """
+        """Return all entries, oldest first, without creating a missing ledger. Raises the same errors as ``held``."""
         if not self.path.exists():
             require_not_older(self.counter, [])
             return ()
@@ -85,27 +80,27 @@ class Chain:
 
     @contextmanager
     def held(self) -> Iterator[tuple[Entry, ...]]:
-        """All entries, the first first, while nobody else appends any.
+        """Lock the ledger and yield all entries, oldest first.
 
         Raises:
-            Corrupt: a line was changed, or the file is older than it was.
-            StoreError: it cannot be read.
+            Corrupt: the ledger was modified or rolled back.
+            StoreError: the ledger cannot be read.
         """
         with self._file.lock():
             require_not_older(self.counter, self._file.hashes)
             yield tuple(self._file.entries)
 
     def append(self, new: Entry) -> None:
-        """Add an entry to a ledger that is held; it is on the disk when this returns.
+        """Durably append an entry. Call this inside ``held``.
 
         Raises:
-            StoreError: it may be there or not.
+            StoreError: the write failed; the entry may or may not be stored.
         """
         self._file.append(format_entry(new).encode())
-        # Only now: a counter ahead of a ledger whose last line was cut off would look like a backup.
+        # Write the counter last: if it were ahead of a torn line, the ledger would appear to be rolled back.
         write_counter(self.counter, len(self._file.hashes), self._file.last)
 
     @property
     def hashes(self) -> tuple[str, ...]:
-        """Of each entry read, in hex: who has noted one can tell later whether all before it still stands."""
+        """The hex hash of each entry read. An auditor who records one can later verify all entries up to it."""
         return tuple(digest.hex() for digest in self._file.hashes)

@@ -1,4 +1,4 @@
-"""The ledger's entries, as values and as JSON."""
+"""Privacy ledger entries and their JSON encoding. Class and field names are part of the stored format."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ Purpose: TypeAlias = Literal["training", "evaluation", "sum", "answer"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Use:
-    """What a dataset is used for.
+    """One use of a dataset.
 
     Attributes:
-        dataset: the account: data derived from others share theirs.
-        purpose: an update, metrics, the secure sum that an update without noise of its own is in, or an answer about
-            records.
-        federation, run, round: for which work.
-        events: what happens to the data; none where that hangs on the secure sum, which is a use of its own.
-        code_sha256: the task's.
-        session: of the secure sum, in hex: it is one use, however often its words are sent.
+        dataset: the budget to charge; derived data share the budget of their source.
+        purpose: "training" for an update, "evaluation" for metrics, "sum" for secure aggregation of an update trained
+            without DP-SGD, or "answer" for an analytics query.
+        federation, run, round: the work that uses the data.
+        events: the DP events; empty if they depend on secure aggregation, which is a separate use.
+        code_sha256: the task's code digest.
+        session: the hex ID of the secure aggregation session, which is charged once even if the upload is repeated.
         split: the digest of the held-out set, if it was found to share no record with the training set.
     """
 
@@ -45,13 +45,13 @@ class Use:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Charge:
-    """A use that was paid for before the data were looked at, whatever became of it.
+    """A use that was charged before the data were read, whatever its outcome.
 
     Attributes:
-        delta: with which ``epsilon`` was found.
-        epsilon: the ε of the records that this use reads, over all uses up to it; None if none holds.
-        accountant: by which.
-        software: that has found it, with versions.
+        delta: the δ at which ``epsilon`` was computed.
+        epsilon: the ε of the records that this use reads, over all uses up to it; None if unbounded.
+        accountant: the name of the privacy accountant.
+        software: the packages and versions that computed ``epsilon``.
     """
 
     use: Use
@@ -64,7 +64,7 @@ class Charge:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Released:
-    """The update with this SHA-256 may leave for the last charge of its round; as often as it must be sent."""
+    """Permission to send, and resend, the update with this SHA-256 under the latest charge of its round."""
 
     federation: str
     run: str
@@ -82,32 +82,34 @@ Entry: TypeAlias = Charge | Released
 
 
 def format_entry(entry: Entry) -> str:
-    """An entry as JSON without line breaks, the same for equal entries."""
+    """Encode an entry as one line of canonical JSON."""
     return json.dumps(entry_fields(entry), sort_keys=True, separators=(",", ":"), allow_nan=False)
 
 
 def entry_fields(entry: Entry) -> dict[str, Any]:
-    """An entry as what JSON can hold."""
-    found: dict[str, Any] = {"entry": type(entry).__name__, **asdict(entry)}
+    """Convert an entry to a JSON-compatible dictionary."""
+    data: dict[str, Any] = {"entry": type(entry).__name__, **asdict(entry)}
     if isinstance(entry, Charge):
-        found["use"]["events"] = [event_to_dict(event) for event in entry.use.events]
+        data["use"]["events"] = [event_to_dict(event) for event in entry.use.events]
         if not entry.use.split:  # entries without the field must keep their bytes, which are hashed
-            del found["use"]["split"]
-    return found
+            del data["use"]["split"]
+    return data
 
 
 def parse_entry(text: str | bytes) -> Entry:
-    """What ``line`` wrote.
+    """Decode the output of ``format_entry``.
 
     Raises:
-        Corrupt: it is no entry that this foedus knows.
+        Corrupt: the line is not a known kind of entry.
     """
     try:
-        found = json.loads(text)
-        if found.pop("entry") == Released.__name__:
-            return Released(**found)
-        use = found.pop("use")
+        data = json.loads(text)
+        if data.pop("entry") == Released.__name__:
+            return Released(**data)
+        use = data.pop("use")
         events = tuple(event_from_dict(event) for event in use.pop("events"))
-        return Charge(use=Use(events=events, **use), **found)
+        return Charge(use=Use(events=events, **use), **data)
     except (ValueError, KeyError, TypeError) as error:
-        raise Corrupt(f"a line of the ledger is no entry: {text[:80]!r}", hint="a newer foedus wrote it") from error
+        raise Corrupt(
+            f"unrecognised ledger entry: {text[:80]!r}", hint="a newer foedus may have written it; upgrade"
+        ) from error

@@ -1,4 +1,4 @@
-"""Charging before data are looked at, and letting nothing leave that was not charged."""
+"""The privacy ledger: data are charged before they are read, and only charged updates may be sent."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from .settings import DatasetSettings
 
 @dataclass(frozen=True, slots=True)
 class Ledger:
-    """A site's ledger. Its methods may run in any thread or process, and are durable when they return.
+    """A site's privacy ledger. Methods are safe across threads and processes, and durable on return.
 
-    A price can take a second: do not call them where others wait.
+    Privacy accounting can take a second, so do not call them on the event loop.
     """
 
     chain: Chain
     clock: Clock
 
     def require(self, use: Use, limits: DatasetSettings) -> PrivacyLoss:
-        """What all uses of a dataset cost once there is this one; nothing is charged.
+        """Return the dataset's privacy loss including ``use``, without charging it.
 
         Raises:
-            BudgetExhausted: it is more than the limits allow, with the arithmetic.
-            ConfigError: the events have no ε together with those before.
-            Corrupt, StoreError: the ledger cannot be trusted or read.
+            BudgetExhausted: the loss exceeds the limits.
+            ConfigError: the events cannot be composed with the earlier ones.
+            Corrupt, StoreError: the ledger is damaged or unreadable.
         """
         entries = self.chain.entries()
         return require_budget(entries, forecast_use(entries, use), limits)
 
     def charge(self, use: Use, limits: DatasetSettings) -> None:
-        """Enter a use, before the data are looked at. It is never taken back; a secure sum is entered once.
+        """Charge a use irrevocably, before the data are read. A secure aggregation session is charged only once.
 
         Raises:
-            BudgetExhausted, ConfigError, Corrupt, StoreError: as ``require``; the data must not be looked at.
+            BudgetExhausted, ConfigError, Corrupt, StoreError: see ``require``; the data must not be read.
         """
         with self.chain.held() as entries:
             if use.session and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
@@ -53,45 +53,44 @@ class Ledger:
                     delta=after.delta,
                     epsilon=after.epsilon if math.isfinite(after.epsilon) else None,
                     accountant=after.accountant,
-                    software=_software(),
+                    software=_describe_software(),
                     unix_seconds=self.clock.now(),
                 )
             )
 
     def release(self, federation: str, run: str, round: int, sha256: str) -> None:
-        """Let an update leave, for the latest charge of its round, under which no other has left. May be repeated.
+        """Bind an update to the latest charge of its round, so that it may be sent. Idempotent.
 
         Raises:
-            SiteVeto: there is no such charge.
-            Corrupt, StoreError: the ledger cannot be trusted or written; nothing may leave.
+            SiteVeto: the round has no charge, or another update has used it.
+            Corrupt, StoreError: the ledger is damaged or unwritable; the update must not be sent.
         """
         work = federation, run, round
         with self.chain.held() as entries:
-            of_round = [entry for entry in entries if _pays_for_update(entry, work)]
-            if any(isinstance(entry, Released) and entry.sha256 == sha256 for entry in of_round):
+            round_entries = [entry for entry in entries if _is_training_entry(entry, work)]
+            if any(isinstance(entry, Released) and entry.sha256 == sha256 for entry in round_entries):
                 return
-            if not of_round or isinstance(of_round[-1], Released):
+            if not round_entries or isinstance(round_entries[-1], Released):
                 raise SiteVeto(
-                    f"the site's ledger has no charge for this update of round {round} of run {run}, so it does not "
-                    "leave"
+                    f"the site's ledger has no charge for this update of round {round} of run {run}, so it is not sent"
                 )
             self.chain.append(
                 Released(federation=federation, run=run, round=round, sha256=sha256, unix_seconds=self.clock.now())
             )
 
 
-def _pays_for_update(entry: Entry, work: tuple[str, str, int]) -> bool:
+def _is_training_entry(entry: Entry, work: tuple[str, str, int]) -> bool:
     if isinstance(entry, Charge):
         return entry.use.purpose == "training" and entry.use.work == work
     return entry.work == work
 
 
 @cache
-def _software() -> str:
-    found = []
+def _describe_software() -> str:
+    versions = []
     for package in ("foedus", "dp-accounting"):
         try:
-            found.append(f"{package} {version(package)}")
+            versions.append(f"{package} {version(package)}")
         except PackageNotFoundError:
             continue
-    return ", ".join(found)
+    return ", ".join(versions)

@@ -1,4 +1,4 @@
-"""``[datasets.NAME]`` in ``policy.toml``: what all work on a dataset together may cost whoever is in it."""
+"""Per-dataset privacy budgets: ``[datasets.NAME]`` in ``policy.toml``."""
 
 from __future__ import annotations
 
@@ -16,17 +16,16 @@ Limit = Annotated[float, Field(gt=0)]
 
 
 class DatasetSettings(Settings):
-    """What a site demands of all that its data are used for, by whichever run or federation.
+    """The privacy budget of a dataset, across all runs and federations.
 
     Attributes:
-        max_epsilon: the most that everything may cost together; None is no limit. Where there is one, nothing leaves
-            without noise.
-        max_epsilon_per_round: the most that one round may cost by itself; None is no limit.
-        delta: δ, with which each ε is found: well below one over the number of examples.
-        metrics: exact ones are "charged" like everything else, which without noise no budget allows; or are
-            declared "non-private", and leave.
-        min_examples: metrics over fewer examples do not leave.
-        split: whether training and held-out records have a budget each. With "check" they do if the task shows that
+        max_epsilon: The total ε allowed; unlimited if unset. With a limit, releases without noise are refused.
+        max_epsilon_per_round: The ε allowed for a single round; unlimited if unset.
+        delta: The δ at which ε is computed. Choose it well below one over the number of examples.
+        metrics: With "charged", exact metrics count against the budget, so any limit forbids them. With "non-private"
+            they are exempt.
+        min_examples: Metrics computed on fewer examples are not sent.
+        split: Whether training and held-out records have a budget each. With "check" they do if the task shows that
             they are disjoint, with "disjoint" the administrator declares it, and with "shared" they never do.
     """
 
@@ -39,18 +38,18 @@ class DatasetSettings(Settings):
 
     @property
     def limited(self) -> bool:
-        """Whether there is any limit, so that nothing leaves without noise."""
+        """Whether either ε limit is set."""
         return self.max_epsilon is not None or self.max_epsilon_per_round is not None
 
     def counts(self, use: Use) -> bool:
-        """Whether a use has a price."""
+        """Return whether a use counts against the budget."""
         return use.purpose != "evaluation" or self.metrics == "charged" or NoiselessRelease() not in use.events
 
     def require(self, use: Use, *, alone: float, before: float, after: float) -> None:
-        """Check what a use costs: by itself, and with all before it.
+        """Check the ε of a use ``alone``, and the dataset's total ``before`` and ``after`` it.
 
         Raises:
-            BudgetExhausted: it is too much, with the arithmetic.
+            BudgetExhausted: a limit is exceeded.
         """
         if not self.limited:
             return
@@ -62,7 +61,7 @@ class DatasetSettings(Settings):
                 f"allows {self.max_epsilon_per_round:.2f}"
             )
         if self.max_epsilon is not None and not after <= self.max_epsilon:
-            costs = f"round costs {after - before:.2f}" if math.isfinite(before) else "something had left without noise"
+            costs = f"round costs {after - before:.2f}" if math.isfinite(before) else "a past release had no noise"
             raise BudgetExhausted(
                 f"the privacy budget of dataset {use.dataset} does not allow this: spent {before:.2f} of "
                 f"{self.max_epsilon:.2f}, {costs} (ε at δ = {self.delta:g})"
@@ -73,5 +72,5 @@ _UNNOISED = {
     "training": 'the update would have no noise: the plan needs [privacy] with unit = "example"',
     "evaluation": 'metrics have no noise: the plan needs [evaluation.privacy], or the policy metrics = "non-private"',
     "answer": "the answer would be exact: the query needs [noise]",
-    "sum": "the secure sum would have no noise: the plan needs some, in [privacy] or [secure]",
+    "sum": "secure aggregation would have no noise: the plan needs noise in [privacy] or [secure]",
 }

@@ -1,7 +1,4 @@
-"""What work costs the site's datasets: asked for before it is taken, charged before the data are looked at.
-
-What this site's updates cost it, where their sum has noise. It is said, and no budget hangs on it.
-"""
+"""Enforce privacy budgets: check them before accepting work, and charge them before reading data."""
 
 from __future__ import annotations
 
@@ -40,16 +37,15 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PrivacyBudgets:
-    """The datasets of a site, as its policy names and limits them.
+    """The privacy budgets of a site's datasets.
 
-    Its methods read files and work out prices, which can take seconds: call them in a thread. Each raises
-    ``BudgetExhausted`` where the policy does not allow what is asked for, and ``StoreError`` where the ledger cannot be
-    trusted or written.
+    Methods read files and run the accountant, which can take seconds, so call them in a thread. They raise
+    ``BudgetExhausted`` if a limit is exceeded and ``StoreError`` if the ledger is damaged or unwritable.
 
     Args:
-        home: where the policy is, which is read anew each time.
-        federation: for which the site works.
-        ledger: where charges are kept, perhaps those of other federations too.
+        home: holds the policy, which is reloaded on every call.
+        federation: the federation's name.
+        ledger: the privacy ledger, possibly shared with other federations.
     """
 
     home: SiteHome
@@ -65,15 +61,12 @@ class PrivacyBudgets:
         protection: Protection,
         evaluation: Evaluation | None = None,
     ) -> Use:
-        """What work is for the site's data, if it may be done now; nothing is charged.
+        """Return the data use of a job after checking that it fits the budget. Nothing is charged.
 
-        Args:
-            job: a training, or the round whose model is evaluated.
-            protection: of the update.
-            evaluation: the plan's settings, if they protect metrics.
+        ``evaluation`` is set if the plan protects metrics.
 
         Raises:
-            ConfigError: the task, its data or the target allow no DP-SGD, which the job asks for.
+            ConfigError: the job requests DP-SGD, but the task, its data or the target ε do not support it.
         """
         policy = load(Policy, self.home.policy)
         use = Use(
@@ -82,12 +75,14 @@ class PrivacyBudgets:
             federation=self.federation,
             run=job.run,
             round=job.round,
-            events=_events(task, job, protection) if phase.trains else (_plan_evaluation(task, job, evaluation),),
+            events=_plan_training(task, job, protection)
+            if phase.trains
+            else (_plan_evaluation(task, job, evaluation),),
             code_sha256=task.code_sha256,
         )
         if not use.events and policy.limits_of(use.dataset).limited and not policy.secure.min_noise_multiplier:
             raise BudgetExhausted(
-                f"dataset {use.dataset} has a privacy budget, and the site's policy demands no noise of secure sums: "
+                f"dataset {use.dataset} has a privacy budget, but secure aggregation may run without noise: "
                 'either the plan needs [privacy] with unit = "example", or the policy secure.min_noise_multiplier'
             )
         self.require(use)
@@ -119,30 +114,29 @@ class PrivacyBudgets:
         return [summarise_run(one, policy.limits_of(one[-1].dataset)) for one in runs[-limit:]]
 
     def plan_secagg_use(self, task: str, session: SessionDescriptor) -> Use:
-        """What a secure sum is for the examples behind an update that has no noise of its own."""
+        """Return the example-level use for securely aggregating an update that was trained without DP-SGD."""
         dataset = load(Policy, self.home.policy).dataset_of(task)
-        return self._of_session(session, dataset, "sum", make_example_event(session))
+        return self._build_session_use(session, dataset, "sum", make_example_event(session))
 
     def charge_answer(self, session: SessionDescriptor, cost: Event) -> None:
-        """Enter what an answer costs each person, before anything of it leaves, if the policy says whose records these
-        are."""
+        """Charge a query to ``analytics.dataset``, if the policy sets it. Call this before sending the answer."""
         if (dataset := load(Policy, self.home.policy).analytics.dataset) is not None:
-            self.charge(self._of_session(session, dataset, "answer", cost))
+            self.charge(self._build_session_use(session, dataset, "answer", cost))
 
     def require(self, use: Use) -> PrivacyLoss:
-        """What all uses of the dataset cost once there is this one."""
+        """Check a use and return the dataset's privacy loss including it."""
         return self.ledger.require(use, load(Policy, self.home.policy).limits_of(use.dataset))
 
     def charge(self, use: Use) -> None:
-        """Enter a use, just before the data are looked at, or a sum before an update is masked for it."""
+        """Charge a use. Call this just before reading the data or masking the update."""
         self.ledger.charge(use, load(Policy, self.home.policy).limits_of(use.dataset))
 
     def charge_training(self, use: Use, task: InstalledTask, job: TrainingJob, protection: Protection) -> None:
-        """Enter a training that was asked for, at what it costs by now: there may be fewer examples than there were."""
-        self.charge(replace(use, events=_events(task, job, protection)))
+        """Charge a planned training, recomputing its events because the dataset may have shrunk."""
+        self.charge(replace(use, events=_plan_training(task, job, protection)))
 
     def release(self, work: Work, sha256: str) -> None:
-        """Let what came of a training leave, in whatever form.
+        """Authorise sending a training result, whether plain or masked.
 
         Raises:
             SiteVeto: it was not charged.
@@ -150,18 +144,18 @@ class PrivacyBudgets:
         self.ledger.release(self.federation, work.run, work.round, sha256)
 
     def require_examples(self, use: Use, num_examples: int) -> None:
-        """Check that metrics rest on enough examples to leave. How many there are, the refusal does not say.
+        """Check that metrics cover enough examples to be sent. The error does not reveal the count.
 
         Raises:
             SiteVeto: they are too few.
         """
-        fewest = load(Policy, self.home.policy).limits_of(use.dataset).min_examples
-        if num_examples < fewest:
+        minimum = load(Policy, self.home.policy).limits_of(use.dataset).min_examples
+        if num_examples < minimum:
             raise SiteVeto(
-                f"metrics of dataset {use.dataset} rest on fewer examples than the site's min_examples {fewest}"
+                f"metrics of dataset {use.dataset} cover fewer examples than the site's min_examples {minimum}"
             )
 
-    def _of_session(self, session: SessionDescriptor, dataset: str, purpose: Purpose, event: Event) -> Use:
+    def _build_session_use(self, session: SessionDescriptor, dataset: str, purpose: Purpose, event: Event) -> Use:
         return Use(
             dataset=dataset,
             purpose=purpose,
@@ -174,7 +168,7 @@ class PrivacyBudgets:
 
 
 def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
-    """A site's ledger; its folder is made once something is charged."""
+    """Return the privacy ledger of ``home`` at the configured ``place``. The first charge creates its folder."""
     return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
 
 
@@ -185,24 +179,20 @@ def _plan_evaluation(task: InstalledTask, job: TrainingJob, evaluation: Evaluati
     return calibrate(evaluation, job.rounds)
 
 
-def _events(task: InstalledTask, job: TrainingJob, protection: Protection) -> tuple[Event, ...]:
-    if (found := dp_sgd_parameters(task.task, job)) is not None:
-        return found.events
-    # Under protection it is the sum that leaves, and its noise is known once there is a session.
+def _plan_training(task: InstalledTask, job: TrainingJob, protection: Protection) -> tuple[Event, ...]:
+    if (parameters := dp_sgd_parameters(task.task, job)) is not None:
+        return parameters.events
+    # With secure aggregation only the sum is released, and its noise is unknown until the session starts.
     return (NoiselessRelease(),) if protection == "none" else ()
 
 
 def compute_session_epsilon(session: SessionDescriptor) -> float | None:
-    """ε of one sum of updates, at δ = 1e-6; None without noise, where no ε holds."""
+    """Return the site-level ε of one aggregation at δ = 1e-6, or None if it has no noise."""
     return None if session.noise is Noise.NONE else epsilon([make_site_event(session)], DELTA)
 
 
 def log_spent(state: SiteState | None) -> None:
-    """Say what a round has cost, before its state is forgotten; nothing where no ε holds.
-
-    Args:
-        state: of the latest attempt; None if there was no sum.
-    """
+    """Log the site-level ε of a round's latest attempt, if it had noise. No budget depends on this figure."""
     if (
         state is None
         or get_incurred_event(state) is None

@@ -1,5 +1,4 @@
-"""What is fetched from the server: the model of an assignment, held against what was announced and what is installed
-here; and what other sites have sealed for this one in secure sums."""
+"""Download models and encrypted shares, retrying after transient failures."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ from ..loading import InstalledTask
 from ..storage.local_buffers import restore_local_buffers
 from ..transport.backoff import Backoff
 from ..transport.transfer import Connect, ProgressCallback, download, is_retryable
-from .job import Interrupted, Job
+from .job import Job
 from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)
@@ -25,27 +24,18 @@ log = logging.getLogger(__name__)
 async def fetch_model(
     job: Job, task: InstalledTask, home: SiteHome, connect: Connect, moved: ProgressCallback
 ) -> Model:
-    """The model that a job starts from, however often the connection breaks.
-
-    Args:
-        job: whose.
-        task: the one that the job is for.
-        home: where models and this site's own buffers are kept.
-        connect: the channel of the moment.
-        moved: told of each number of bytes that arrived.
+    """Download a job's model, check its layout, and restore the site's local buffers.
 
     Raises:
-        Interrupted: the job was called off.
-        LayoutMismatch: the model is not the one announced, or not one of this task.
-        StoreError: it cannot be kept here.
-        FoedusError: another attempt would fare no better.
+        Interrupted: the job was cancelled.
+        LayoutMismatch: the model does not match the assignment or the task.
+        FoedusError: the model cannot be stored, or the download failed permanently.
     """
-    order, backoff = job.assignment, Backoff()
+    assignment, backoff = job.assignment, Backoff()
     while True:
-        if job.stop.is_set():
-            raise Interrupted
+        job.check()
         try:
-            path = await download(connect, home.models, order.model_sha256, order.model_bytes, moved)
+            path = await download(connect, home.models, assignment.model_sha256, assignment.model_bytes, moved)
             break
         except FoedusError as error:
             if not is_retryable(error) or isinstance(error, StoreError):
@@ -53,28 +43,21 @@ async def fetch_model(
             log_event(log, "download_interrupted", work=str(job.work), reason=str(error))
             await job.pause(backoff)
     model = await asyncio.to_thread(lambda: ModelFile.open(path).read())
-    if model.layout.digest != order.layout_sha256:
-        raise LayoutMismatch("the model received does not have the layout announced")
+    if model.layout.digest != assignment.layout_sha256:
+        raise LayoutMismatch("the downloaded model does not have the layout announced in the assignment")
     expected = await run_task_code(task.task.layout)
-    model.layout.require(expected, f"task {order.task!r} at this site")
-    # DP-SGD changes no buffer, and those of rounds without it must not leave with its updates.
-    if order.local_buffers and order.privacy is None:
+    model.layout.require(expected, f"task {assignment.task!r} at this site")
+    # DP-SGD leaves buffers unchanged, so restoring them would leak statistics from non-private rounds.
+    if assignment.local_buffers and assignment.privacy is None:
         model = restore_local_buffers(model, home.checkpoints, job.work)
     return model
 
 
 async def fetch_share(folder: Path, connect: Connect, sha256: str, num_bytes: int) -> None:
-    """What another site has sealed for this one, into a file named by its digest, however often the connection breaks.
-
-    Args:
-        folder: where it is to lie.
-        connect: the channel of the moment.
-        sha256: its digest, in hex.
-        num_bytes: its size.
+    """Durably download an encrypted share to ``folder / sha256``.
 
     Raises:
-        StoreError: it cannot be kept here.
-        FoedusError: another attempt would fare no better; the server has no such box for this site any more.
+        FoedusError: the share cannot be stored, or the download failed permanently.
     """
     backoff = Backoff()
     while True:
@@ -86,5 +69,5 @@ async def fetch_share(folder: Path, connect: Connect, sha256: str, num_bytes: in
                 raise
             log_event(log, "download_interrupted", box=sha256, reason=str(error))
             await asyncio.sleep(backoff.next_seconds())
-    with storage_errors(f"keeping {path}"):
+    with storage_errors(f"saving {path}"):
         await asyncio.to_thread(sync_file, path)

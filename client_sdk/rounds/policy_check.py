@@ -1,4 +1,4 @@
-"""Whether a site's policy allows an assignment right now; it is read anew each time."""
+"""Check an assignment against the site's current policy."""
 
 from __future__ import annotations
 
@@ -12,26 +12,18 @@ from ..policy import Policy, PolicyRefusal, WorkRequest, check
 
 
 def check_assignment(
-    home: SiteHome, task: InstalledTask, order: Assignment, rounds_done: int, *, trains: bool
+    home: SiteHome, task: InstalledTask, assignment: Assignment, rounds_done: int, *, trains: bool
 ) -> PolicyRefusal | None:
-    """The policy's answer to an assignment: None is yes.
-
-    Args:
-        home: where the policy is.
-        task: the one that the assignment names, as installed.
-        order: the assignment.
-        rounds_done: in how many rounds of its run the site has trained before.
-        trains: False for measuring a model.
-    """
+    """Reload the policy and return its objection, or None if allowed. ``WorkRequest`` explains the arguments."""
     request = WorkRequest(
-        task=order.task,
+        task=assignment.task,
         code_sha256=task.code_sha256,
-        cohort_size=order.cohort_size,
+        cohort_size=assignment.cohort_size,
         rounds_done=rounds_done,
-        rounds=order.rounds,
+        rounds=assignment.rounds,
         local_time=datetime.now().time(),
         trains=trains,
-        prepares=order.work.phase is Phase.PREPARE,
-        protection=order.protection,
+        prepares=assignment.work.phase is Phase.PREPARE,
+        protection=assignment.protection,
     )
     return check(load(Policy, home.policy), request)

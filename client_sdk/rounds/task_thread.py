@@ -1,4 +1,4 @@
-"""A task's own code, in a thread of its own, so that nothing it does ends the site."""
+"""Run task code in a thread, so that its exceptions cannot stop the site."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ T = TypeVar("T")
 
 
 async def run_task_code(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call ``function`` in a thread; its errors pass through.
+    """Call ``function`` in a thread and propagate ordinary exceptions.
 
     Raises:
-        TaskFailed: it raised what means something else to an event loop: ``SystemExit`` would end
-            the process, ``CancelledError`` the task that waits, and ``StopIteration`` never arrives.
+        TaskFailed: in place of exceptions that disrupt the event loop. ``SystemExit`` would end the process,
+            ``CancelledError`` would cancel the caller, and a future cannot carry ``StopIteration``.
     """
 
     def call() -> T:
         try:
             return function(*args, **kwargs)
         except StopIteration as error:
-            raise _failed(error) from error
+            raise _redact(error) from error
         except Exception:
             raise
         except BaseException as error:
-            raise _failed(error) from error
+            raise _redact(error) from error
 
     return await asyncio.to_thread(call)
 
 
-def _failed(error: BaseException) -> TaskFailed:
-    """What may be told to others, who must not see the error's text: it may hold an example."""
+def _redact(error: BaseException) -> TaskFailed:
+    """Log an error and return a replacement without its message, which may quote data."""
     log_event(log, "task_failed", logging.ERROR, error)
-    return TaskFailed(f"{type(error).__name__}; this site's log says why")
+    return TaskFailed(f"{type(error).__name__}; see the site's log for details")

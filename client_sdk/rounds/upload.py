@@ -1,7 +1,4 @@
-"""An update leaves its site: as it is, or masked once the others' shares have come.
-
-Updates that lie ready before there is a secure sum for them: which one an order asks for, and what it weighs.
-"""
+"""Upload updates from the outbox, plain or through secure aggregation."""
 
 from __future__ import annotations
 
@@ -30,51 +27,48 @@ from .privacy_report import PrivacyReporter
 log = logging.getLogger(__name__)
 
 
-def find_update(outbox: Outbox, order: Assignment) -> UploadPayload | None:
-    """The update that an order asks for, if it lies in the outbox.
+def find_update(outbox: Outbox, assignment: Assignment) -> UploadPayload | None:
+    """Return the update in the outbox that satisfies an assignment, if any.
 
-    That is one that was trained for this very order; or the newest of its run that was prepared, by an order that said
-    the same of training. So a server cannot have had the others in a sum trained in a way that teaches them nothing.
+    That is the update trained for this assignment or, in an asynchronous run, the newest one prepared with the same
+    training settings. The server therefore cannot isolate an update by giving other sites ineffective settings.
     """
-    if order.staleness:
-        newest = outbox.newest(order.work.run, order.work.round)
+    if assignment.staleness:
+        newest = outbox.newest(assignment.work.run, assignment.work.round)
         if newest is None:
             return None
-        made = newest.header
-        work = Work(made.run, made.round, Phase.PREPARE)
-        order = replace(order, work=work, model_sha256=made.model_sha256, staleness=())
-    return outbox.find(order.work.run, order.work.round, order.model_sha256, training_sha256(order))
+        header = newest.header
+        work = Work(header.run, header.round, Phase.PREPARE)
+        assignment = replace(assignment, work=work, model_sha256=header.model_sha256, staleness=())
+    return outbox.find(assignment.work.run, assignment.work.round, assignment.model_sha256, training_sha256(assignment))
 
 
-def require_prepared(order: Assignment, parcel: UploadPayload | None, policy: Policy) -> BufferedUpdate | None:
-    """What the site knows of an update that it has prepared; None where the order asks for none.
+def require_prepared(assignment: Assignment, payload: UploadPayload | None, policy: Policy) -> BufferedUpdate | None:
+    """Return the base model and staleness weight of a prepared update; None if the assignment requests none.
 
     Raises:
-        StaleRound: there is none, or its model is too old.
-        SiteVeto: fewer sites are asked for theirs than the policy demands; it could not be said before.
+        StaleRound: the update is missing or too stale.
+        SiteVeto: the cohort, which was unknown at training time, is too small for the policy.
     """
-    if not order.staleness:
+    if not assignment.staleness:
         return None
-    if parcel is None:
-        raise StaleRound(f"no update of run {order.work.run} lies ready at this site")
-    if refusal := check_round(policy, order.cohort_size, order.protection, prepares=True):
+    if payload is None:
+        raise StaleRound(f"this site has no prepared update for run {assignment.work.run}")
+    if refusal := check_round(policy, assignment.cohort_size, assignment.protection, prepares=True):
         raise SiteVeto(refusal.reason)
-    age = order.work.round - parcel.header.round
-    if age >= len(order.staleness):
-        raise StaleRound(f"the update's model is {age} models old, the run takes up to {len(order.staleness) - 1}")
-    return BufferedUpdate(bytes.fromhex(parcel.header.model_sha256), order.staleness[age])
+    age = assignment.work.round - payload.header.round
+    if age >= len(assignment.staleness):
+        raise StaleRound(f"the update has staleness {age}, but the run allows at most {len(assignment.staleness) - 1}")
+    return BufferedUpdate(bytes.fromhex(payload.header.model_sha256), assignment.staleness[age])
 
 
 @dataclass(frozen=True, slots=True)
 class Uploader:
-    """The way of updates from the outbox to the server.
+    """The uploader of a site's updates.
 
-    Args:
-        outbox: where they lie until the server has decided.
-        sums: this site's part in secure sums.
-        accounts: lets nothing leave that was not charged.
-        connect: the channel of the moment.
-        moved: told how many bytes have gone.
+    Attributes:
+        sums: the secure aggregation client.
+        accounts: blocks updates that were not charged.
         reporter: sends the ledger's figures after secure aggregation is charged.
     """
 
@@ -86,94 +80,94 @@ class Uploader:
     reporter: PrivacyReporter
 
     async def deliver(self, job: Job) -> None:
-        """Bring a job's update to the server, however often the connection breaks; nothing, if none lies there.
+        """Upload a job's update, if the outbox has one, retrying after transient failures.
 
         Raises:
-            Interrupted: the job was called off.
-            PolicyRefused: it was not charged, or the secure sum costs more than the policy allows.
-            FoedusError: another attempt would fare no better.
+            Interrupted: the job was cancelled.
+            PolicyRefused: the update was not charged, or secure aggregation exceeds the budget.
+            FoedusError: the upload failed permanently.
         """
         work, backoff = job.work, Backoff()
         protected = job.assignment.protection != "none"
-        parcel = find_update(self.outbox, job.assignment)
-        if parcel is not None:
-            await asyncio.to_thread(self.accounts.release, parcel.header.work, parcel.header.sha256)
-        while parcel is not None and not job.stop.is_set():
-            asked = job.times_assigned
+        payload = find_update(self.outbox, job.assignment)
+        if payload is not None:
+            await asyncio.to_thread(self.accounts.release, payload.header.work, payload.header.sha256)
+        while payload is not None and not job.stop.is_set():
+            times_assigned = job.times_assigned
             try:
-                outgoing = await self._masked(job, parcel) if protected else parcel
+                outgoing = await self._mask(job, payload) if protected else payload
                 receipt = await upload(self.connect, outgoing, self.moved)
             except FoedusError as error:
                 if job.stop.is_set():
                     raise Interrupted from None
-                # Masked for an attempt that has failed: it is masked again for the next one, or released.
+                # The attempt was aborted. The server will start another, which needs new masks, or release the job.
                 stale = protected and isinstance(error, StaleRound)
                 if not stale and not is_retryable(error):
                     raise
                 log_event(log, "upload_interrupted", work=str(work), reason=str(error))
                 await job.pause(backoff)
                 continue
-            self.outbox.record_receipt(parcel.header.run, parcel.header.round, parcel.header.model_sha256, receipt)
+            self.outbox.record_receipt(payload.header.run, payload.header.round, payload.header.model_sha256, receipt)
             log_event(log, "update_delivered", work=str(work), accepted=receipt.accepted, reason=receipt.reason)
-            if protected and job.times_assigned != asked:
+            if protected and job.times_assigned != times_assigned:
                 continue  # that receipt may be for an earlier attempt
             if not protected and not receipt.accepted:
                 self.outbox.release(work.run, work.round)
             return
 
-    async def _masked(self, job: Job, parcel: UploadPayload) -> UploadPayload:
-        """The update as it leaves, once the others' shares have come. The same again while the session is the same."""
+    async def _mask(self, job: Job, payload: UploadPayload) -> UploadPayload:
+        """Mask an update once the other sites' shares have arrived. The result is the same within a session."""
         per_weight = job.assignment.examples_per_weight
-        weight = compute_weight(parcel.header.num_examples, per_weight) if per_weight else None
+        weight = compute_weight(payload.header.num_examples, per_weight) if per_weight else None
 
         def update(session: SessionDescriptor) -> Update:
             joined = self.sums.store.find(session.run, session.round)
-            if joined is None or joined.base_digest.hex() != parcel.header.model_sha256:
-                # It would be remembered as one of that model, and could be summed once more.
-                raise InvalidUpdate("the secure sum was joined with an update from another model")
-            if job.assignment.privacy is None:  # what has noise of its own was charged when it was trained
+            if joined is None or joined.base_digest.hex() != payload.header.model_sha256:
+                # It would be recorded under the wrong model and could be aggregated a second time.
+                raise InvalidUpdate("the secure aggregation session was joined with an update from another model")
+            if job.assignment.privacy is None:  # DP-SGD updates were charged at training time
                 self.accounts.charge(self.accounts.plan_secagg_use(job.assignment.task, session))
-            return read_update(parcel.path, session.num_values)
+            return read_update(payload.path, session.num_values)
 
         masking = asyncio.ensure_future(self.sums.mask(job.assignment, update, weight))
-        called_off = asyncio.ensure_future(job.cancelled.wait())
+        cancelled = asyncio.ensure_future(job.cancelled.wait())
         try:
-            await asyncio.wait({masking, called_off}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({masking, cancelled}, return_when=asyncio.FIRST_COMPLETED)
             if not masking.done():
                 raise Interrupted
             step = masking.result()
         finally:
             masking.cancel()
-            called_off.cancel()
+            cancelled.cancel()
         if step.reply is None:
-            raise Interrupted  # the refusal has been said, or the server has it
+            raise Interrupted  # the site has already refused, or the server has the update
         if job.assignment.privacy is None:
             await self.reporter.report(job.work.run)
-        # It enters the sum of this round, whenever it was prepared.
-        header = replace(parcel.header, round=job.work.round, model_sha256=job.assignment.model_sha256)
+        # A prepared update counts for the current round, whichever round it was trained in.
+        header = replace(payload.header, round=job.work.round, model_sha256=job.assignment.model_sha256)
         policy = await asyncio.to_thread(load, Policy, self.sums.home.policy)
         dp_sgd_task = job.assignment.task if job.assignment.privacy else None
         limits = policy.for_updates(step.state.descriptor.mode, dp_sgd_task=dp_sgd_task)
-        summed = replace(parcel, header=replace(header, allows_repeats=limits.repeats == "always"))
+        summed = replace(payload, header=replace(header, allows_repeats=limits.repeats == "always"))
         if step.words is None:
             return summed.to_shared(self.sums.attachment_path(step.state, step.reply), step.reply)
         return summed.to_masked(step.words.data.cast("B"), step.reply)
 
 
-async def upload_sum_shares(connect: Connect, parcel: UploadPayload) -> None:
-    """Bring this site's shares of sums to the server, however often the connection breaks.
+async def upload_sum_shares(connect: Connect, payload: UploadPayload) -> None:
+    """Upload this site's shares of the sums, retrying after transient failures.
 
     Raises:
-        FoedusError: another attempt would fare no better.
+        FoedusError: the upload failed permanently.
     """
     backoff = Backoff()
     while True:
         try:
-            receipt = await upload(connect, parcel, lambda _: None)
+            receipt = await upload(connect, payload, lambda _: None)
             break
         except FoedusError as error:
             if not is_retryable(error):
                 raise
-            log_event(log, "upload_interrupted", round=parcel.header.round, reason=str(error))
+            log_event(log, "upload_interrupted", round=payload.header.round, reason=str(error))
             await asyncio.sleep(backoff.next_seconds())
-    log_event(log, "sums_delivered", round=parcel.header.round, accepted=receipt.accepted, reason=receipt.reason)
+    log_event(log, "sums_delivered", round=payload.header.round, accepted=receipt.accepted, reason=receipt.reason)

@@ -1,4 +1,4 @@
-"""What a task says about its work, as it may be said to the server: checked once, before it is kept."""
+"""Validate the counts and metrics that a task returns, before they are stored or sent."""
 
 from __future__ import annotations
 
@@ -12,47 +12,48 @@ from ..task import LocalResult, Measurement
 
 
 def validate_result(result: LocalResult) -> LocalResult:
-    """The result with its numbers and metrics as plain Python numbers.
+    """Convert a training result's counts and metrics to Python numbers.
 
     Raises:
-        InvalidUpdate: one of them cannot be sent; it is named.
+        InvalidUpdate: a value is invalid.
     """
     try:
         return LocalResult(
             model=result.model,
-            num_examples=_count(result.num_examples, "num_examples"),
-            num_steps=_count(result.num_steps, "num_steps"),
-            metrics=_metrics(result.metrics),
+            num_examples=_validate_count(result.num_examples, "num_examples"),
+            num_steps=_validate_count(result.num_steps, "num_steps"),
+            metrics=_validate_metrics(result.metrics),
         )
     except ProtocolError as error:
-        raise InvalidUpdate(f"what training returned cannot be sent: {error}") from None
+        raise InvalidUpdate(f"invalid training result: {error}") from None
 
 
 def validate_measurement(measured: Measurement) -> Measurement:
-    """The measurement with its numbers as plain Python numbers.
+    """Convert an evaluation result's count and metrics to Python numbers.
 
     Raises:
-        TaskFailed: one of them cannot be sent; it is named.
+        TaskFailed: a value is invalid.
     """
     try:
         return Measurement(
-            num_examples=_count(measured.num_examples, "num_examples"), metrics=_metrics(measured.metrics)
+            num_examples=_validate_count(measured.num_examples, "num_examples"),
+            metrics=_validate_metrics(measured.metrics),
         )
     except ProtocolError as error:
-        raise TaskFailed(f"what the evaluation returned cannot be sent: {error}") from None
+        raise TaskFailed(f"invalid evaluation result: {error}") from None
 
 
-def _count(number: Any, what: str) -> int:
+def _validate_count(number: Any, name: str) -> int:
     try:
         count = operator.index(number)
     except TypeError:
-        raise ProtocolError(f"{what} is {str(number)[:80]}, expected a whole number") from None
+        raise ProtocolError(f"{name} is {str(number)[:80]}, expected an integer") from None
     if not 0 <= count <= MAX_EXAMPLES:
-        raise ProtocolError(f"{what} is {str(count)[:80]}, expected 0 to {MAX_EXAMPLES}")
+        raise ProtocolError(f"{name} is {str(count)[:80]}, expected 0 to {MAX_EXAMPLES}")
     return count
 
 
-def _metrics(values: Mapping[Any, Any]) -> dict[str, float]:
+def _validate_metrics(values: Mapping[Any, Any]) -> dict[str, float]:
     plain: dict[str, float] = {}
     for name, value in values.items():
         if not isinstance(name, str):

@@ -1,7 +1,4 @@
-"""A site's part in secure sums: the server's messages are answered as they come, whatever else the site is doing.
-
-What is too long to be said in secure sums on its way, beside whatever else the site is doing.
-"""
+"""The site's secure aggregation client, which answers protocol messages concurrently with training."""
 
 from __future__ import annotations
 
@@ -39,46 +36,48 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class BackgroundTransfers:
-    """At most one for each piece of work: the server has nothing more to say before that is answered."""
+    """Out-of-band transfers, at most one per unit of work because the server waits for each reply."""
 
-    _under_way: dict[Work, tuple[SecureMessage, asyncio.Task[None]]] = field(default_factory=dict)
+    _running: dict[Work, tuple[SecureMessage, asyncio.Task[None]]] = field(default_factory=dict)
 
-    def begin(self, message: SecureMessage, moving: Callable[[], Coroutine[None, None, None]]) -> None:
-        """Move what a message is about, unless that is under way: who comes back is told it again."""
+    def begin(self, message: SecureMessage, transfer: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Start the transfer for a message, unless it is running: the server repeats messages on reconnection."""
         work = message.work
-        if work in self._under_way and self._under_way[work][0] == message:
+        if work in self._running and self._running[work][0] == message:
             return
         self.stop(work)
-        task = asyncio.create_task(moving())
-        self._under_way[work] = message, task
-        task.add_done_callback(lambda done: self._over(work, done))
+        task = asyncio.create_task(transfer())
+        self._running[work] = message, task
+        task.add_done_callback(lambda done: self._remove(work, done))
 
     def stop(self, work: Work) -> None:
-        """What is on its way is of no use any more."""
-        if work in self._under_way:
-            self._under_way.pop(work)[1].cancel()
+        """Cancel the transfer for ``work``, if any."""
+        if work in self._running:
+            self._running.pop(work)[1].cancel()
 
     def forget(self, run: str, through: int) -> None:
-        """The rounds of a run up to one are over."""
-        for work in [work for work in self._under_way if work.run == run and work.round <= through]:
+        """Cancel a run's transfers up to and including round ``through``."""
+        for work in [work for work in self._running if work.run == run and work.round <= through]:
             self.stop(work)
 
     async def interrupt(self) -> None:
-        """Stop everything, for shutting down."""
-        tasks = [task for _, task in self._under_way.values()]
-        for work in list(self._under_way):
+        """Cancel all transfers for shutdown."""
+        tasks = [task for _, task in self._running.values()]
+        for work in list(self._running):
             self.stop(work)
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _over(self, work: Work, task: asyncio.Task[None]) -> None:
-        if work in self._under_way and self._under_way[work][1] is task:
-            del self._under_way[work]
+    def _remove(self, work: Work, task: asyncio.Task[None]) -> None:
+        if work in self._running and self._running[work][1] is task:
+            del self._running[work]
 
 
-async def run_to_completion(begun: Coroutine[None, None, None]) -> None:
-    """Wait until something is over, even if cancelled meanwhile: a thread goes on without the task that waits for it,
-    and what comes next must not overtake it. What becomes of it then, nobody asks."""
-    task = asyncio.create_task(begun)
+async def run_to_completion(coroutine: Coroutine[None, None, None]) -> None:
+    """Await a coroutine to its end even if cancelled, in which case its outcome is discarded.
+
+    Cancellation does not stop a thread, and the next protocol step must not overtake it.
+    """
+    task = asyncio.create_task(coroutine)
     try:
         await asyncio.shield(task)
     except asyncio.CancelledError:
@@ -86,50 +85,49 @@ async def run_to_completion(begun: Coroutine[None, None, None]) -> None:
         raise
 
 
-MAX_WAITING = 64  # messages of the server, each of ``SECURE_BYTES`` at most
-_LEAVING = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # where the update leaves, or may leave again
+MAX_WAITING = 64  # server messages, each at most ``SECURE_BYTES`` long
+_SENDING_STAGES = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # stages in which the update is sent or resent
 MODEL_REUSED = (
-    "; the difference of two sums can reveal an update: begin with a model that nobody has trained from, or ask the "
+    "; the difference of two sums can reveal an update: start from a model that no earlier run has used, or ask the "
     "site about secure.repeat_starts"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class ExpectedWork:
-    """Work that the site was asked for.
+    """Work for which the site expects a session offer.
 
     Attributes:
-        order: the latest.
-        local: what it knows of the work by itself; None until it has found that it may do it.
-        query: what a question asks.
+        request: the latest assignment or query request.
+        local: the values to verify the offer against; None until the policy has allowed the work.
+        query: the parsed query, for federated analytics.
     """
 
-    order: Assignment | Question
+    request: Assignment | Question
     local: LocalContext | None = None
     query: Query | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class QueuedMessage:
-    """A message of the server, and the order that was the latest when it came: it may be of an earlier attempt by the
-    time that it is answered."""
+    """A server message and the request that was current on arrival, which a new attempt may since have replaced."""
 
     message: SecureMessage
-    order: Assignment | Question | None
+    request: Assignment | Question | None
 
 
 @dataclass(slots=True)
 class SecAggClient:
-    """Sessions of one site.
+    """The driver of all secure aggregation sessions of one site.
 
     Args:
-        home: where the site's keys and policy are; the policy is read anew for each message.
-        store: its states.
-        say: sends on the session, or drops the message while there is none; the server asks again.
-        refused: told of work whose secure sum this site has left.
-        kept: reads the update that was masked in a session, for as long as the round is not over.
-        fetch: fetches a box into a folder, given its digest in hex and its size.
-        upload: brings shares of sums that are too long for the session to the server.
+        home: holds the keys and the policy, which is reloaded for each message.
+        store: the durable protocol state.
+        send: sends a message, or drops it while disconnected; the server repeats open requests.
+        refused: called when the site leaves a session.
+        kept: reads the unmasked update of a session whose round is still open.
+        fetch: downloads an encrypted share, given a folder, its hex digest and its size.
+        upload: uploads shares of sums that are too large for a message.
     """
 
     home: SiteHome
@@ -142,105 +140,107 @@ class SecAggClient:
     _steps: SecAggSteps = field(init=False)
     _expected: dict[Work, ExpectedWork] = field(default_factory=dict)
     _early: dict[Work, SecureMessage] = field(default_factory=dict)
-    _current: dict[Work, bytes] = field(default_factory=dict)  # sid of what was answered since the assignment
+    _current: dict[Work, bytes] = field(default_factory=dict)  # the session ID joined since the latest request
     _queue: asyncio.Queue[QueuedMessage] = field(default_factory=lambda: asyncio.Queue(MAX_WAITING))
-    _moving: BackgroundTransfers = field(default_factory=BackgroundTransfers)
-    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-    _news: asyncio.Event = field(default_factory=asyncio.Event)
+    _transfers: BackgroundTransfers = field(default_factory=BackgroundTransfers)
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
         self._steps = SecAggSteps(self.home, self.store, self.kept)
 
-    def announce(self, order: Assignment | Question) -> None:
-        """Work has come, for another attempt perhaps: what was said about an earlier one counts no more."""
-        self._expected[order.work] = ExpectedWork(order)
-        self._current.pop(order.work, None)
-        self._moving.stop(order.work)
+    def announce(self, request: Assignment | Question) -> None:
+        """Register a request, which supersedes any earlier attempt at the same work."""
+        self._expected[request.work] = ExpectedWork(request)
+        self._current.pop(request.work, None)
+        self._transfers.stop(request.work)
 
-    async def expect(self, order: Assignment | Question, local: LocalContext, query: Query | None = None) -> None:
-        """The site may do this work, if it is the latest: its sum is joined when the offer comes, or has come.
+    async def expect(self, request: Assignment | Question, local: LocalContext, query: Query | None = None) -> None:
+        """Allow joining the session for a request, unless a newer one has replaced it.
 
         Raises:
-            ConfigError: this site can be in no secure sum.
+            ConfigError: the site lacks the keys for secure aggregation.
         """
-        work = order.work
+        work = request.work
         self._steps.load_member()
-        if work not in self._expected or self._expected[work].order is not order:
+        if work not in self._expected or self._expected[work].request is not request:
             return
-        self._expected[work] = ExpectedWork(order, local, query)
+        self._expected[work] = ExpectedWork(request, local, query)
         if (early := self._early.pop(work, None)) is not None:
             await self.receive(early)
 
     async def receive(self, message: SecureMessage) -> None:
-        """Take a message of the server, as soon as those before it leave room."""
-        await self._queue.put(QueuedMessage(message, self._order(message.work)))
+        """Queue a server message, waiting if the queue is full."""
+        await self._queue.put(QueuedMessage(message, self._latest_request(message.work)))
 
     async def run(self) -> None:
-        """Answer one message after the other, until cancelled. What is long is fetched beside, so that other sums need
-        not wait for it. Files that were left behind when the site was killed are removed first."""
+        """Remove files left by a crash, then answer messages in order until cancelled.
+
+        Large transfers run in the background, so that they do not delay other sessions.
+        """
         try:
-            await asyncio.to_thread(self._sweep)
+            await asyncio.to_thread(self._remove_stale_files)
             while True:
-                heard = await self._queue.get()
-                await self._attend(heard.message.work, partial(self._hear_out, heard))
+                queued = await self._queue.get()
+                await self._run_handler(queued.message.work, partial(self._handle, queued))
         finally:
-            await self._moving.interrupt()
+            await self._transfers.interrupt()
 
     async def mask(
-        self, order: Assignment | Question, update: Callable[[SessionDescriptor], Update], weight: int | None = None
+        self, request: Assignment | Question, update: Callable[[SessionDescriptor], Update], weight: int | None = None
     ) -> Step:
-        """Wait until shares are dealt, then mask an update, or the counters of a query; or share an update as it is.
+        """Wait for the key exchange to finish, then mask or secret-share an update or a query's counters.
 
         Args:
-            order: what it was made for: it enters no session that was joined for another order.
-            update: reads it, in a thread.
-            weight: in the sum; None where it is not weighted.
+            request: the request that the update was computed for; it enters no other request's session.
+            update: reads the update; called in a thread.
+            weight: the site's weight; None for an unweighted sum.
 
         Returns:
-            A step without a reply where there is nothing to send: the session has the update, or this site has left.
+            The protocol step. It has no reply if the server already has the update or the site has left the session.
 
         Raises:
-            InvalidUpdate: the update cannot be used.
-            StoreError: it cannot be read, or the state not be kept.
+            InvalidUpdate: the update is invalid.
+            StoreError: the update cannot be read, or the state cannot be saved.
         """
-        work = order.work
+        work = request.work
         while True:
-            async with self._turn:
+            async with self._lock:
                 state = await asyncio.to_thread(self.store.find, work.run, work.round)
                 joined = state is not None and state.descriptor.sid == self._current.get(work)
-                if state is not None and joined and _same_work(self._order(work), order):
-                    if state.stage in _LEAVING.get(state.descriptor.mode, (Stage.DELIVERED, Stage.MASKED)):
-                        step = await asyncio.to_thread(self._steps.mask, state, update, weight, order)
+                if state is not None and joined and _is_same_work(self._latest_request(work), request):
+                    if state.stage in _SENDING_STAGES.get(state.descriptor.mode, (Stage.DELIVERED, Stage.MASKED)):
+                        step = await asyncio.to_thread(self._steps.mask, state, update, weight, request)
                         if step.refusal is not None:
                             self._leave(work, step.refusal)
                         return step
                     if state.stage >= Stage.ACKED:
                         return Step(state)
-                news = self._news
-            await news.wait()
+                changed = self._changed
+            await changed.wait()
 
     def forget(self, run: str, through: int) -> None:
-        """The rounds of a run up to one are over."""
-        self._moving.forget(run, through)
+        """Discard a run's sessions up to and including round ``through``."""
+        self._transfers.forget(run, through)
         for known in (self._expected, self._early, self._current):
             for work in [work for work in known if work.run == run and work.round <= through]:
                 del known[work]
         self.store.forget(run, through)
-        self._sweep()
+        self._remove_stale_files()
 
     def attachment_path(self, state: SiteState, reply: bytes) -> Path:
-        """Where the file lies that an answer goes with."""
+        """Return the path of the out-of-band file that accompanies a reply."""
         return self._steps.files.path(state.descriptor.sid, get_attachment_name(state, reply))
 
-    def _sweep(self) -> None:
+    def _remove_stale_files(self) -> None:
         self._steps.files.keep_sessions(self.store.sessions())
 
-    def _order(self, work: Work) -> Assignment | Question | None:
-        return self._expected[work].order if work in self._expected else None
+    def _latest_request(self, work: Work) -> Assignment | Question | None:
+        return self._expected[work].request if work in self._expected else None
 
-    async def _hear_out(self, heard: QueuedMessage) -> None:
-        """Answer a message, or begin to fetch the boxes that it is about."""
-        message = heard.message
+    async def _handle(self, queued: QueuedMessage) -> None:
+        """Answer a message, first downloading any encrypted shares that it refers to."""
+        message = queued.message
         kind, sid, _ = unframe(message.body)
         wanted = (
             await asyncio.to_thread(self._steps.list_shares_to_fetch, message.work, message.body)
@@ -248,47 +248,49 @@ class SecAggClient:
             else {}
         )
         if not wanted:
-            await self._answer(heard)
+            await self._answer(queued)
             return
 
-        async def answer_with_boxes() -> None:
+        async def fetch_and_answer() -> None:
             folder = self._steps.files.folder(sid)
             for sha256, num_bytes in wanted.values():
                 await self.fetch(folder, sha256.hex(), num_bytes)
-            await self._answer(heard)
+            await self._answer(queued)
 
-        self._moving.begin(message, partial(self._attend, message.work, answer_with_boxes))
+        self._transfers.begin(message, partial(self._run_handler, message.work, fetch_and_answer))
 
-    async def _attend(self, work: Work, answer: Callable[[], Awaitable[None]]) -> None:
-        """Answer a message; whatever comes of it, others can be heard."""
+    async def _run_handler(self, work: Work, answer: Callable[[], Awaitable[None]]) -> None:
+        """Run a message handler, contain its errors, and wake the callers waiting in ``mask``."""
         try:
             await answer()
-        except (ConfigError, StoreError) as error:  # ours to mend
+        except (ConfigError, StoreError) as error:  # a local problem
             self._refuse(work, error.code, str(error))
-        except FoedusError as error:  # no message, or none of a session that is under way
+        except FoedusError as error:  # a malformed message or an unknown session
             log_event(log, "message_refused", logging.WARNING, work=str(work), reason=str(error))
-        except Exception as error:  # noqa: BLE001  (a bug must not make the site deaf to this sum, and all others)
+        except Exception as error:  # noqa: BLE001  (a bug must not stop the handling of later messages)
             log_event(log, "message_failed", logging.ERROR, error=error, work=str(work))
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
 
-    async def _answer(self, heard: QueuedMessage) -> None:
-        async with self._turn:
-            await run_to_completion(self._answer_in_turn(heard))
+    async def _answer(self, queued: QueuedMessage) -> None:
+        async with self._lock:
+            await run_to_completion(self._answer_locked(queued))
 
-    async def _answer_in_turn(self, heard: QueuedMessage) -> None:
-        work, body = heard.message.work, heard.message.body
+    async def _answer_locked(self, queued: QueuedMessage) -> None:
+        work, body = queued.message.work, queued.message.body
         kind, sid, _ = unframe(body)
         if kind is Kind.OFFER:
             expected = self._expected.get(work)
             if expected is None or expected.local is None:
-                self._keep_early(heard.message)
+                self._hold_offer(queued.message)
                 return
-            step = await asyncio.to_thread(self._steps.join, body, work, expected.local, expected.query, expected.order)
+            step = await asyncio.to_thread(
+                self._steps.join, body, work, expected.local, expected.query, expected.request
+            )
         else:
             state = await asyncio.to_thread(self.store.find, work.run, work.round)
             if state is None or state.descriptor.sid != sid:
-                raise SecureSumFailed("the message is of a session that this site has not joined")
+                raise SecureSumFailed("the message belongs to a session that this site has not joined")
             step = await asyncio.to_thread(self._steps.answer, state, body)
         if isinstance(step, SumRefusal):
             self._leave(work, step)
@@ -297,20 +299,20 @@ class SecAggClient:
             if step.state.stage is Stage.ENDED:
                 self._leave(work, step.refusal)
         else:
-            if self._order(work) is heard.order:
-                self._current[work] = step.state.descriptor.sid  # of its group, where there are groups
+            if self._latest_request(work) is queued.request:
+                self._current[work] = step.state.descriptor.sid  # with groups, the ID of the group's session
             if kind is Kind.SURVIVORS:
                 step = await asyncio.to_thread(self._steps.sketch, step)
             if not step.reply:
                 return
             if get_attachment_name(step.state, step.reply):
-                parcel = build_sum_shares_payload(step, self.attachment_path(step.state, step.reply))
-                self._moving.begin(heard.message, partial(self._attend, work, partial(self.upload, parcel)))
+                payload = build_sum_shares_payload(step, self.attachment_path(step.state, step.reply))
+                self._transfers.begin(queued.message, partial(self._run_handler, work, partial(self.upload, payload)))
             else:
                 self.send(SecureMessage(work, step.reply))
 
-    def _keep_early(self, offer: SecureMessage) -> None:
-        """Until the desk has asked the policy; the oldest makes room, should the server offer without end."""
+    def _hold_offer(self, offer: SecureMessage) -> None:
+        """Hold an offer until the policy check is done. Evict the oldest if the server sends too many."""
         while len(self._early) >= MAX_WAITING:
             del self._early[next(iter(self._early))]
         self._early[offer.work] = offer
@@ -320,8 +322,8 @@ class SecAggClient:
             self.refused(work)  # the server knows
             return
         code = PolicyRefused if refusal.code in (AbortCode.POLICY, AbortCode.ALREADY_REVEALED) else SecureSumFailed
-        mend = MODEL_REUSED if refusal.reason.startswith("model-reused") else ""
-        self._refuse(work, code.__name__, f"{refusal.code}: {refusal.reason}{mend}")
+        hint = MODEL_REUSED if refusal.reason.startswith("model-reused") else ""
+        self._refuse(work, code.__name__, f"{refusal.code}: {refusal.reason}{hint}")
 
     def _refuse(self, work: Work, code: str, reason: str) -> None:
         log_event(log, "secure_sum_left", logging.WARNING, work=str(work), code=code, reason=reason)
@@ -330,25 +332,24 @@ class SecAggClient:
 
 
 def build_local_context(
-    order: Assignment, num_coordinates: int, prepared: BufferedUpdate | None = None, num_buffers: int = 0
+    request: Assignment, num_coordinates: int, prepared: BufferedUpdate | None = None, num_buffers: int = 0
 ) -> LocalContext:
-    """What a site knows by itself of training, whose layout has so many trainable values; and of an update that it has
-    prepared before."""
+    """Return the locally known values that a session offer for this assignment must match."""
     return LocalContext(
         num_coordinates=num_coordinates,
-        layout_digest=bytes.fromhex(order.layout_sha256),
-        model_digest=bytes.fromhex(order.model_sha256),
-        config_digest=config_sha256(order),
+        layout_digest=bytes.fromhex(request.layout_sha256),
+        model_digest=bytes.fromhex(request.model_sha256),
+        config_digest=config_sha256(request),
         prepared=prepared,
-        num_buffers=0 if order.local_buffers else num_buffers,
+        num_buffers=0 if request.local_buffers else num_buffers,
     )
 
 
-def _same_work(latest: Assignment | Question | None, order: Assignment | Question) -> bool:
-    """Whether what was made for an order is what the latest one asks for, in another attempt perhaps."""
-    if isinstance(latest, Assignment) and isinstance(order, Assignment):
-        return training_sha256(latest) == training_sha256(order)
-    return latest == order
+def _is_same_work(latest: Assignment | Question | None, request: Assignment | Question) -> bool:
+    """Return whether two requests ask for the same update, possibly in different attempts."""
+    if isinstance(latest, Assignment) and isinstance(request, Assignment):
+        return training_sha256(latest) == training_sha256(request)
+    return latest == request
 
 
 def read_update(path: Path, num_coordinates: int) -> npt.NDArray[np.float32]:

@@ -1,6 +1,7 @@
-"""A site's files of secure sums in shares: what is too long for a state, by session and name, for this site alone.
+"""Storage for secret shares that are too large for the state database.
 
-What a session does not need any more is removed; what is secret in it is sealed, and its key erased with the state.
+Files are removed once their session no longer needs them. Secrets in them are encrypted with a key that is erased
+together with the session's state.
 """
 
 from __future__ import annotations
@@ -17,35 +18,35 @@ from ...core.files import atomic_write, private_folder, storage_errors
 
 @dataclass(frozen=True, slots=True)
 class SecAggFiles:
-    """Files under ``folder/session id/name``."""
+    """Owner-only files stored as ``root/SESSION_ID/NAME``. I/O failures raise ``StoreError``."""
 
     root: Path
 
     def folder(self, sid: bytes) -> Path:
-        """Where those of a session are. Raises StoreError: it cannot be made."""
+        """Return a session's folder, creating it if needed."""
         private_folder(self.root)
         return private_folder(self.root / sid.hex())
 
     def path(self, sid: bytes, name: str) -> Path:
-        """Where a file is, if it is there."""
+        """Return the path of a file, which may not exist."""
         return self.root / sid.hex() / name
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
-        """A file to be written; durable when this ends, and not there before. Raises StoreError."""
+        """Open a file for writing. It appears atomically and durably when the context exits."""
         return atomic_write(self.folder(sid) / name, mode=0o600)
 
     def open(self, sid: bytes, name: str) -> BinaryIO:
-        """A file to be read. Raises StoreError: it cannot be."""
+        """Open a file for reading."""
         path = self.path(sid, name)
         with storage_errors(f"reading {path}"):
             return path.open("rb")
 
     def has(self, sid: bytes, name: str) -> bool:
-        """Whether there is such a file."""
+        """Return whether the file exists."""
         return self.path(sid, name).is_file()
 
     def keep_only(self, sid: bytes, names: Collection[str]) -> None:
-        """Remove the other files of a session."""
+        """Remove a session's files except ``names``."""
         folder = self.root / sid.hex()
         if not folder.is_dir():
             return
@@ -57,7 +58,7 @@ class SecAggFiles:
                 path.unlink(missing_ok=True)
 
     def keep_sessions(self, sids: Collection[bytes]) -> None:
-        """Remove the files of all other sessions."""
+        """Remove the files of all sessions except ``sids``."""
         if not self.root.is_dir():
             return
         wanted = {sid.hex() for sid in sids}

@@ -1,4 +1,4 @@
-"""A site's steps in its secure sums: what it answers, once the state that it is in by then is kept."""
+"""A site's secure aggregation steps. Each saves the new protocol state before returning its reply."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True)
 class SecAggSteps:
-    """One step after the other; each reads and writes files, so that it is to be called in a thread.
+    """Durable wrappers around the protocol state machine. They block on I/O, so call them in a thread.
 
     Args:
-        home: where the site's keys and policy are; both are read anew for each step.
-        store: its states.
-        kept: reads the update that was masked in a session, for as long as the round is not over.
+        home: holds the keys and the policy, which are reloaded for each step.
+        store: the durable protocol state.
+        kept: reads the unmasked update of a session whose round is still open.
     """
 
     home: SiteHome
@@ -53,7 +53,7 @@ class SecAggSteps:
 
     @property
     def files(self) -> SecAggFiles:
-        """What is too long for a state."""
+        """The storage for out-of-band data."""
         return SecAggFiles(self.home.sum_files)
 
     def load_member(self) -> Member:
@@ -74,12 +74,12 @@ class SecAggSteps:
         return Member(key, federation, operator_key, policy.for_sums(), self.files)
 
     def _load_member_for(
-        self, session: SessionDescriptor, order: Assignment | Question | None = None, *, query: bool = False
+        self, session: SessionDescriptor, request: Assignment | Question | None = None, *, query: bool = False
     ) -> Member:
         """Return this site's identity with the limits that apply to a session.
 
         Raises:
-            ConfigError: as ``member``, or the session needs a roster key and none is pinned.
+            ConfigError: as ``load_member``, or the session needs a roster key and none is pinned.
         """
         member, policy, noised = self.load_member(), load(Policy, self.home.policy), session.noise is not Noise.NONE
         # Invented participants would expose an answer that never leaves in plain, or void the ε in the ledger.
@@ -88,7 +88,7 @@ class SecAggSteps:
             raise ConfigError(f"this site has pinned no roster key, which {use} needs: {PIN_ROSTER_KEY}")
         if query:
             return replace(member, policy=policy.for_queries())
-        task = order.task if isinstance(order, Assignment) and order.privacy is not None else None
+        task = request.task if isinstance(request, Assignment) and request.privacy is not None else None
         return replace(member, policy=policy.for_updates(session.mode, noised=noised, dp_sgd_task=task))
 
     def join(
@@ -97,43 +97,39 @@ class SecAggSteps:
         work: Work,
         local: LocalContext,
         query: Query | None,
-        order: Assignment | Question | None = None,
+        request: Assignment | Question | None = None,
     ) -> Step | Rejection:
-        """Answer an offer, or say why it is left alone.
+        """Join an offered session, or return the reason for refusing it.
 
         Raises:
-            SecureSumFailed: it is no offer.
-            ConfigError, StoreError: this site is not ready for secure sums, or its state cannot be kept.
+            SecureSumFailed: the offer is malformed.
+            ConfigError, StoreError: the site lacks a key, or the state cannot be saved.
         """
         session = SessionDescriptor.from_bytes(Offer.from_bytes(unframe(offer)[2]).descriptor)
-        member = self._load_member_for(session, order, query=query is not None)
-        self._note_roster(offer, member)
-        if refusal := self._elsewhere(session, work, query):
+        member = self._load_member_for(session, request, query=query is not None)
+        self._record_roster(offer, member)
+        if refusal := self._check_session(session, work, query):
             return refusal
-        # A query may be asked again; what it gives away is held against what was answered.
+        # Queries may be repeated; the differencing check in ``answer`` protects them instead.
         trainings = () if query else self.store.trainings(local.base_digest.hex(), work)
         group = self.store.group_in(work.run)
         local = replace(local, trainings=trainings, roster_version=self.store.roster_version(), group=group)
         before = self.store.find(work.run, work.round)
         step = join(offer, member, local, before)
-        return self._keep(step, before) if isinstance(step, Step) else step
+        return self._save(step, before) if isinstance(step, Step) else step
 
     def answer(self, state: SiteState, message: bytes) -> Step:
-        """Answer a later message of a session.
-
-        Raises:
-            FoedusError: as ``receive`` of ``privacy.secagg.site``; ConfigError and StoreError as ``join``.
-        """
+        """Answer a message of a joined session. Raises the errors of ``receive`` and ``join``."""
         # After the offer, relaxed limits matter only for the staleness weights of the survivors.
         member = self._load_member_for(state.descriptor) if state.descriptor.staleness else self.load_member()
         step = receive(state, message, member)
-        if state.descriptor.whole:  # of sites that differ, so many may tell the server what they have sent
+        if state.descriptor.whole:  # cohorts must differ by enough sites, not counting possible colluders
             fewest = state.descriptor.colluders + member.policy.min_honest
             step = guard_against_differencing(step, self.store.answered(), fewest)
-        return self._keep(step, state)
+        return self._save(step, state)
 
     def list_shares_to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
-        """By dealer the digest and size of each box that a message is about and that is to be fetched before."""
+        """Return, by dealer, the digest and size of each encrypted share needed to answer a message."""
         state = self.store.find(work.run, work.round)
         if state is None or not is_out_of_band(state.descriptor) or state.stage is not Stage.CONFIRMED:
             return {}
@@ -144,36 +140,36 @@ class SecAggSteps:
         state: SiteState,
         update: Callable[[SessionDescriptor], Update],
         weight: int | None,
-        order: Assignment | Question | None = None,
+        request: Assignment | Question | None = None,
     ) -> Step:
-        """Mask an update, or share it as it is, if the policy still allows the session.
+        """Mask or secret-share an update, if the policy still allows the session.
 
         Raises:
             InvalidUpdate: the update cannot be used.
-            StoreError: it cannot be read, or the state not be kept.
+            StoreError: it cannot be read, or the state cannot be saved.
             ConfigError: as ``join``.
         """
         session = state.descriptor
-        if refusal := self._recheck(state, order):
+        if refusal := self._recheck(state, request):
             step = Step(state.to_aborted(refusal), refusal=refusal)
         elif session.mode is Mode.SHARES:
             step = share_update(state, update(session), self.load_member())
         else:
             step = mask(state, update(session), self.load_member(), weight=weight)
-        return self._keep(step, state)
+        return self._save(step, state)
 
     def sketch(self, step: Step) -> Step:
-        """In a session of sketches the answer to who survived is made of the update, which was kept for that.
+        """In sketch mode, answer the list of survivors with shares of the stored update's sketch.
 
         Raises:
-            InvalidUpdate, StoreError: the update is lost, or another one.
+            InvalidUpdate, StoreError: the update has changed or is missing.
         """
         state = step.state
         if state.descriptor.mode is not Mode.SKETCH or state.stage not in (Stage.SETTLED, Stage.DEALT):
             return step
-        return self._keep(share_sketch(state, self.kept(state.descriptor), self.load_member()), state)
+        return self._save(share_sketch(state, self.kept(state.descriptor), self.load_member()), state)
 
-    def _keep(self, step: Step, before: SiteState | None) -> Step:
+    def _save(self, step: Step, before: SiteState | None) -> Step:
         if step.state != before:
             self.store.save(step.state, before)
             if before is not None and before.descriptor.sid != step.state.descriptor.sid:
@@ -181,8 +177,8 @@ class SecAggSteps:
             self.files.keep_only(step.state.descriptor.sid, list_needed_files(step.state))
         return step
 
-    def _note_roster(self, offer: bytes, member: Member) -> None:
-        """A roster that the operator has signed is the newest seen from now on, whatever becomes of the offer."""
+    def _record_roster(self, offer: bytes, member: Member) -> None:
+        """Record the version of a validly signed roster, even if the offer is then refused."""
         if member.operator_key is None:
             return
         roster = Roster.from_bytes(Offer.from_bytes(unframe(offer)[2]).roster)
@@ -190,13 +186,13 @@ class SecAggSteps:
             roster.verify(member.operator_key, federation=member.federation, at_least=self.store.roster_version() + 1)
             self.store.record_roster(roster.version)
 
-    def _recheck(self, state: SiteState, order: Assignment | Question | None) -> Rejection | None:
+    def _recheck(self, state: SiteState, request: Assignment | Question | None) -> Rejection | None:
         """Check a joined session again: the policy may be stricter by now, or another session used the model."""
         session = state.descriptor
         if session.whole:
             return None
         work = Work(session.run, session.round, Phase.TRAIN)
-        policy = self._load_member_for(session, order).policy
+        policy = self._load_member_for(session, request).policy
         try:
             if state.roster_version == UNVERIFIED_ROSTER and not load(Policy, self.home.policy).relaxed:
                 raise abort(AbortCode.POLICY, "the session was joined without verifying the roster")
@@ -208,10 +204,10 @@ class SecAggSteps:
             return to_rejection(error)
         return None
 
-    def _elsewhere(self, session: SessionDescriptor, work: Work, query: Query | None) -> Rejection | None:
-        """Why an offer cannot be of this work, whose state alone it is held against."""
+    def _check_session(self, session: SessionDescriptor, work: Work, query: Query | None) -> Rejection | None:
+        """Refuse an offer that does not match ``work``: it would be checked against the wrong round's state."""
         if (session.run, session.round) != (work.run, work.round):
-            reason = f"the session is of round {session.round} of run {session.run}, the assignment of {work}"
+            reason = f"the session is for round {session.round} of run {session.run}, but the assignment is for {work}"
             return Rejection(AbortCode.POLICY, reason)
         if self.store.is_over(work.run, work.round):
             return Rejection(AbortCode.ALREADY_REVEALED, f"round {work.round} of run {work.run} is over")

@@ -1,6 +1,6 @@
-"""What a site remembers of secure sums, durable: its state in each, so that no message is answered twice differently.
+"""Durable secure aggregation state, so that a restarted site never answers a message in two different ways.
 
-The states hold secrets until they are erased: the folder is the site's alone, and what was erased is in no file.
+States contain secrets: the folder is owner-only, and erased data are overwritten.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ CREATE TABLE rosters (version INTEGER PRIMARY KEY) STRICT;
 INSERT INTO rosters SELECT DISTINCT roster_version FROM sums;
 ALTER TABLE sums DROP COLUMN roster_version;
 """,
-    # What was noted was acknowledged by this site; others may have acknowledged, and opened, another sum.
+    # These rows list the sum that this site acknowledged, but other sites may have unmasked a different one.
     "UPDATE trainings SET summed = NULL;",
 )
 SCHEMA_VERSION: Final = len(_MIGRATIONS)
@@ -72,7 +72,7 @@ SCHEMA_VERSION: Final = len(_MIGRATIONS)
 
 @dataclass(slots=True)
 class SecAggStore:
-    """One site's states. Its methods may run in any thread."""
+    """A thread-safe SQLite store of one site's protocol states."""
 
     _path: Path
     _db: sqlite3.Connection
@@ -80,7 +80,7 @@ class SecAggStore:
 
     @staticmethod
     def open(folder: Path) -> SecAggStore:
-        """Open the store, or make it.
+        """Open or create the store.
 
         Raises:
             SchemaTooNew: a newer foedus wrote it.
@@ -90,7 +90,7 @@ class SecAggStore:
         with database_errors(path):
             db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
             db.row_factory = sqlite3.Row
-            # What was erased is not to be found in free pages, nor in a log that is emptied some day.
+            # Erased secrets must not survive in free pages or in a write-ahead log.
             db.execute("PRAGMA journal_mode = TRUNCATE")
             db.execute("PRAGMA secure_delete = ON")
             db.execute("PRAGMA synchronous = FULL")
@@ -98,7 +98,7 @@ class SecAggStore:
             if version > SCHEMA_VERSION:
                 db.close()
                 raise SchemaTooNew(
-                    f"{path} has schema {version}, this foedus knows {SCHEMA_VERSION}",
+                    f"{path} has schema {version}, but this foedus supports {SCHEMA_VERSION}",
                     hint="upgrade foedus at this site",
                 )
             for number, script in enumerate(_MIGRATIONS[version:], version + 1):
@@ -106,34 +106,34 @@ class SecAggStore:
         return SecAggStore(path, db)
 
     def close(self) -> None:
-        """Let another process open it."""
+        """Close the database."""
         with self._lock:
             self._db.close()
 
     def find(self, run: str, round: int) -> SiteState | None:
-        """This site's state in the latest attempt at a round; None also where the round is over for good."""
-        with self._reading():
-            return self._state(run, round)
+        """Return the state of a round's latest attempt; None if there is none or it was erased."""
+        with self._locked():
+            return self._load_state(run, round)
 
     def is_over(self, run: str, round: int) -> bool:
-        """Whether a later round of the run has been released, so that this one is never joined again."""
-        with self._reading():
+        """Return whether a later round was released, so that this one must never be joined again."""
+        with self._locked():
             query = "SELECT 1 FROM sums WHERE run = ? AND round = ? AND state = ''"
             return self._db.execute(query, (run, round)).fetchone() is not None
 
     def save(self, state: SiteState, before: SiteState | None) -> None:
-        """Remember a state in place of the one that it follows from; durable when this returns.
+        """Durably replace the state ``before`` with ``state`` (compare and swap).
 
         Raises:
-            StaleRound: another has taken that one's place meanwhile, and stands.
+            StaleRound: the stored state is no longer ``before``.
         """
         session = state.descriptor
-        with self._reading(), transaction(self._db):
-            if self._state(session.run, session.round) != before:
-                raise StaleRound(f"round {session.round} of run {session.run} went on meanwhile")
+        with self._locked(), transaction(self._db):
+            if self._load_state(session.run, session.round) != before:
+                raise StaleRound(f"round {session.round} of run {session.run} changed state concurrently")
             self._put(state)
             if state.sent and not session.whole:
-                self._note_training(state)
+                self._record_training(state)
             if session.mode is Mode.GROUPS and state.exposures:
                 group = b"".join(session.participants)
                 self._db.execute("INSERT OR IGNORE INTO groups VALUES (?, ?)", (session.run, group))
@@ -141,32 +141,32 @@ class SecAggStore:
                 self._db.execute("INSERT OR IGNORE INTO answered VALUES (?)", (b"".join(sorted(cohort)),))
 
     def sessions(self) -> set[bytes]:
-        """The ids of the sessions in which this site may yet have to say something, or to say it again."""
-        with self._reading():
+        """Return the IDs of the sessions in which the site may still have to send or resend a reply."""
+        with self._locked():
             rows = self._db.execute("SELECT state FROM sums WHERE state != ''").fetchall()
         states = (deserialise_state(Secret(row["state"])) for row in rows)
         return {state.descriptor.sid for state in states if state.answers}
 
     def answered(self) -> list[Cohort]:
-        """The cohorts over whose records exact sums were or may have been opened."""
-        with self._reading():
+        """Return the cohorts for which an exact query result may have been unmasked."""
+        with self._locked():
             rows = self._db.execute("SELECT cohort FROM answered").fetchall()
-        return [frozenset(_ids(row["cohort"])) for row in rows]
+        return [frozenset(_split_ids(row["cohort"])) for row in rows]
 
     def spent(self, *, beside: bytes = b"") -> list[Event]:
-        """What answering queries has cost, but for the session ``beside``."""
-        with self._reading():
+        """Return the DP events of all answered queries, except that of the session ``beside``."""
+        with self._locked():
             rows = self._db.execute("SELECT event FROM spent WHERE sid != ? ORDER BY rowid", (beside,)).fetchall()
         return [event_from_json(row["event"]) for row in rows]
 
     def spend(self, sid: bytes, event: Event) -> None:
-        """Enter what a session costs, before anything leaves that costs it; once, however often it is entered."""
-        with self._reading(), transaction(self._db):
+        """Record a query session's DP event before its answer is sent. Idempotent."""
+        with self._locked(), transaction(self._db):
             self._db.execute("INSERT OR IGNORE INTO spent VALUES (?, ?)", (sid, event_to_json(event)))
 
     def trainings(self, model_sha256: str, beside: Work) -> tuple[ModelUse, ...]:
-        """The attempts in which an update of this model was sent, in order of time, but for those at one round."""
-        with self._reading():
+        """Return the attempts that sent an update from this model, oldest first, except in the round ``beside``."""
+        with self._locked():
             rows = self._db.execute(
                 "SELECT * FROM trainings WHERE model_sha256 = ? AND NOT (run = ? AND round = ?) ORDER BY rowid",
                 (model_sha256, beside.run, beside.round),
@@ -176,42 +176,42 @@ class SecAggStore:
                 row["run"],
                 row["round"],
                 row["colluders"],
-                None if row["summed"] is None else frozenset(_ids(row["summed"])),
+                None if row["summed"] is None else frozenset(_split_ids(row["summed"])),
             )
             for row in rows
         )
 
     def group_in(self, run: str) -> tuple[bytes, ...]:
-        """The sites of the group in which this site has masked an update in a run; none before."""
-        with self._reading():
+        """Return the group in which this site has masked an update in a run; empty if it has not."""
+        with self._locked():
             row = self._db.execute("SELECT participants FROM groups WHERE run = ?", (run,)).fetchone()
-        return _ids(row["participants"]) if row else ()
+        return _split_ids(row["participants"]) if row else ()
 
     def roster_version(self) -> int:
-        """The highest version of the roster that was seen."""
-        with self._reading():
+        """Return the highest roster version seen."""
+        with self._locked():
             return int(self._db.execute("SELECT coalesce(max(version), 0) FROM rosters").fetchone()[0])
 
     def record_roster(self, version: int) -> None:
-        """Remember that a roster of this version was seen, signed by the operator: no older one is believed again."""
-        with self._reading(), transaction(self._db):
+        """Record the version of a verified roster, so that older rosters are rejected from now on."""
+        with self._locked(), transaction(self._db):
             self._db.execute("INSERT OR IGNORE INTO rosters VALUES (?)", (version,))
 
     def forget(self, run: str, through: int) -> None:
-        """Keep of a round what another attempt must be held against, of those before it only that they were."""
-        with self._reading(), transaction(self._db):
+        """Reduce round ``through`` to the state needed to check a retry, and earlier rounds to tombstones."""
+        with self._locked(), transaction(self._db):
             self._db.execute("UPDATE sums SET state = '' WHERE run = ? AND round < ? AND state != ''", (run, through))
-            state = self._state(run, through)
+            state = self._load_state(run, through)
             if state is not None and state != state.to_tombstone():
                 self._put(state.to_tombstone())
 
-    def _state(self, run: str, round: int) -> SiteState | None:
+    def _load_state(self, run: str, round: int) -> SiteState | None:
         query = "SELECT state FROM sums WHERE run = ? AND round = ? AND state != ''"
         row = self._db.execute(query, (run, round)).fetchone()
         return deserialise_state(Secret(row["state"])) if row else None
 
-    def _note_training(self, state: SiteState) -> None:
-        """Remember for good that an update of a model was sent, and the sum that it is in once that is known."""
+    def _record_training(self, state: SiteState) -> None:
+        """Permanently record that an update from a model was sent and, once known, the sites in its sum."""
         session = state.descriptor
         self._db.execute(
             "INSERT INTO trainings VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET summed = excluded.summed "
@@ -234,10 +234,10 @@ class SecAggStore:
         )
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         with self._lock, database_errors(self._path):
             yield
 
 
-def _ids(joined: bytes) -> tuple[bytes, ...]:
+def _split_ids(joined: bytes) -> tuple[bytes, ...]:
     return tuple(joined[start : start + SITE_ID_BYTES] for start in range(0, len(joined), SITE_ID_BYTES))

@@ -1,4 +1,4 @@
-"""The outbox's table: opening it, its schema, and its errors."""
+"""The outbox's SQLite schema, and the transaction and error handling of the site's databases."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ...errors import Corrupt, DiskFull, SchemaTooNew, StoreError
 
 SCHEMA_VERSION: Final = 2
 
-# Only what a state needs is set: a parcel from ``ready`` on, a receipt from ``delivered`` on.
+# The payload columns are set from the state ``ready`` on, and the receipt columns from ``delivered`` on.
 _SCHEMA: Final = """
 CREATE TABLE schema (version INTEGER NOT NULL);
 CREATE TABLE work (
@@ -38,11 +38,11 @@ CREATE TABLE work (
 
 
 def open_outbox_database(path: Path) -> sqlite3.Connection:
-    """Open the database, or make it.
+    """Open or create the outbox database.
 
     Raises:
         SchemaTooNew: a newer foedus wrote it.
-        StoreError: it cannot be opened or is no database.
+        StoreError: it cannot be opened or is not a database.
     """
     with database_errors(path):
         # Methods run in threads, one at a time: ``Outbox`` holds the lock.
@@ -60,20 +60,20 @@ def open_outbox_database(path: Path) -> sqlite3.Connection:
 
 @contextmanager
 def transaction(db: sqlite3.Connection) -> Iterator[None]:
-    """All statements inside, or none."""
+    """Run the enclosed statements atomically."""
     db.execute("BEGIN IMMEDIATE")
     try:
         yield
         db.execute("COMMIT")
     except BaseException:
-        if db.in_transaction:  # a full disk has ended it already
+        if db.in_transaction:  # a full disk rolls back automatically
             db.execute("ROLLBACK")
         raise
 
 
 @contextmanager
 def database_errors(path: Path) -> Iterator[None]:
-    """SQLite's errors as ours."""
+    """Translate SQLite errors to ``StoreError`` and its subclasses."""
     try:
         yield
     except sqlite3.Error as error:
@@ -101,6 +101,6 @@ def _migrate(db: sqlite3.Connection, path: Path) -> None:
             version = SCHEMA_VERSION
     if version != SCHEMA_VERSION:
         raise SchemaTooNew(
-            f"{path} has schema {version}, this foedus knows {SCHEMA_VERSION}",
+            f"{path} has schema {version}, but this foedus supports {SCHEMA_VERSION}",
             hint="upgrade foedus at this site",
         )

@@ -1,4 +1,4 @@
-"""A file of lines, each hashed with the one before: appended, and never changed unnoticed."""
+"""An append-only file whose lines form a hash chain, so that modifications are detected."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from typing import Final, Generic, TypeVar
 from ...core.files import is_fsync_enabled, private_folder, storage_errors, sync_folder
 from ...errors import Corrupt
 
-GENESIS_HASH: Final = bytes(32)  # stands for the hash before the first line
+GENESIS_HASH: Final = bytes(32)  # the predecessor of the first line
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class ChainedFile(Generic[T]):
-    """Threads and processes may share the file, each with an object of its own or not.
+    """A hash-chained file that threads and processes may share.
 
-    A line is a SHA-256 in hex, a space, and a text. Hashed are the 32 bytes of the hash before, at first zeros, and the
-    text. What follows the last whole line was cut off in writing: it is no line, and makes room for the next.
+    A line consists of a hex SHA-256, a space and a text. The hash covers the previous 32-byte hash (initially zeros)
+    followed by the text. An incomplete last line is a torn write, which the next append overwrites.
 
     Attributes:
-        path: its folder is made when the file is first held.
-        read: makes an entry of a line's text, or raises Corrupt.
-        hint: what to do about a file that was changed.
-        entries: those that were read, the first first.
-        hashes: of their lines.
+        path: the file; its folder is created on first use.
+        read: parses a line's text, or raises ``Corrupt``.
+        hint: the advice to show if the file was modified.
+        entries: the entries read so far, oldest first.
+        hashes: the hash of each entry's line.
     """
 
     path: Path
@@ -38,11 +38,11 @@ class ChainedFile(Generic[T]):
     hint: str
     entries: list[T] = field(default_factory=list)
     hashes: list[bytes] = field(default_factory=list)
-    _num_bytes: int = 0  # of whole lines; these were checked, and are not read again
+    _num_bytes: int = 0  # length of the verified prefix, which is not read again
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        """All entries are read, and nobody else appends any.
+        """Lock the file exclusively and read any new entries.
 
         Raises:
             Corrupt: a line was changed, or the file is shorter than it was.
@@ -60,66 +60,62 @@ class ChainedFile(Generic[T]):
 
     @property
     def last(self) -> bytes:
-        """The hash with which the next line is hashed."""
+        """The hash that the next line chains to."""
         return self.hashes[-1] if self.hashes else GENESIS_HASH
 
     def append(self, text: bytes) -> None:
-        """Add an entry's text, without line breaks, to a file that is held; it is on the disk when this returns.
+        """Durably append one line of text. Call this inside ``lock``.
 
         Raises:
-            StoreError: it may be there or not.
+            StoreError: the write failed; the line may or may not be stored.
         """
         digest = hash_line(self.last, text)
         written = b"%s %s\n" % (digest.hex().encode(), text)
-        with storage_errors(f"writing {self.path}"), open(self.path, "ab", opener=_private) as file:
+        with storage_errors(f"writing {self.path}"), open(self.path, "ab", opener=_open_private) as file:
             file.truncate(self._num_bytes)
             file.write(written)
             file.flush()
             if is_fsync_enabled():
                 os.fsync(file.fileno())
             sync_folder(self.path.parent)
-        self._take(text, digest)
+        self._add_entry(text, digest)
 
     def _read(self) -> None:
-        """What others have appended, or all that there is."""
-        with storage_errors(f"reading {self.path}"), open(self.path, "a+b", opener=_private) as file:
+        """Read and verify the lines appended since the last read."""
+        with storage_errors(f"reading {self.path}"), open(self.path, "a+b", opener=_open_private) as file:
             if file.seek(0, os.SEEK_END) < self._num_bytes:
                 raise Corrupt(f"{self.path} is shorter than it was", hint=self.hint)
             file.seek(self._num_bytes)
-            *lines, _cut_off = file.read().split(b"\n")
-        followed = read_valid_prefix(lines, self.last)
-        for text, digest in followed:
-            self._take(text, digest)
-        if len(followed) < len(lines):
+            *lines, _torn = file.read().split(b"\n")
+        valid = read_valid_prefix(lines, self.last)
+        for text, digest in valid:
+            self._add_entry(text, digest)
+        if len(valid) < len(lines):
             number = len(self.hashes) + 1
             raise Corrupt(f"{self.path}: line {number} was changed, or one before it is missing", hint=self.hint)
 
-    def _take(self, text: bytes, digest: bytes) -> None:
+    def _add_entry(self, text: bytes, digest: bytes) -> None:
         self.entries.append(self.read(text))
         self.hashes.append(digest)
         self._num_bytes += 2 * len(digest) + len(b" ") + len(text) + len(b"\n")
 
 
 def read_valid_prefix(lines: Iterable[bytes], last: bytes = GENESIS_HASH) -> list[tuple[bytes, bytes]]:
-    """Text and hash of each line, up to the first that does not follow from those before.
-
-    Args:
-        last: the hash of the line before them.
-    """
-    found = []
+    """Return the text and hash of each line until the chain, which continues from ``last``, breaks."""
+    valid = []
     for line in lines:
         digest, _, text = line.partition(b" ")
         last = hash_line(last, text)
         if digest != last.hex().encode():
             break
-        found.append((text, last))
-    return found
+        valid.append((text, last))
+    return valid
 
 
 def hash_line(previous: bytes, text: bytes) -> bytes:
-    """A line's hash: of the one before it, and its text."""
+    """Return the hash of a line, given its predecessor's hash."""
     return hashlib.sha256(previous + text).digest()
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)

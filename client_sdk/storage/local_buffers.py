@@ -13,16 +13,16 @@ from ...protos.messages import Work
 
 
 def restore_local_buffers(model: Model, folder: Path, work: Work) -> Model:
-    """The model with this site's own buffers and counters, once it has trained in this run.
+    """Return the model with this site's saved buffers and counters, if it has trained in this run.
 
-    Training starts from those of an earlier round, so that a round trained again after a crash
-    starts from what it started from before; an evaluation takes the newest.
+    Training uses those of an earlier round, so that a retry after a crash starts from the same state. Evaluation uses
+    the newest.
     """
     limit = work.round if work.phase.trains else work.round + 1
-    kept = [number for number in _rounds(folder, work.run) if number < limit]
-    if not kept:
+    saved = [number for number in _list_rounds(folder, work.run) if number < limit]
+    if not saved:
         return model
-    raw = _path(folder, work.run, max(kept)).read_bytes()
+    raw = _path(folder, work.run, max(saved)).read_bytes()
     split = model.buffers_B.nbytes
     if len(raw) != split + model.counters_C.nbytes:
         return model
@@ -34,15 +34,15 @@ def restore_local_buffers(model: Model, folder: Path, work: Work) -> Model:
 
 
 def save_local_buffers(model: Model, folder: Path, work: Work) -> None:
-    """Keep a trained model's buffers and counters for the run's next rounds."""
+    """Save a trained model's buffers and counters for the run's next rounds."""
     with atomic_write(_path(folder, work.run, work.round)) as file:
         file.write(model.buffers_B.tobytes() + model.counters_C.tobytes())
-    # The round before is still what this one is trained from, should it be trained again.
-    for number in _rounds(folder, work.run)[:-2]:
+    # Keep the previous round too, in case this round is trained again.
+    for number in _list_rounds(folder, work.run)[:-2]:
         _path(folder, work.run, number).unlink(missing_ok=True)
 
 
-def _rounds(folder: Path, run: str) -> list[int]:
+def _list_rounds(folder: Path, run: str) -> list[int]:
     return sorted(int(path.name.split(".")[-2]) for path in folder.glob(f"{run}.*.buffers"))
 
 

@@ -1,10 +1,8 @@
-"""What a site still owes the server, durable: no round is trained twice, no upload is lost.
+"""The durable outbox of updates, so that a crash neither loses an upload nor repeats finished training.
 
-A piece of work goes training → ready → delivered → released. The update lies in a file that is
-whole before its row says ``ready``, and leaves only after its row says ``released``; so whatever
-the moment of a crash, the next ``open`` finds the whole parcel or none. Files are checked by their
-digest then, so that they need not be forced to the disk: a power cut costs at most training again.
-The row of a released round stays: it is what the policy's number of rounds is counted from.
+A round moves through training → ready → delivered → released. Its file is complete before the row is ``ready`` and
+deleted only after it is ``released``, so recovery finds a whole update or none. Recovery verifies digests, so files
+need no fsync: a power cut costs at most one retraining. Released rows remain, to count the policy's ``max_rounds``.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ _RUN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateMetadata:
-    """What is said about an update, besides its bytes."""
+    """The metadata sent with an update."""
 
     layout_sha256: str
     num_examples: int
@@ -42,10 +40,9 @@ class UpdateMetadata:
 
 @dataclass(slots=True)
 class Outbox:
-    """The outbox of one site; only one process may have it open. Its methods may run in any thread.
+    """A site's outbox. It is thread-safe, and only one process may open it.
 
-    Ask ``find`` before anything else when work is announced: what was trained needs neither
-    permission nor training again, only delivery.
+    Call ``find`` first for each assignment: a stored update needs only delivery, not a policy check or training.
     """
 
     _folder: Path
@@ -56,7 +53,7 @@ class Outbox:
 
     @staticmethod
     def open(folder: Path, clock: Clock) -> Outbox:
-        """Open the outbox and set right what a crash left behind.
+        """Open the outbox and recover from any crash.
 
         Raises:
             StoreError: it cannot be opened, or another process has it open.
@@ -77,146 +74,141 @@ class Outbox:
         return outbox
 
     def close(self) -> None:
-        """Let another process open it."""
+        """Close the outbox and release its lock."""
         with self._lock:
             self._db.close()
             with suppress(OSError):
                 os.close(self._guard)
 
     def begin(self, run: str, round: int, model_sha256: str, seed: int, order_sha256: str = "") -> None:
-        """Note that training starts. Repeating it is harmless; another model or order starts the round afresh.
+        """Record the start of training. Idempotent; a different model or assignment digest restarts the round.
 
         Raises:
-            StaleRound: this round is done: the server accepted an update for it and released it,
-                or one from this very model and order lies ready.
-            ProtocolError: the run's id cannot be used as a file name.
+            StaleRound: the round's update was accepted and released, or one for the same assignment is stored.
+            ProtocolError: the run ID is not a valid file name.
         """
         _require_name(run)
-        with self._change() as db:
+        with self._transaction() as db:
             row = self._row(run, round)
             if row is not None and row["state"] == "released" and row["accepted"]:
-                raise StaleRound(f"round {round} of run {run} was counted already, it is not trained again")
+                raise StaleRound(f"round {round} of run {run} was already counted and cannot be trained again")
             same = row is not None and (row["model_sha256"], row["order_sha256"]) == (model_sha256, order_sha256)
             if row is not None and row["state"] in ("ready", "delivered") and same:
-                raise StaleRound(f"the update for round {round} of run {run} lies ready, it is not trained again")
+                raise StaleRound(f"the update for round {round} of run {run} is already stored and is not retrained")
             db.execute(
                 "INSERT OR REPLACE INTO work (run, round, model_sha256, seed, order_sha256, state, began) "
                 "VALUES (?, ?, ?, ?, ?, 'training', ?)",
                 (run, round, model_sha256, seed, order_sha256, self._clock.now()),
             )
-        # Bytes that belong to no row any more.
+        # The replaced row may have had a file.
         with storage_errors(f"removing the old update for round {round} of run {run}"):
             self._path(run, round).unlink(missing_ok=True)
 
     def put(
-        self, run: str, round: int, model_sha256: str, blocks: Iterable[bytes | memoryview], trained: UpdateMetadata
+        self, run: str, round: int, model_sha256: str, blocks: Iterable[bytes | memoryview], metadata: UpdateMetadata
     ) -> UploadPayload:
-        """Keep an update; from here on no crash of this process loses it.
+        """Store an update so that it survives a process crash.
 
-        ``blocks`` are written as they come and never held together (``outbound.update_blocks``).
-        Whatever they raise passes through, and nothing is kept.
+        ``blocks`` are streamed to disk. If the iterator raises, the error propagates and nothing is stored.
 
         Raises:
             StaleRound: ``begin`` was not called for this round and model.
-            DiskFull, StoreError: it could not be written; the round is still to be trained.
+            DiskFull, StoreError: the write failed; the round stays in the state ``training``.
         """
         self._require(run, round, model_sha256, "training")
         digest, num_bytes = hashlib.sha256(), 0
-        # Not forced to the disk: only a power cut could lose it, which ``_recover`` finds out.
+        # No fsync: only a power cut can damage the file, and ``_recover`` detects that.
         with atomic_write(self._path(run, round), mode=0o600, durable=False) as file:
             for block in blocks:
                 digest.update(block)
                 file.write(block)
                 num_bytes += len(block)
-        with self._change() as db:
+        with self._transaction() as db:
             self._require(run, round, model_sha256, "training")
             db.execute(
                 "UPDATE work SET state = 'ready', layout_sha256 = ?, num_bytes = ?, sha256 = ?, num_examples = ?, "
                 "num_steps = ?, metrics = ? WHERE run = ? AND round = ?",
                 (
-                    trained.layout_sha256,
+                    metadata.layout_sha256,
                     num_bytes,
                     digest.hexdigest(),
-                    trained.num_examples,
-                    trained.num_steps,
-                    json.dumps(dict(trained.metrics)),
+                    metadata.num_examples,
+                    metadata.num_steps,
+                    json.dumps(dict(metadata.metrics)),
                     run,
                     round,
                 ),
             )
-            return self._parcel(self._require(run, round, model_sha256, "ready"))
+            return self._to_payload(self._require(run, round, model_sha256, "ready"))
 
     def find(self, run: str, round: int, model_sha256: str, order_sha256: str | None = None) -> UploadPayload | None:
-        """The update of this round that was trained from this model, if there is one; with an order, for that alone."""
-        with self._reading():
+        """Return a round's stored update, if it matches the model and the optional assignment digest."""
+        with self._locked():
             row = self._row(run, round)
             if row is None or row["model_sha256"] != model_sha256 or row["state"] not in ("ready", "delivered"):
                 return None
             if order_sha256 is not None and row["order_sha256"] != order_sha256:
                 return None
-            return self._parcel(row)
+            return self._to_payload(row)
 
     def newest(self, run: str, through: int) -> UploadPayload | None:
-        """The update of the latest round of a run, up to and including ``through``, that is not released."""
-        with self._reading():
+        """Return a run's latest unreleased update, up to and including round ``through``."""
+        with self._locked():
             row = self._db.execute(
                 "SELECT * FROM work WHERE run = ? AND round <= ? AND state IN ('ready', 'delivered') "
                 "ORDER BY round DESC LIMIT 1",
                 (run, through),
             ).fetchone()
-            return self._parcel(row) if row else None
+            return self._to_payload(row) if row else None
 
     def pending(self) -> list[UploadPayload]:
-        """The updates without a receipt, oldest first."""
-        with self._reading():
+        """Return the updates without a receipt, oldest first."""
+        with self._locked():
             rows = self._db.execute("SELECT * FROM work WHERE state = 'ready' ORDER BY began, run, round").fetchall()
-            return [self._parcel(row) for row in rows]
+            return [self._to_payload(row) for row in rows]
 
     def record_receipt(self, run: str, round: int, model_sha256: str, receipt: Receipt) -> UploadPayload:
-        """Note the server's decision. The last one stands, should the server decide again.
+        """Store the server's receipt, replacing any earlier one.
 
         Raises:
             StaleRound: there is no such update.
         """
-        with self._change() as db:
-            parcel = self._parcel(self._require(run, round, model_sha256, "ready", "delivered"))
+        with self._transaction() as db:
+            payload = self._to_payload(self._require(run, round, model_sha256, "ready", "delivered"))
             db.execute(
                 "UPDATE work SET state = 'delivered', accepted = ?, code = ?, reason = ? WHERE run = ? AND round = ?",
                 (receipt.accepted, receipt.code, receipt.reason, run, round),
             )
-            return replace(parcel, receipt=receipt)
+            return replace(payload, receipt=receipt)
 
     def release(self, run: str, round: int) -> None:
-        """Drop the bytes and keep the tombstone; a round that was never finished leaves nothing.
-
-        Repeating it is harmless, and so is releasing what was never begun.
-        """
+        """Delete a round's update, leaving a tombstone if training finished. Idempotent; ignores unknown rounds."""
         _require_name(run)
-        with self._change() as db:
+        with self._transaction() as db:
             db.execute("DELETE FROM work WHERE run = ? AND round = ? AND state = 'training'", (run, round))
             db.execute("UPDATE work SET state = 'released' WHERE run = ? AND round = ?", (run, round))
         with storage_errors(f"removing the update for round {round} of run {run}"):
             self._path(run, round).unlink(missing_ok=True)
 
     def list_unreleased(self, run: str, through: int) -> list[int]:
-        """The rounds of a run, up to and including ``through``, that are not released."""
-        with self._reading():
+        """Return a run's unreleased rounds, up to and including ``through``."""
+        with self._locked():
             query = "SELECT round FROM work WHERE run = ? AND round <= ? AND state != 'released'"
             return [int(row[0]) for row in self._db.execute(query, (run, through))]
 
     def rounds_done(self, run: str) -> int:
-        """In how many rounds of a run this site has finished training."""
-        with self._reading():
+        """Return the number of rounds of a run in which this site has finished training."""
+        with self._locked():
             query = "SELECT count(*) FROM work WHERE run = ? AND state != 'training'"
             return int(self._db.execute(query, (run,)).fetchone()[0])
 
     def _recover(self) -> None:
-        with self._change() as db:
+        with self._transaction() as db:
             rows = db.execute("SELECT * FROM work WHERE state IN ('ready', 'delivered')").fetchall()
             kept: set[str] = set()
             for row in rows:
                 path = self._path(row["run"], row["round"])
-                if _intact(path, row["num_bytes"], row["sha256"]):
+                if _is_intact(path, row["num_bytes"], row["sha256"]):
                     kept.add(path.name)
                 elif row["state"] == "ready":
                     db.execute(
@@ -243,14 +235,14 @@ class Outbox:
         return row
 
     def _require(self, run: str, round: int, model_sha256: str, *states: str) -> sqlite3.Row:
-        with self._reading():
+        with self._locked():
             row = self._row(run, round)
         if row is None or row["model_sha256"] != model_sha256 or row["state"] not in states:
             state = "unknown" if row is None else row["state"]
             raise StaleRound(f"round {round} of run {run} is {state} here, expected {' or '.join(states)}")
         return row
 
-    def _parcel(self, row: sqlite3.Row) -> UploadPayload:
+    def _to_payload(self, row: sqlite3.Row) -> UploadPayload:
         header = UploadHeader(
             run=row["run"],
             round=row["round"],
@@ -266,12 +258,12 @@ class Outbox:
         return UploadPayload(header, self._path(row["run"], row["round"]), row["seed"], receipt)
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         with self._lock, database_errors(self._folder):
             yield
 
     @contextmanager
-    def _change(self) -> Iterator[sqlite3.Connection]:
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
         with self._lock, database_errors(self._folder), transaction(self._db):
             yield self._db
 
@@ -281,7 +273,7 @@ def _require_name(run: str) -> None:
         raise ProtocolError(f"the run's id is {run[:80]!r}, expected letters, digits, dots, dashes and underscores")
 
 
-def _intact(path: Path, num_bytes: int, sha256: str) -> bool:
+def _is_intact(path: Path, num_bytes: int, sha256: str) -> bool:
     try:
         return path.stat().st_size == num_bytes and sha256_file(path) == sha256
     except OSError:

@@ -1,4 +1,4 @@
-"""How long to wait before trying again."""
+"""Retry delays."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ class Backoff:
     _ceiling: float = field(default=0.0)
 
     def next_seconds(self) -> float:
-        """The next wait."""
+        """Return the next delay."""
         self._ceiling = min(self.longest_seconds, max(self.first_seconds, 2 * self._ceiling))
         return self.random.uniform(self.first_seconds / 2, self._ceiling)
 
     def reset(self) -> None:
-        """It worked: begin small again."""
+        """Return to the shortest delay after a success."""
         self._ceiling = 0.0

@@ -1,4 +1,4 @@
-"""An update on its way out, whatever form it leaves in."""
+"""Upload payloads: plain updates, masked vectors and encrypted shares."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from ...protos.messages import Receipt, UploadHeader
 
 @dataclass(frozen=True, slots=True)
 class UploadPayload:
-    """An update that is ready to be sent, or was sent: then ``receipt`` is the server's decision.
+    """An upload's header and content.
 
-    Under masks ``words`` leave instead of the file.
+    The content is the masked vector ``words`` if set, else the file at ``path``. ``receipt`` is set after delivery.
     """
 
     header: UploadHeader
@@ -26,25 +26,18 @@ class UploadPayload:
     words: memoryview | None = field(default=None, repr=False)
 
     def to_masked(self, words: memoryview, message: bytes) -> UploadPayload:
-        """The same update as it leaves under masks; these are kept in memory alone, since they can be made again.
+        """Return the payload for the masked vector ``words``, whose digest is in the signed ``message``.
 
-        Args:
-            words: the masked update, as bytes.
-            message: what the site has signed about them: their SHA-256.
+        The vector stays in memory only, because it can be recomputed.
         """
-        header = self._protected(message, words.nbytes)
+        header = self._build_secagg_header(message, words.nbytes)
         return UploadPayload(header, self.path, self.seed, words=words)
 
     def to_shared(self, path: Path, message: bytes) -> UploadPayload:
-        """The same update as it leaves in shares.
+        """Return the payload for the encrypted shares at ``path``, whose digest is in the signed ``message``."""
+        return UploadPayload(self._build_secagg_header(message, path.stat().st_size), path, self.seed)
 
-        Args:
-            path: of the file with what is sealed for each site.
-            message: what the site has signed about it: its SHA-256.
-        """
-        return UploadPayload(self._protected(message, path.stat().st_size), path, self.seed)
-
-    def _protected(self, message: bytes, num_bytes: int) -> UploadHeader:
+    def _build_secagg_header(self, message: bytes, num_bytes: int) -> UploadHeader:
         return UploadHeader(
             run=self.header.run,
             round=self.header.round,
@@ -59,21 +52,21 @@ class UploadPayload:
         )
 
     def read_chunks(self, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes | memoryview]:
-        """What is to be sent from a byte on, in pieces of as many bytes as ``next_bytes`` says before each.
+        """Yield the content from ``offset`` on, calling ``next_bytes`` for the size of each chunk.
 
         Raises:
             OSError: the file cannot be read.
         """
         if self.words is not None:
-            while piece := self.words[offset : offset + next_bytes()]:
-                yield piece
-                offset += len(piece)
+            while chunk := self.words[offset : offset + next_bytes()]:
+                yield chunk
+                offset += len(chunk)
             return
         yield from read_file_chunks(self.path, offset, next_bytes)
 
 
 def read_file_chunks(path: Path, offset: int, next_bytes: Callable[[], int]) -> Iterator[bytes]:
-    """A file from a byte on, in pieces of as many bytes as ``next_bytes`` says before each."""
+    """Yield a file from ``offset`` on, calling ``next_bytes`` for the size of each chunk."""
     with path.open("rb") as file:
         file.seek(offset)
         while data := file.read(next_bytes()):
@@ -81,13 +74,8 @@ def read_file_chunks(path: Path, offset: int, next_bytes: Callable[[], int]) -> 
 
 
 def build_sum_shares_payload(step: Step, path: Path) -> UploadPayload:
-    """A site's shares of sums on their way out.
-
-    Args:
-        step: whose answer says what they are: the SHA-256 with which its body ends.
-        path: of the file.
-    """
-    assert step.reply is not None  # noqa: S101  (it is an answer)
+    """Return the payload for the shares of sums at ``path``, whose digest is in the step's reply."""
+    assert step.reply is not None  # noqa: S101  (a file always accompanies a reply)
     session = step.state.descriptor
     header = UploadHeader(
         run=session.run,

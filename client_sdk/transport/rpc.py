@@ -1,4 +1,4 @@
-"""Calls to the server: however one ends, it ends in a typed error."""
+"""Translate gRPC failures to foedus errors."""
 
 from __future__ import annotations
 
@@ -14,14 +14,10 @@ from ...protos.status import from_rpc_error
 
 @contextmanager
 def translate_rpc_errors() -> Iterator[None]:
-    """Around a call: what went wrong, as the server raised it, or as a failure of the connection.
+    """Re-raise a failed call as the server's own error or as a connection error.
 
-    gRPC raises ``CancelledError`` where a call was broken off at this end: its channel was closed,
-    or its requests could not be made. Nobody asked *us* to stop then, so the call has just failed.
-
-    Raises:
-        FoedusError: the call failed.
-        CancelledError: the task that makes the call is to stop.
+    gRPC also raises ``CancelledError`` when the local channel is closed or the request iterator fails. That becomes
+    ``ConnectionFailed``, unless the current task really was cancelled.
     """
     try:
         yield
@@ -31,4 +27,4 @@ def translate_rpc_errors() -> Iterator[None]:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise ConnectionFailed("the call was broken off at this end") from None
+        raise ConnectionFailed("the call was aborted locally") from None

@@ -1,4 +1,4 @@
-"""Model bytes down, update bytes up, both resumable; one attempt each, the caller tries again."""
+"""Resumable downloads and uploads. Each function makes one attempt; the caller retries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MODELS_KEPT = 3
 DOWNLOAD = "/foedus.v1.Transfer/Download"
 UPLOAD = "/foedus.v1.Transfer/Upload"
 
-Connect = Callable[[], grpc.aio.Channel]
+Connect = Callable[[], grpc.aio.Channel]  # returns the current channel, which changes on certificate renewal
 ProgressCallback = Callable[[int], None]
 ChunkReader = Callable[[int, Callable[[], int]], Iterable[bytes | memoryview]]
 
@@ -30,22 +30,17 @@ ChunkReader = Callable[[int, Callable[[], int]], Iterable[bytes | memoryview]]
 async def download(
     connect: Connect, folder: Path, sha256: str, num_bytes: int, moved: ProgressCallback, kept: int | None = MODELS_KEPT
 ) -> Path:
-    """The model file with this digest, fetched unless it is here; continues a broken download.
+    """Download a file to ``folder / sha256``, reusing a cached copy or resuming a partial one.
 
     Args:
-        connect: the channel of the moment. It is asked for when the call begins and not before: what
-            is here already may take long to hash, and a renewed certificate closes a channel that
-            carries no call.
-        folder: where models are kept, by digest.
-        sha256: hex digest of the model file.
-        num_bytes: its size.
-        moved: told of each number of bytes that arrived.
-        kept: so many files stay there, the newest; None for all.
+        connect: called only when the RPC starts, because a certificate renewal may close an idle channel while the
+            local data are being hashed.
+        moved: called with the size of each received chunk.
+        kept: the number of newest files to keep in ``folder``; None keeps all.
 
     Raises:
-        CorruptTransfer: what came does not have the digest; it is removed.
-        StoreError: it cannot be kept.
-        FoedusError: what the server or the connection said.
+        CorruptTransfer: the digest does not match; the partial file is removed.
+        FoedusError: the disk, the connection or the server failed.
     """
     path, partial = folder / sha256, folder / f"{sha256}.part"
     # A file that a power cut damaged is fetched again.
@@ -66,22 +61,17 @@ async def download(
     if received != num_bytes or digest.hexdigest() != sha256:
         partial.unlink(missing_ok=True)
         raise CorruptTransfer(f"the model received does not have the digest {sha256[:12]}…")
-    with storage_errors(f"keeping {path}"):  # its folder may have gone meanwhile, with the round for which it came
+    with storage_errors(f"saving {path}"):  # the folder is deleted if the round ends meanwhile
         partial.replace(path)
     if kept is not None:
-        _forget_older(folder, kept)
+        _evict_oldest(folder, kept)
     return path
 
 
-async def upload(connect: Connect, parcel: UploadPayload, moved: ProgressCallback) -> Receipt:
-    """Send an update from where the server has it; its receipt.
-
-    Raises:
-        InvalidUpdate: the parcel's file cannot be read.
-        FoedusError: what the server or the connection said; the parcel can be sent again.
-    """
-    header = transfer_pb2.UploadMessage(header=upload_header_to_pb(parcel.header))
-    return await send(connect, UPLOAD, header, parcel.header.num_bytes, parcel.read_chunks, moved)
+async def upload(connect: Connect, payload: UploadPayload, moved: ProgressCallback) -> Receipt:
+    """Upload a payload to the server and return the receipt. Raises the same errors as ``send``."""
+    header = transfer_pb2.UploadMessage(header=upload_header_to_pb(payload.header))
+    return await send(connect, UPLOAD, header, payload.header.num_bytes, payload.read_chunks, moved)
 
 
 async def send(
@@ -92,19 +82,16 @@ async def send(
     pieces: ChunkReader,
     moved: ProgressCallback,
 ) -> Receipt:
-    """Send a header, and then a file from where the other side has it; what that says of the whole.
+    """Send a header, stream the content from the offset that the receiver requests, and return the receipt.
 
     Args:
-        connect: the channel of the moment.
-        method: which call takes it.
-        header: what the file is.
-        num_bytes: how long it is.
-        pieces: reads it from a byte on, in pieces of as many bytes as it is told before each.
-        moved: told of each number of bytes that left.
+        method: the gRPC method's path.
+        pieces: reads the content, given an offset and a function that returns each chunk's size.
+        moved: called with the size of each sent chunk.
 
     Raises:
         InvalidUpdate: the file cannot be read.
-        FoedusError: what the other side or the connection said; it can be sent again.
+        FoedusError: the connection or the receiver failed; sending again is safe.
     """
     resume: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     unreadable: OSError | None = None
@@ -119,7 +106,7 @@ async def send(
                 offset += len(data)
                 moved(len(data))
         except OSError as error:
-            # gRPC would only break the call off, which looks like a lost connection.
+            # gRPC would just abort the call, which looks like a lost connection.
             unreadable = error
             raise
 
@@ -130,22 +117,22 @@ async def send(
                 if reply.WhichOneof("body") == "receipt":
                     return receipt_from_pb(reply.receipt)
                 if resume.done() or reply.resume_offset > num_bytes:
-                    raise ProtocolError(f"the other side wants to resume at byte {reply.resume_offset}")
+                    raise ProtocolError(f"the receiver made an invalid request to resume at byte {reply.resume_offset}")
                 resume.set_result(reply.resume_offset)
-        raise CorruptTransfer("the other side ended the upload without a receipt")
+        raise CorruptTransfer("the receiver ended the upload without a receipt")
     except ConnectionFailed:
         if unreadable is None:
             raise
-        raise InvalidUpdate(f"the file kept for sending cannot be read: {unreadable}") from unreadable
+        raise InvalidUpdate(f"the file to upload cannot be read: {unreadable}") from unreadable
     finally:
         resume.cancel()
         call.cancel()
 
 
 def is_retryable(error: FoedusError) -> bool:
-    """Whether the same call may succeed later.
+    """Return whether the same call may succeed later.
 
-    A peer that is not trusted counts: a proxy may answer with its own certificate while the server restarts.
+    This includes ``PeerUntrusted``: a proxy may answer with its own certificate while the server restarts.
     """
     return isinstance(error, PeerUntrusted) or error.grpc_status in (
         "UNAVAILABLE",
@@ -155,7 +142,7 @@ def is_retryable(error: FoedusError) -> bool:
     )
 
 
-def _forget_older(folder: Path, kept: int) -> None:
+def _evict_oldest(folder: Path, kept: int) -> None:
     files = sorted((p for p in folder.iterdir() if p.is_file()), key=lambda p: p.stat().st_mtime, reverse=True)
     for path in files[kept:]:
         path.unlink(missing_ok=True)

@@ -290,7 +290,7 @@ async def test_an_invitation_without_an_authority_is_refused(federation, home):
     fed = federation()
     _, leaf = fed.certify("site", "mallory")
     for pem in (leaf, b"nonsense", b""):
-        with pytest.raises(ConfigError, match="no certificate of an authority"):
+        with pytest.raises(ConfigError, match="no valid CA certificate"):
             await join(fed.invitation("127.0.0.1:1", authority_pem=pem), home, clock=CLOCK)
 
 

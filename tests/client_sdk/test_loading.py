@@ -146,6 +146,6 @@ def test_tasks_come_by_their_configured_name(base):
     installed = load_tasks({"heart": entry}, base)["heart"]
     assert installed.task.name == "heart"
     assert installed.code_sha256 == hashlib.sha256(TASK.encode()).hexdigest()
-    with pytest.raises(ConfigError, match="calls itself 'heart'") as caught:
+    with pytest.raises(ConfigError, match="is named 'heart'") as caught:
         load_tasks({"lung": entry}, base)
     assert "[tasks.heart]" in caught.value.hint

@@ -112,7 +112,7 @@ def test_tasks_on_the_same_data_share_what_these_may_cost():
 
 
 def test_a_budget_that_no_task_would_ever_be_held_against_is_refused():
-    with pytest.raises(ValueError, match=r"datasets\.patients limits nothing, since no task uses it"):
+    with pytest.raises(ValueError, match=r"datasets\.patients is not used by any task"):
         policy(datasets={"patients": {"max_epsilon": 8.0}})
 
 

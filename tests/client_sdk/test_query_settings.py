@@ -45,7 +45,7 @@ def test_columns_that_are_named_are(columns):
         (policy(min_noise_multiplier=2), query(noise={"multiplier": 1.5}), "expects at least 2"),
         (policy(max_records_per_person=2), query(records_per_person=3), "3 records of one person"),
         (policy(outer={"hours": "20:00-06:00"}), query(), "it is 12:00 at the site"),
-        (policy(outer={"smallest_cohort": 6}), query(), "5 sites are asked"),
+        (policy(outer={"smallest_cohort": 6}), query(), "has 5 sites.*smallest_cohort is 6"),
     ],
 )
 def test_each_limit_refuses(allowed, asked, words):

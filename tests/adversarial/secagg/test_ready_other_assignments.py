@@ -33,7 +33,7 @@ async def test_sites_that_were_to_learn_next_to_nothing_are_in_no_sum_with_other
             shown = await trial.local.ended(run)
         assert shown.state == "failed"
         part = next(iter(trial.local.fed.participations.in_phase(run, 1, Phase.TRAIN)))
-        assert (part.code, "lies ready at this site" in part.reason) == ("StaleRound", True)
+        assert (part.code, "has no prepared update" in part.reason) == ("StaleRound", True)
         assert [kept(home, run) for home in trial.homes] == [None] * 5
 
 

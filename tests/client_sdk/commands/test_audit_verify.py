@@ -49,7 +49,7 @@ def test_honest_ledgers_agree_and_vouch_for_each_other(tmp_path):
         ("munich", 5, 5),
     ]
     said = CliRunner().invoke(root, ["audit", "verify", str(tmp_path / "berlin" / "run")]).output
-    assert "6 entries of berlin in run run; others vouch for the first 0\nnothing contradicts anything else" in said
+    assert "6 entries of berlin in run run; others confirm the first 0\nno inconsistencies found" in said
 
 
 def test_a_tail_that_was_cut_off_in_writing_is_no_fault(tmp_path):
@@ -177,7 +177,7 @@ def test_keys_are_held_against_the_roster_and_each_other(tmp_path):
     ledger_of(tmp_path, "berlin", key=Ed25519PrivateKey.generate()).record_sent(1, {"munich": digest("b")})
     assert ("wrong-key", "berlin") in faults(tmp_path)
     roster.write_text("[]")
-    with pytest.raises(ConfigError, match="is no roster"):
+    with pytest.raises(ConfigError, match="is not a roster"):
         verified(tmp_path, "--roster", str(roster))
 
 

@@ -107,7 +107,7 @@ async def test_a_server_that_drains_and_a_server_that_is_not_ours(federation, ho
         await enrolled(fed, home, address)
         fed.serving = False
         finding, _ = await doctor.check_server(address, home.credentials(), SystemClock())
-        assert (finding.ok, finding.detail) == (False, "it answers, but takes no work now")
+        assert (finding.ok, finding.detail) == (False, "reachable, but not accepting work")
     async with other.running() as address:
         finding, _ = await doctor.check_server(address, home.credentials(), SystemClock())
         assert not finding.ok
@@ -167,7 +167,7 @@ async def test_secure_sums(federation, home):
         return finding
 
     fed = federation()
-    assert (check().ok, check().detail) == (True, "none for this site: it has no signing.pem")
+    assert (check().ok, check().detail) == (True, "unavailable: this site has no signing.pem")
     assert not check(required=True).ok
     async with fed.running() as address:
         await enrolled(fed, home, address)
@@ -179,7 +179,7 @@ async def test_secure_sums(federation, home):
     assert "no roster key is pinned" in without.detail
     assert id in without.detail
     pinned = check(required=True)
-    assert (pinned.ok, pinned.detail) == (True, f"this site signs as {id}, rosters are signed by {'00' * 32}")
+    assert (pinned.ok, pinned.detail) == (True, f"signing key ID {id}, rosters are signed by {'00' * 32}")
     home.signing_key.chmod(0o640)
     readable = check()
     assert (readable.ok, readable.hint) == (False, f"chmod 600 {home.signing_key}")

@@ -38,13 +38,15 @@ async def test_who_can_be_dialled_is_seen_by_dialling(tmp_path):
             assert found["peers"].detail.endswith("every site on the roster")
             assert found["listener"].detail.startswith("127.0.0.1:0 is free")
             assert found["neighbours"].ok
-            assert found["neighbours"].detail.startswith("1 of 2 take models from here; munich: the site's policy")
+            assert found["neighbours"].detail.startswith(
+                "1 of 2 accept models from this site; munich: the site's policy"
+            )
 
 
 async def test_a_site_that_exchanges_nothing_is_not_asked(tmp_path):
     async with peer_trial(tmp_path, dialling=("anna",)) as trial:
         home = trial.homes["anna"]
-        assert (await findings_of(home))["neighbours"].detail.startswith("none is known")
+        assert (await findings_of(home))["neighbours"].detail.startswith("no peer addresses are known")
         home.policy.write_text(home.policy.read_text().replace(EVERYBODY, ""))
         assert not {"peers", "listener", "neighbours"} & (await findings_of(home)).keys()
 
@@ -52,7 +54,7 @@ async def test_a_site_that_exchanges_nothing_is_not_asked(tmp_path):
 @pytest.mark.parametrize(
     ("policy", "told"),
     [
-        ({}, "lets none of them in"),
+        ({}, "its policy allows none"),
         ({"peers": ANYBODY, "protections": ["masks"]}, "refuses all gossip runs"),
     ],
 )

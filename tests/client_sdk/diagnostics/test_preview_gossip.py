@@ -55,7 +55,7 @@ def test_a_neighbour_sees_the_model_and_the_server_none(home):
     arrays, _ = read_arrays(home.path / "out" / "parcel.safetensors")
     assert arrays["values"].tolist() == [1.0] * 9
     assert seen["upload"] is None
-    assert seen["holds"].startswith("this site's model as it has trained it: each neighbour sees it")
+    assert seen["holds"].startswith("this site's trained model: each neighbour sees it")
     label, data = seen["peers"]["label"], (home.path / "out" / "parcel.safetensors").read_bytes()
     assert (label["num_bytes"], label["sha256"]) == (len(data), hashlib.sha256(data).hexdigest())
     card = PeerRecord.from_bytes(bytes.fromhex(seen["hello"]["peer_card"]))
@@ -80,7 +80,7 @@ def test_under_masks_there_is_no_model_in_a_parcel(home):
     arrays, _ = read_arrays(home.path / "out" / "parcel.safetensors")
     assert (len(arrays["values"]), len(arrays["words"])) == (0, 10)
     assert len(np.unique(arrays["words"])) == 10
-    assert "nobody the model" in seen["holds"]
+    assert "learn only their mean" in seen["holds"]
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_under_masks_there_is_no_model_in_a_parcel(home):
     [
         ('topology = "leader"', "the site that merges the models"),
         ('topology = "cyclic"', "the next site"),
-        ('mixing = "choco"', "and then the 10% of its values"),
+        ('mixing = "choco"', "then the 10% of its values"),
         ('topology = "torus"\nmixing = "clipped"', "each neighbour sees it"),
     ],
 )
@@ -101,5 +101,5 @@ def test_a_site_that_exchanges_nothing_shows_nothing(home):
     with pytest.raises(ConfigError, match="has no signing key"):
         shown(home)
     home.policy.write_text("")
-    with pytest.raises(PolicyRefused, match="with nobody"):
+    with pytest.raises(PolicyRefused, match="allows no peers"):
         shown(home)

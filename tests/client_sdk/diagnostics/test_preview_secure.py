@@ -174,7 +174,7 @@ def test_an_update_in_shares_has_a_box_for_every_other_site(home):
     shown, words = previewed(home, SHARED)
     deal, boxes = detach_shares(words)
     assert (deal.kind, len(boxes)) == (Kind.DEAL, 9)
-    assert shown["holds"] == "this site's update, in shares sealed for each other site; the server cannot read them"
+    assert shown["holds"] == "this site's update, in shares encrypted for each other site; the server cannot read them"
 
 
 def test_what_a_sum_with_noise_costs_is_said(home):
@@ -188,7 +188,7 @@ def test_what_the_words_hold_is_said(home):
     assert previewed(home, MASKED)[0]["holds"].startswith("this site's update, its weight and whether it hit a limit,")
     for wanted, what in ((SKETCHED, "sketches"), (SHARED, "updates")):
         holds = {said["message"]: said["holds"] for said in previewed(home, wanted)[0]["secure"]}
-        assert f"every two sites' {what}" in holds["products"]
+        assert f"inner products of the {what}" in holds["products"]
         assert f"the sum of the selected {what}" in holds["sum"]
         assert "who is selected" in holds["ack"]
     clear = MASKED | {"protection": "none"}
@@ -200,7 +200,10 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
     shown, _ = previewed(home, BULYAN)
     holds = {said["message"]: said["holds"] for said in shown["secure"]}
     assert holds["sum"] == "for each group of 5 or more a share of the sum of the selected updates"
-    assert holds["ack"] == "the digest of who is selected, which fixes the groups, so that no two sums can be opened"
+    assert (
+        holds["ack"]
+        == "the digest of the list of sites selected, which fixes the groups, so that only one sum can be unmasked"
+    )
 
 
 @pytest.mark.parametrize(
@@ -212,7 +215,7 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
             MASKED | {"protection": "none"},
             "the run's protection is none, the site's policy allows masks",
         ),
-        ("smallest_cohort = 11", SKETCHED, "the round asks 10 sites, the site's policy demands at least 11"),
+        ("smallest_cohort = 11", SKETCHED, "the round has 10 sites, but the site's smallest_cohort is 11"),
         ("[secure]\nmin_noise_multiplier = 2.0", NOISY, "the noise multiplier is 1, this site expects at least 2"),
         ("[secure]\nmin_noise_multiplier = 0.5", SHARED, "the noise multiplier is 0, this site expects at least 0.5"),
         ("[secure]\ncolluding_percent = 40", SKETCHED, "withstands 2 colluding sites, this site expects 4 of 10"),

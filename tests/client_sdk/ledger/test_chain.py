@@ -94,7 +94,7 @@ def test_who_forges_the_hashes_too_is_found_by_the_counter(written, tmp_path):
         for new in (*ENTRIES[:2], charge(2, (), 0.0)):
             forged.append(new)
     shutil.copy(forged.path, written.path)
-    with pytest.raises(Corrupt, match="not the one that"):
+    with pytest.raises(Corrupt, match="does not match the hash"):
         read(written)
 
 
@@ -134,5 +134,5 @@ def test_a_counter_that_lags_catches_up_and_a_broken_one_is_no_counter(written):
         written.append(released(2))
     assert json.loads(written.counter.read_text())["entries"] == 4
     written.counter.write_text("4")
-    with pytest.raises(Corrupt, match="is no counter"):
+    with pytest.raises(Corrupt, match="is not a ledger counter"):
         read(written)

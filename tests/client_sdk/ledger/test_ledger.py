@@ -68,7 +68,7 @@ def test_what_has_left_without_noise_is_never_forgotten_but_for_metrics_that_are
     ledger.charge(use(1, NoiselessRelease(), purpose="evaluation"), FREE)
     assert charges(ledger)[0].epsilon is None
     ledger.charge(use(), DatasetSettings(max_epsilon=8.0, metrics="non-private"))
-    with pytest.raises(BudgetExhausted, match="something had left without noise"):
+    with pytest.raises(BudgetExhausted, match="a past release had no noise"):
         ledger.charge(use(), DatasetSettings(max_epsilon=8.0))
     ledger.charge(use(1, NoiselessRelease()), FREE)
     with pytest.raises(BudgetExhausted, match=r"spent inf of 8\.00"):

@@ -20,7 +20,7 @@ async def test_what_would_end_the_site_is_a_failed_task(error):
 
 
 async def test_why_it_ended_is_for_the_site_s_log_alone(caplog):
-    with pytest.raises(TaskFailed, match=r"^SystemExit; this site's log says why$"):
+    with pytest.raises(TaskFailed, match=r"^SystemExit; see the site's log for details$"):
         await run_task_code(sys.exit, "Zarathustra is 40")
     assert "Zarathustra" in caplog.text
 

@@ -61,7 +61,7 @@ async def test_the_boxes_agreed_on_are_fetched_and_answered_for(tmp_path, monkey
         (folder / sha256).write_bytes(files_of(site).held[run.described.sid, sha256])
 
     sums = SecAggClient(home, store, say, lambda _: None, kept, fetch, unsent)
-    monkeypatch.setattr("foedus.client_sdk.secagg.steps.SecAggSteps.member", lambda steps: member(site, steps))
+    monkeypatch.setattr("foedus.client_sdk.secagg.steps.SecAggSteps.load_member", lambda steps: member(site, steps))
     (SecAggFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(
         files_of(site).held[run.described.sid, OWN]
     )

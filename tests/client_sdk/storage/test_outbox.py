@@ -75,12 +75,12 @@ def test_a_round_is_never_trained_twice(box):
     box.begin("run", 1, MODEL, 1)
     box.begin("run", 1, MODEL, 1)  # the process died while training
     box.put("run", 1, MODEL, [b"x"], TRAINED)
-    with pytest.raises(StaleRound, match="lies ready"):
+    with pytest.raises(StaleRound, match="already stored"):
         box.begin("run", 1, MODEL, 1)
     box.record_receipt("run", 1, MODEL, Receipt(True))
     box.release("run", 1)
     for model in MODELS:
-        with pytest.raises(StaleRound, match="counted already"):
+        with pytest.raises(StaleRound, match="already counted"):
             box.begin("run", 1, model, 1)
 
 

@@ -7,7 +7,7 @@ from foedus.errors import ConnectionFailed, ServerUnreachable
 
 
 async def test_a_call_broken_off_at_this_end_is_a_lost_connection():
-    with pytest.raises(ConnectionFailed, match="broken off at this end"), translate_rpc_errors():
+    with pytest.raises(ConnectionFailed, match="aborted locally"), translate_rpc_errors():
         raise asyncio.CancelledError
 
 

@@ -87,7 +87,7 @@ async def test_analytics_run_ls_and_show(tmp_path):
         status = await shell.json("site", "status", "--home", trial.homes[0].path)
         assert (status["answers"], status["epsilon"]) == (2, None)
         out, _ = await shell.run("site", "status", "--home", trial.homes[0].path)
-        assert "questions answered: 2, some exactly, so that no ε holds" in out
+        assert "queries answered: 2, ε unbounded (exact answers)" in out
 
         listed = await shell.json("analytics", "ls")
         assert [query["state"] for query in listed] == ["answered", "answered"]
@@ -158,4 +158,4 @@ async def test_a_site_sees_what_it_would_count_and_what_would_leave(tmp_path):
         assert "FAIL records: records.py:records failed with OSError" in out
         assert "OSError: no such clinic" in out
         _, err = await shell.run("site", "preview", "--home", home.path, code=2)
-        assert "name a TASK, or a --query" in err
+        assert "specify a TASK or --query" in err

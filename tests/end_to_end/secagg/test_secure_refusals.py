@@ -42,7 +42,7 @@ async def change_run(trial, run, action):
         ('protections = ["none"]\n', "SiteVeto: the run's protection is masks, the site's policy allows none"),
         ("[secure]\nmin_sites = 7\n", "PolicyRefused: policy: min_sites is 5, this site expects 7"),
         ("[secure]\nlargest_clip_norm = 5.0\n", "PolicyRefused: policy: the clip norm 10 is outside 1e-06 to 5"),
-        ("[secure]\ncolluding_percent = 40\n", "withstands 2 colluding sites, this site expects 3 of 6"),
+        ("[secure]\ncolluding_percent = 40\n", "tolerates 2 colluding sites, this site expects 3 of 6"),
     ],
 )
 async def test_a_site_whose_policy_forbids_the_session_is_left_out_and_says_why(trial, policy, told):
@@ -58,14 +58,14 @@ async def test_a_site_whose_policy_forbids_the_session_is_left_out_and_says_why(
 
 
 async def test_what_the_policy_forbids_is_refused_once_and_never_trained(trial, caplog):
-    caplog.set_level("INFO", "foedus.client_sdk.worker")
+    caplog.set_level("INFO", "foedus.client_sdk.base_worker")
     await trial.enrol(*VALUES)
     await trial.enrol(8.0, policy="smallest_cohort = 7\n", names=("strict",))
     trial.sign()
     async with serving(trial.local, *trial.homes):
         run = await trial.submit(secure_plan(6))
         await trial.is_the_mean_of(run, *VALUES)
-    assert "the site's policy demands at least 7" in trial.reason(run, "strict")
+    assert "the site's smallest_cohort is 7" in trial.reason(run, "strict")
     refused = [record.fields for record in caplog.records if record.getMessage() == "work_refused"]
     assert [(fields["work"], fields["code"]) for fields in refused] == [(f"run {run}, round 1, train", "SiteVeto")]
     assert trial.trained(trial.homes[-1]) == []
@@ -117,7 +117,7 @@ async def test_a_model_that_was_summed_from_before_is_refused_with_what_to_do(tr
     assert (second.state, "too-few" in second.reason or "0 sites have sent keys" in second.reason) == ("failed", True)
     told = trial.reason(second.id, "site-0")
     assert f"this model was used in round 1 of run {first}" in told
-    assert "begin with a model that nobody has trained from" in told
+    assert "start from a model that no earlier run has used" in told
 
 
 async def test_an_attempt_with_too_few_is_made_again_with_fresh_keys_and_nothing_is_trained_twice(trial):

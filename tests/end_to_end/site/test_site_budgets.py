@@ -125,7 +125,7 @@ async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_i
     assert not why["lenient"]
     assert why["few"][1, 2] == (
         "SiteVeto",
-        "metrics of dataset patients rest on fewer examples than the site's min_examples 11",
+        "metrics of dataset patients cover fewer examples than the site's min_examples 11",
     )
     assert uses(homes[2]) == [("evaluation", "patients")]
 

@@ -34,7 +34,7 @@ async def test_real_sites_train_and_evaluate(tmp_path):
 @pytest.mark.parametrize(
     ("policy", "code", "reason"),
     [
-        ("smallest_cohort = 3\n", "SiteVeto", "asks 2 sites, the site's policy demands at least 3"),
+        ("smallest_cohort = 3\n", "SiteVeto", "has 2 sites, but the site's smallest_cohort is 3"),
         ("max_rounds = 1\n", "BudgetExhausted", "trained in 1 of the run's 2 rounds, its policy allows 1"),
         ("hours = 'HOURS'\n", "SiteVeto", "works .* only"),
     ],
