@@ -1,4 +1,4 @@
-"""The rules that make one update of many: pure maths on arrays, streamed by blocks of columns."""
+"""Aggregation of model updates: FedAvg and Byzantine-robust rules, streamed in blocks of columns."""
 
 from __future__ import annotations
 

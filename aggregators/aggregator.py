@@ -1,8 +1,6 @@
-"""A rule made ready for use: what it may believe, what is done to the updates before it looks.
+"""Aggregation pipeline: norm bounding, pre-aggregation and an aggregation rule.
 
-Shape suffixes: N updates, D parameters, M mixed rows, K the updates that the rule is shown.
-
-What a rule makes of a round's updates.
+Shape suffixes: N updates, D parameters.
 """
 
 from __future__ import annotations
@@ -30,16 +28,16 @@ from .rule_input import Mixing, RuleInput
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Aggregate:
-    """One update made of N.
+    """Result of aggregating N updates.
 
     Attributes:
-        update_D: float32, the combined update; the updates' own dtype if they were integers.
-        weights_N: float64, what each update weighed; None for a rule that has no such weights.
-        selected: indices of the updates that took part, ascending.
-        rejected: indices of those that did not.
-        scores: float64, one per update, smaller is more trusted; None for a rule without scores.
-        refused: why, for the index of each update that the rule was not even shown.
-        cliques: groups of updates that are equal in every value, where the rule measured distances.
+        update_D: The aggregated update. It is float32, except that integer updates keep their dtype.
+        weights_N: Weight of each update, or None for a coordinate-wise rule.
+        selected: Indices of the updates that contribute, in ascending order.
+        rejected: Indices of all other updates.
+        scores: Score of each update (lower is more trusted), or None if the rule has no scores.
+        refused: Reason, by index, for each update that was removed before the rule ran.
+        cliques: Groups of identical updates. Empty unless pairwise distances were computed.
     """
 
     update_D: npt.NDArray[Any]
@@ -51,24 +49,32 @@ class Aggregate:
     cliques: tuple[tuple[int, ...], ...] = ()
 
 
-NOT_FINITE = "it holds a value that is not finite"
+NOT_FINITE = "the update has a value that is not finite"
 
 
 @dataclass(frozen=True, slots=True)
 class Aggregator:
-    """A rule, and what comes before it.
+    """Aggregation rule with its weighting, norm bounds and pre-aggregation. Create one with ``rule``.
 
-    In this order: an update that is not finite, or longer than ``reject_norm``, is refused, and
-    the rule is told to expect that many fewer liars (one that withstands none goes on without those
-    that are too long); one longer than ``clip_norm`` is scaled back
-    to it (Sun et al. 2019, "norm bounding"); the pre-aggregations mix the rows; the rule decides.
+    Updates pass through these steps:
 
-    With ``weighting`` "examples" an update's share is min(n_k, max_examples), with "uniform" every
-    update on at least one example has the same. The number of examples is what a site says of
-    itself, so that a cap bounds what a lie gains, and a robust rule does without by default.
+    1. Updates that are non-finite or exceed ``reject_norm`` are removed, and each reduces the rule's f by one.
+    2. Updates that exceed ``clip_norm`` are scaled down to it (norm bounding: Sun et al. 2019).
+    3. The pre-aggregation steps mix the updates.
+    4. The rule selects and combines them.
+
+    Attributes:
+        name: Name of the rule, for messages.
+        rule: The aggregation rule.
+        weighting: "examples" weights an update by its example count, and "uniform" weights all updates equally. An
+            update trained on no examples gets weight 0 either way.
+        max_examples: Cap on each example count. Counts are self-reported, so this limits the gain from a false one.
+        pre: Pre-aggregation steps, in order.
+        clip_norm: L2 norm to which larger updates are scaled down.
+        reject_norm: L2 norm above which an update is removed. With f = 0, any number may be removed this way.
 
     Raises:
-        ConfigError: an unknown weighting, one the rule has no use for, or a bound that is no bound.
+        ConfigError: An option is out of range or not supported by the rule.
     """
 
     name: str
@@ -84,7 +90,7 @@ class Aggregator:
             raise ConfigError(f"weighting is {self.weighting!r}, expected 'examples' or 'uniform'")
         if self.weighting == "examples" and not self.rule.weighable:
             raise ConfigError(
-                f"{self.name} cannot weigh updates by examples", hint="leave weighting out, or choose another rule"
+                f"{self.name} cannot weight updates by examples", hint="remove weighting, or choose another rule"
             )
         if self.max_examples is not None:
             require_count("max_examples", self.max_examples, at_least=1)
@@ -94,34 +100,41 @@ class Aggregator:
 
         if self.clip_norm is not None and self.rule.reference == "history":
             raise ConfigError(
-                f"{self.name} judges by sums of whole updates, which clip_norm would not bound",
-                hint="take reject_norm, which refuses a longer update",
+                f"{self.name} does not support clip_norm, because it scores sums of unclipped updates",
+                hint="use reject_norm to exclude large updates instead",
             )
 
     def require(self, n: int) -> None:
-        """Check that the rule's theorem, and that of each step before it, covers n updates.
-
-        Raises:
-            TooFewUpdates: one of them does not.
-        """
-        for step in self.pre:
-            step.require(n)
-            n = step.num_mixed(n)
-        self.rule.require(n)
+        """Raise ``TooFewUpdates`` unless n updates are enough for the rule and each pre-aggregation step."""
+        num_inputs = n
+        try:
+            for step in self.pre:
+                step.require(num_inputs)
+                num_inputs = step.num_mixed(num_inputs)
+            self.rule.require(num_inputs)
+        except TooFewUpdates as error:
+            if num_inputs == n:
+                raise
+            raise TooFewUpdates(f"{error} after bucketing {n} (a bucket counts as one site)", hint=error.hint) from None
 
     def without(self, num_refused: int, n: int, why: str = "") -> Aggregator:
-        """The same, expecting that many fewer liars among the rest of n updates.
+        """Return this aggregator with f reduced by the number of invalid updates.
+
+        Args:
+            num_refused: Number of updates that were removed as invalid.
+            n: Number of updates, including the invalid ones.
+            why: Details to append to the error message.
 
         Raises:
-            InvalidUpdate: more were refused than it was to withstand.
+            InvalidUpdate: More updates are invalid than the rule tolerates.
         """
         if not num_refused:
             return self
-        most = _most_liars(self.rule, n) if self.rule.f is None else self.rule.f
-        if num_refused > most:
+        tolerated = _find_max_f(self.rule, n) if self.rule.f is None else self.rule.f
+        if num_refused > tolerated:
             raise InvalidUpdate(
-                f"{num_refused} of {n} updates are worthless, {self.name} is to withstand {most}{why}",
-                hint="look at the sites named, or choose a rule that withstands more",
+                f"{num_refused} of {n} updates are invalid, but {self.name} tolerates {tolerated}{why}",
+                hint="check the sites that sent them, or use a robust rule with a larger f",
             )
         if self.rule.f is None:
             return self
@@ -132,29 +145,29 @@ class Aggregator:
         return replace(self, rule=replace_f(self.rule, self.rule.f - num_refused), pre=pre)
 
     def shares(self, num_examples_N: npt.ArrayLike) -> npt.NDArray[np.float64]:
-        """What each of N updates may weigh: float64, summing to 1; 0 for one that rests on no example.
+        """Convert the example count of each update to input weights that sum to 1.
 
         Raises:
-            InvalidUpdate: a count is no number, negative or not finite.
-            TooFewExamples: all counts are 0, or there are none.
+            InvalidUpdate: A count is negative or not a finite number.
+            TooFewExamples: No count is positive.
         """
         try:
             counts_N = np.asarray(num_examples_N, np.float64)
         except (ValueError, TypeError) as error:
-            raise InvalidUpdate(f"the numbers of examples are no numbers: {error}") from None
+            raise InvalidUpdate(f"the example counts are not numbers: {error}") from None
         if counts_N.ndim != 1:
-            raise InvalidUpdate(f"the numbers of examples have shape {counts_N.shape}, expected one per update")
+            raise InvalidUpdate(f"the example counts have shape {counts_N.shape}, expected one per update")
         for index, count in enumerate(counts_N):
             if not 0 <= count < math.inf:
-                raise InvalidUpdate(f"update {index} claims to rest on {count:g} examples, expected 0 or more")
+                raise InvalidUpdate(f"update {index} reports {count:g} examples, expected 0 or more")
         if self.weighting == "uniform":
             shares_N = (counts_N > 0).astype(np.float64)
         else:
             shares_N = np.minimum(counts_N, math.inf if self.max_examples is None else self.max_examples)
-        total = math.fsum(shares_N)  # exact: the same whatever the order of the sites
+        total = math.fsum(shares_N)  # exact, so independent of the order of the sites
         if total == 0:
             raise TooFewExamples(
-                f"the round's {counts_N.size} updates rest on no example at all",
+                f"the round's {counts_N.size} updates were trained on no examples",
                 hint="check that the sites' data loaders find their data",
             )
         return np.asarray(shares_N / total)
@@ -170,35 +183,34 @@ class Aggregator:
         seed: int = 0,
         workers: Workers | None = None,
     ) -> Decision:
-        """The first pass: whose updates are combined, and how.
+        """Decide which updates to combine and how, without computing the aggregate.
 
         Args:
-            rows: the N updates.
-            num_examples_N: what each rests on.
-            reference: the row (or for a rule on histories the N rows) that the rule wants beside them.
-            refused: why, for the index of each update already known to be worthless.
-            discounts_N: from 0 to 1; what each update is scaled by, such as for its age, once it was bounded.
-            seed: for what is drawn: buckets, sampled coordinates. A site must not be able to foresee it.
-            workers: who computes; None for threads of this process.
+            rows: The N updates.
+            num_examples_N: Number of training examples behind each update.
+            reference: Extra input of the rule: one reference update, or the N cumulative site histories.
+            refused: Reason, by index, for each update already known to be invalid.
+            discounts_N: Factors in [0, 1] applied after norm bounding, such as staleness discounts.
+            seed: Seed for bucketing and coordinate sampling. Sites must not be able to predict it.
+            workers: Pool that computes the blocks. Defaults to local threads.
 
         Raises:
-            ConfigError: the seed is negative.
-            TooFewUpdates: the rule's theorem does not cover what is left of the updates.
-            InvalidUpdate: the counts or the reference do not fit the updates, or more updates are
-                worthless than the rule withstands.
-            TooFewExamples: the updates rest on no example.
-            StoreError: a row cannot be read.
+            ConfigError: The seed is negative.
+            TooFewUpdates: Too few valid updates remain for the rule.
+            InvalidUpdate: The counts or the reference do not match the updates, or too many updates are invalid.
+            TooFewExamples: The updates were trained on no examples.
+            StoreError: A row cannot be read.
         """
         if seed < 0:
             raise ConfigError(f"the seed is {seed}, expected 0 or more")
         workers = workers or Threads()
         shares_N = self.shares(num_examples_N)
         if shares_N.shape != (rows.num_rows,):
-            raise InvalidUpdate(f"{shares_N.size} numbers of examples came with {rows.num_rows} updates")
+            raise InvalidUpdate(f"got {shares_N.size} example counts for {rows.num_rows} updates")
         _require_reference(self, rows, reference)
-        factors_N, bounded = self._bounded(rows, workers)
-        refused = {**bounded, **refused}
-        shown = RuleInput.from_rows(
+        factors_N, violations = self._apply_norm_bounds(rows, workers)
+        refused = {**violations, **refused}
+        inputs = RuleInput.from_rows(
             rows,
             factors_N * np.asarray(discounts_N, np.float64),
             refused,
@@ -206,18 +218,20 @@ class Aggregator:
             history=self.rule.reference == "history",
         )
         if isinstance(self.rule, DistanceRule) or any(step.needs_distances for step in self.pre):
-            shown = shown.compute_geometry(workers)
+            inputs = inputs.compute_geometry(workers)
         if isinstance(self.rule, SampleRule):
-            shown = shown.sample_geometries(self.rule, seed, workers)
-        bad = shown.find_non_finite(workers)
-        refused |= {shown.indices[position]: NOT_FINITE for position in bad}
-        shown = shown.without(bad)
-        why = "".join(f"; update {index}: {reason}" for index, reason in sorted(refused.items()))
-        # A rule that withstands nobody has the bound instead, and goes on without whoever exceeds it.
-        too_long = {index for index, reason in bounded.items() if reason != NOT_FINITE}
-        able = self.without(len(refused.keys() - too_long) if self.rule.f == 0 else len(refused), rows.num_rows, why)
-        able.require(len(shown.indices))
-        return replace(shown.decide(able.rule, able.pre, shares_N, seed), refused=refused)
+            inputs = inputs.sample_geometries(self.rule, seed, workers)
+        bad = inputs.find_non_finite(workers)
+        refused |= {inputs.indices[position]: NOT_FINITE for position in bad}
+        inputs = inputs.without(bad)
+        details = "".join(f"; update {index}: {reason}" for index, reason in sorted(refused.items()))
+        # With f = 0, reject_norm is the only defence, so the updates that it removes do not count against f.
+        too_long = {index for index, reason in violations.items() if reason != NOT_FINITE}
+        adjusted = self.without(
+            len(refused.keys() - too_long) if self.rule.f == 0 else len(refused), rows.num_rows, details
+        )
+        adjusted.require(len(inputs.indices))
+        return replace(inputs.decide(adjusted.rule, adjusted.pre, shares_N, seed), refused=refused)
 
     def __call__(
         self,
@@ -227,32 +241,31 @@ class Aggregator:
         *,
         seed: int = 0,
     ) -> Aggregate:
-        """Aggregate updates and hold the result in memory.
+        """Aggregate updates and return the result in memory.
 
         Args:
-            updates: a row store, or an N x D array of real numbers. Integers give integers of the
-                same dtype, rounded half to even; everything else gives float32.
-            num_examples_N: what each update rests on; None counts each as 1.
-            reference: as for ``decide``, also as an array.
-            seed: as for ``decide``.
+            updates: An N x D array of real numbers, or a row store. Integer input gives the same dtype, rounded half to
+                even. Other input gives float32.
+            num_examples_N: Number of training examples behind each update. Defaults to 1 each.
+            reference: Extra input of the rule: a 1 x D reference update, or the N x D cumulative site histories.
+            seed: Seed for bucketing and coordinate sampling.
 
         Raises:
-            InvalidUpdate, TooFewUpdates, TooFewExamples: as ``decide``; also where an update that is
-                not finite would be read and the rule withstands none.
+            InvalidUpdate, TooFewUpdates, TooFewExamples: See ``decide``.
         """
         rows = as_rows(updates)
         counts_N = np.ones(rows.num_rows) if num_examples_N is None else num_examples_N
-        beside = None if reference is None else as_rows(reference)
-        decision = self.decide(rows, counts_N, reference=beside, seed=seed)
+        reference_rows = None if reference is None else as_rows(reference)
+        decision = self.decide(rows, counts_N, reference=reference_rows, seed=seed)
         try:
-            update_D = _combined(rows, beside, decision.combination)
+            update_D = _combine(rows, reference_rows, decision.combination)
         except NotFinite:
-            # Looked for only now, so that a round of good updates pays for no scan of its own.
+            # Scan for non-finite updates only after a failure, which saves a pass in normal rounds.
             refused = dict.fromkeys(set(find_non_finite_rows(rows)) & set(decision.selected), NOT_FINITE)
             if not refused:
-                raise InvalidUpdate("the updates are finite, but what they add up to is not") from None
-            decision = self.decide(rows, counts_N, reference=beside, refused=refused, seed=seed)
-            update_D = _combined(rows, beside, decision.combination)
+                raise InvalidUpdate("the updates are finite, but their aggregate overflows") from None
+            decision = self.decide(rows, counts_N, reference=reference_rows, refused=refused, seed=seed)
+            update_D = _combine(rows, reference_rows, decision.combination)
         weights_N = decision.weights_N
         return Aggregate(
             update_D=update_D,
@@ -264,8 +277,8 @@ class Aggregator:
             cliques=decision.cliques,
         )
 
-    def _bounded(self, rows: Rows, workers: Workers) -> tuple[npt.NDArray[np.float64], dict[int, str]]:
-        """What each update is scaled by, and why some have no length or one that is not accepted."""
+    def _apply_norm_bounds(self, rows: Rows, workers: Workers) -> tuple[npt.NDArray[np.float64], dict[int, str]]:
+        """Return each update's clipping factor, and the reasons for removing non-finite or oversized updates."""
         factors_N = np.ones(rows.num_rows)
         if self.clip_norm is None and self.reject_norm is None:
             return factors_N, {}
@@ -279,13 +292,13 @@ class Aggregator:
         limit = math.inf if self.reject_norm is None else self.reject_norm
         refused = find_over_norm(norms_N, limit) | dict.fromkeys(bad, NOT_FINITE)
         if self.clip_norm is not None:
-            taken = [index for index in range(rows.num_rows) if index not in refused]
-            factors_N[taken] = self.clip_norm / np.maximum(norms_N[taken], self.clip_norm)
+            kept = [index for index in range(rows.num_rows) if index not in refused]
+            factors_N[kept] = self.clip_norm / np.maximum(norms_N[kept], self.clip_norm)
         return factors_N, refused
 
 
-def _most_liars(rule: Rule, n: int) -> int:
-    """The largest f under which the rule's theorem still covers n updates."""
+def _find_max_f(rule: Rule, n: int) -> int:
+    """Return the largest f that the rule tolerates among n updates."""
     for f in range(n - 1, 0, -1):
         with suppress(TooFewUpdates):
             replace_f(rule, f).require(n)
@@ -294,61 +307,57 @@ def _most_liars(rule: Rule, n: int) -> int:
 
 
 def find_over_norm(norms_N: npt.NDArray[np.float64], limit: float) -> dict[int, str]:
-    """Why each update with a norm above the limit is refused, by its index."""
+    """Return a rejection reason, by index, for each update whose norm exceeds the limit."""
     return {
-        index: f"its norm is {norms_N[index]:.3g}, at most {limit:g} is accepted"
+        index: f"its norm is {norms_N[index]:.3g}, above reject_norm {limit:g}"
         for index in np.flatnonzero(norms_N > limit).tolist()
     }
 
 
 def as_rows(updates: Rows | npt.ArrayLike) -> Rows:
-    """Updates as a row store.
-
-    Raises:
-        InvalidUpdate: they are no N x D array of real numbers.
-    """
+    """Wrap an N x D array of real numbers in a row store, or raise ``InvalidUpdate``."""
     if isinstance(updates, Rows):
         return updates
     try:
         return ArrayRows(np.asarray(updates))
     except ValueError as error:  # rows of different lengths
-        raise InvalidUpdate(f"the updates do not have one shape: {error}") from None
+        raise InvalidUpdate(f"the updates differ in shape: {error}") from None
     except (TypeError, RuntimeError) as error:  # tensors that numpy cannot read
-        hint = "hand in numpy arrays; of a tensor, tensor.detach().float().cpu().numpy()"
+        hint = "pass numpy arrays; convert a tensor with tensor.detach().float().cpu().numpy()"
         raise InvalidUpdate(f"the updates cannot be read as arrays: {error}", hint=hint) from None
 
 
-def _combined(rows: Rows, reference: Rows | None, combination: Combination) -> npt.NDArray[Any]:
+def _combine(rows: Rows, reference: Rows | None, combination: Combination) -> npt.NDArray[Any]:
     if isinstance(combination, WeightedSum) and combination.weights_N.size > rows.num_rows and reference is not None:
         rows = stack_rows(rows, reference)
     if isinstance(rows, ArrayRows) and np.issubdtype(rows.updates_ND.dtype, np.integer):
         exact_D = np.empty(rows.num_columns, np.float64)
         combine_into(exact_D, ArrayRows(rows.updates_ND, np.float64), combination, kernel=NumpyKernel())
-        return _rounded(exact_D, rows.updates_ND.dtype)
+        return _round_to_integers(exact_D, rows.updates_ND.dtype)
     update_D = np.empty(rows.num_columns, np.float32)
     if not combine_into(update_D, rows, combination):
-        raise NotFinite("what the updates add up to is not finite")
+        raise NotFinite("the aggregate is not finite")
     return update_D
 
 
-def _rounded(exact_D: npt.NDArray[np.float64], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
-    """Integers, half to even; the largest or smallest of them for what lies beyond."""
+def _round_to_integers(exact_D: npt.NDArray[np.float64], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
+    """Round half to even and saturate at the limits of an integer dtype."""
     info = np.iinfo(dtype)
     with np.errstate(invalid="ignore"):
         rounded_D = np.rint(exact_D).astype(dtype)
-    # As float64 the largest 64-bit integer is one more than it is.
+    # The largest 64-bit integer rounds up in float64, so clipping before the cast would overflow.
     rounded_D[exact_D >= float(info.max)] = info.max
     rounded_D[exact_D <= float(info.min)] = info.min
     return rounded_D
 
 
 def _require_reference(aggregator: Aggregator, rows: Rows, reference: Rows | None) -> None:
-    wanted = {"none": (0,), "optional": (0, 1), "required": (1,), "history": (0, rows.num_rows)}
+    allowed = {"none": (0,), "optional": (0, 1), "required": (1,), "history": (0, rows.num_rows)}
     num_rows = 0 if reference is None else reference.num_rows
-    if num_rows not in wanted[aggregator.rule.reference]:
+    if num_rows not in allowed[aggregator.rule.reference]:
         raise InvalidUpdate(
             f"{aggregator.name} got {num_rows} reference rows, expected "
-            + " or ".join(map(str, wanted[aggregator.rule.reference]))
+            + " or ".join(map(str, allowed[aggregator.rule.reference]))
         )
     if reference is not None and reference.num_columns != rows.num_columns:
         raise InvalidUpdate(f"the reference has {reference.num_columns} values, the updates have {rows.num_columns}")

@@ -1,6 +1,6 @@
-"""What becomes of what no rule looks at, floating buffers and counters, once a rule has decided about the updates.
+"""Aggregation of non-trainable state, such as BatchNorm statistics and step counters.
 
-Shape suffixes: U updates that enter, C counters.
+Shape suffixes: U contributing updates, C counters.
 """
 
 from __future__ import annotations
@@ -15,23 +15,22 @@ from .decision import Combination, Coordinatewise, Decision, Middle, WeightedSum
 
 
 def choose_buffer_combination(aggregator: Aggregator, decision: Decision, num_updates: int) -> Combination:
-    """What to make of buffers and counters, which no rule looks at.
+    """Choose how to combine buffers and counters, which rules do not score.
 
-    As of the updates, where each coordinate has its own defence and where the rule withstands nobody
-    anyway. Otherwise whoever sends unremarkable updates would choose them, so that it is the median
-    over all updates that were not refused. Where no update weighs anything they stay as they are.
+    A Byzantine site could send ordinary parameters with poisoned buffers, so the default is the coordinate-wise median
+    of all valid updates. The rule's own combination is reused if it is coordinate-wise over unmixed updates, if f = 0,
+    or if it selects no update (the state then stays unchanged).
     """
-    made = decision.combination
-    defended = isinstance(made, Coordinatewise) and made.mix_MN is None
-    if defended or aggregator.rule.f == 0 or not decision.selected:
-        return made
-    shown = tuple(index for index in range(num_updates) if index not in decision.refused)
-    return Coordinatewise(Middle((len(shown) - 1) // 2), shown)
+    combination = decision.combination
+    robust = isinstance(combination, Coordinatewise) and combination.mix_MN is None
+    if robust or aggregator.rule.f == 0 or not decision.selected:
+        return combination
+    valid = tuple(index for index in range(num_updates) if index not in decision.refused)
+    return Coordinatewise(Middle((len(valid) - 1) // 2), valid)
 
 
 def normalise_combination(combination: Combination, num_updates: int) -> Combination | None:
-    """The combination with weights that sum to 1, since a mean of variances is a variance only under
-    such weights; None where no update weighs anything."""
+    """Rescale the weights to sum to 1, as averaging variances requires. Return None if all are 0."""
     match combination:
         case WeightedSum(weights):
             weights_N = weights[:num_updates]
@@ -47,16 +46,15 @@ def normalise_combination(combination: Combination, num_updates: int) -> Combina
 def merge_counters(
     before_C: npt.NDArray[np.int64], values_UC: npt.NDArray[np.int64], combination: Combination
 ) -> npt.NDArray[np.int64]:
-    """The next counters: the largest of those before and of the updates that enter the combination.
+    """Return the element-wise maximum of the previous counters and those of the contributing updates.
 
-    Where it goes by the coordinate the median (of two, the lower) takes the place of the updates' largest, which a
-    single liar could choose.
+    A coordinate-wise combination uses the updates' lower median, since one Byzantine site could set their maximum.
     """
     if not len(values_UC):
         return before_C
-    those_C = values_UC.max(axis=0)
+    reported_C = values_UC.max(axis=0)
     if isinstance(combination, Coordinatewise):
         middle = (len(values_UC) - 1) // 2
-        those_C = np.partition(values_UC, middle, axis=0)[middle]
-    found: npt.NDArray[np.int64] = np.maximum(before_C, those_C)
-    return found
+        reported_C = np.partition(values_UC, middle, axis=0)[middle]
+    merged_C: npt.NDArray[np.int64] = np.maximum(before_C, reported_C)
+    return merged_C

@@ -1,6 +1,6 @@
-"""What a rule decides where nobody sees the updates, but how far they lie from each other and from the origin.
+"""Aggregation decisions from distances and norms alone, for updates hidden by secure aggregation.
 
-Shape suffixes: N updates.
+Shape suffixes: N updates, K updates within the norm bound.
 """
 
 from __future__ import annotations
@@ -17,33 +17,33 @@ from .protocols import DistanceRule, PlainRule
 
 
 def decide_by_distances(aggregator: Aggregator, geometry: Geometry, *, num_refused: int = 0) -> Decision:
-    """Whose updates are combined, and with which weights, as ``Aggregator.decide`` does with the updates at hand.
+    """Select and weight updates like ``Aggregator.decide``, using only their geometry.
 
     Args:
-        aggregator: its rule decides by distances, or by nothing at all; all updates weigh the same.
-        geometry: of the N updates and the origin.
-        num_refused: how many more updates there were, which were found worthless before.
+        aggregator: Its rule must return a weighted sum. All updates get the same input weight.
+        geometry: Squared distances between the N updates and the origin.
+        num_refused: Number of further updates already removed as invalid.
 
     Raises:
-        ConfigError: the rule, or what comes before it, needs more than distances.
-        TooFewUpdates: the rule's theorem does not cover what is left of the updates.
-        InvalidUpdate: more updates are worthless than the rule withstands.
+        ConfigError: The rule or its preprocessing needs the updates themselves.
+        TooFewUpdates: Too few valid updates remain for the rule.
+        InvalidUpdate: More updates are invalid than the rule tolerates.
     """
     rule, n, limit = aggregator.rule, geometry.num_updates, aggregator.reject_norm
     if aggregator.pre or aggregator.clip_norm is not None or not isinstance(rule, DistanceRule | PlainRule):
         raise ConfigError(f"{aggregator.name} needs more than the distances between updates")
     norms_N = geometry.norms_N
     refused = {} if limit is None else find_over_norm(norms_N, limit)
-    # A rule that withstands nobody has the bound instead, and goes on without whoever exceeds it.
-    able = aggregator.without(num_refused + (len(refused) if rule.f != 0 else 0), n + num_refused)
+    # With f = 0, reject_norm is the only defence, so the updates that it removes do not count against f.
+    adjusted = aggregator.without(num_refused + (len(refused) if rule.f != 0 else 0), n + num_refused)
     kept = [index for index in range(n) if index not in refused]
-    able.require(len(kept))
-    shares_K, judging = np.full(len(kept), 1 / len(kept)), able.rule
-    if isinstance(judging, DistanceRule):
-        decision = judging.judge(geometry.without(refused.keys()), shares_K)
+    adjusted.require(len(kept))
+    shares_K, adjusted_rule = np.full(len(kept), 1 / len(kept)), adjusted.rule
+    if isinstance(adjusted_rule, DistanceRule):
+        decision = adjusted_rule.judge(geometry.without(refused.keys()), shares_K)
     else:
-        assert isinstance(judging, PlainRule)  # noqa: S101  (asked above)
-        decision = judging.decide(shares_K)
+        assert isinstance(adjusted_rule, PlainRule)  # noqa: S101  (checked above)
+        decision = adjusted_rule.decide(shares_K)
     if not isinstance(decision.combination, WeightedSum):
         raise ConfigError(f"{aggregator.name} needs more than a weighted sum of the updates")
     weights_N, scores_N = np.zeros(n), None

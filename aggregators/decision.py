@@ -1,10 +1,6 @@
-"""What a rule decides, before a single value is combined.
+"""Decisions of aggregation rules: descriptions of an aggregate, which ``compute.engine`` then computes.
 
 Shape suffixes: N updates, M mixed rows.
-
-From weights, or from a choice of updates, to a decision.
-
-Shape suffixes: N updates.
 """
 
 from __future__ import annotations
@@ -19,21 +15,21 @@ import numpy.typing as npt
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WeightedSum:
-    """Σ w_i x_i over the updates, and over the reference rows behind them if there are as many weights."""
+    """Weighted sum Σ w_i x_i of the updates. Any weights after the first N apply to the reference rows."""
 
     weights_N: npt.NDArray[np.float64]
 
     @property
     def used(self) -> tuple[int, ...]:
-        """Indices of the rows that weigh anything, ascending."""
+        """Indices of the rows with non-zero weight, in ascending order."""
         return tuple(np.flatnonzero(self.weights_N).tolist())
 
 
 @dataclass(frozen=True, slots=True)
 class Middle:
-    """Per coordinate: the mean of what is left when the ``drop`` smallest and the ``drop`` largest are gone.
+    """Trimmed mean that discards the ``drop`` smallest and ``drop`` largest values.
 
-    With ``drop`` = (n - 1) // 2 it is the median, the mean of the two middle values if n is even.
+    ``drop = (n - 1) // 2`` gives the median, which for even n is the mean of the two middle values.
     """
 
     drop: int
@@ -41,20 +37,19 @@ class Middle:
 
 @dataclass(frozen=True, slots=True)
 class Closest:
-    """Per coordinate: the mean of the ``count`` values closest to the median; of two as close, the smaller."""
+    """Mean of the ``count`` values closest to the median. Ties go to the smaller value."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Coordinatewise:
-    """One coordinate at a time, over some of the updates or over mixtures of them.
+    """Coordinate-wise statistic over a subset of the updates, or of their mixtures.
 
     Attributes:
-        statistic: what is taken of each coordinate.
-        taken: indices of the rows it is taken over, ascending: of the updates, or of the mixtures.
-        mix_MN: float64; the mixtures are its product with the updates, made block by block and
-            never as a whole. None: the updates themselves.
+        statistic: Statistic to compute for each coordinate.
+        taken: Indices of the updates to use, or of the mixtures if ``mix_MN`` is set, in ascending order.
+        mix_MN: Optional pre-aggregation matrix, applied to the updates block by block.
     """
 
     statistic: Middle | Closest
@@ -63,7 +58,7 @@ class Coordinatewise:
 
     @property
     def used(self) -> tuple[int, ...]:
-        """Indices of the updates that enter, ascending."""
+        """Indices of the updates that contribute, in ascending order."""
         if self.mix_MN is None:
             return self.taken
         return tuple(np.flatnonzero(self.mix_MN[list(self.taken)].any(axis=0)).tolist())
@@ -74,14 +69,14 @@ Combination: TypeAlias = WeightedSum | Coordinatewise
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Decision:
-    """How the updates are combined, and whose took part.
+    """Output of an aggregation rule: which updates contribute and how they are combined.
 
     Attributes:
-        combination: what remains to be computed, in one pass over the updates.
-        selected: indices of the updates that take part, ascending.
-        scores_N: float64, one per update, smaller is more trusted; None for a rule without scores.
-        refused: why the rule was not even shown an update, for the indices of those.
-        cliques: groups of updates that are equal in every value, where a rule measured distances.
+        combination: Weighted sum or coordinate-wise statistic, computable in one pass over the updates.
+        selected: Indices of the updates that contribute, in ascending order.
+        scores_N: Score of each update (lower is more trusted), or None if the rule has no scores.
+        refused: Reason, by index, for each update that was removed before the rule ran.
+        cliques: Groups of identical updates. Empty unless pairwise distances were computed.
     """
 
     combination: Combination
@@ -92,21 +87,21 @@ class Decision:
 
     @property
     def weights_N(self) -> npt.NDArray[np.float64] | None:
-        """What each update weighs, and each reference row behind them; None where no such weights exist."""
+        """Weights of the updates and then of any reference rows, or None for a coordinate-wise rule."""
         return self.combination.weights_N if isinstance(self.combination, WeightedSum) else None
 
 
 def decide_weighted_sum(weights_N: npt.NDArray[np.float64], scores_N: npt.NDArray[np.float64]) -> Decision:
-    """The weighted sum; the updates that weigh more than nothing take part.
+    """Return the decision for a weighted sum, which selects the updates with positive weight.
 
-    ``weights_N`` may go on to the reference rows; ``scores_N`` has one entry per update.
+    ``scores_N`` has one entry per update. ``weights_N`` may have further entries for the reference rows.
     """
-    weighing = np.flatnonzero(weights_N[: len(scores_N)] > 0)
-    return Decision(WeightedSum(weights_N), tuple(weighing.tolist()), scores_N)
+    selected = np.flatnonzero(weights_N[: len(scores_N)] > 0)
+    return Decision(WeightedSum(weights_N), tuple(selected.tolist()), scores_N)
 
 
 def decide_mean(chosen: Sequence[int], scores_N: npt.NDArray[np.float64]) -> Decision:
-    """The plain mean of the chosen updates."""
+    """Return the decision to average the chosen updates with equal weights."""
     weights_N = np.zeros(len(scores_N))
     weights_N[list(chosen)] = 1 / len(chosen)
     return decide_weighted_sum(weights_N, scores_N)

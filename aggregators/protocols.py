@@ -1,4 +1,4 @@
-"""What a rule is: a frozen value that knows its conditions and decides.
+"""Interfaces of aggregation rules, and helpers that validate their options and bounds.
 
 Shape suffixes: N updates.
 """
@@ -17,107 +17,112 @@ from ..errors import ConfigError, TooFewUpdates
 from .decision import Decision
 from .geometry import Geometry
 
-# What a rule wants to see beside the round's updates: nothing; a trusted row (or the last
-# aggregate); for each update, the sum of its site's updates until now, this one included.
+# A rule's extra input. "optional" and "required": one row, a trusted update or the previous aggregate. "history": each
+# site's cumulative update, including this round's.
 Reference: TypeAlias = Literal["none", "optional", "required", "history"]
 
+_TOO_FEW_HINT = "add sites, raise the quorum, or lower f, the number of Byzantine sites to tolerate"
 
-class _Conditions(Protocol):
-    """What every rule says of itself. It is a dataclass, so that another f makes another rule of it."""
 
-    weighable: ClassVar[bool]  # whether the shares of the updates mean anything to it
+class _RuleBase(Protocol):
+    """Members common to all rules. A rule must be a dataclass, so that ``replace_f`` can copy it."""
+
+    weighable: ClassVar[bool]  # whether the rule uses the input weights, shares_N
     reference: ClassVar[Reference]
 
     @property
     def f(self) -> int | None:
-        """How many Byzantine updates it is set up to withstand; None: as many as its theorem allows."""
+        """Number of Byzantine updates to tolerate, or None for the most that the rule's bound allows."""
         ...
 
     def require(self, n: int) -> None:
-        """Check that its theorem covers n updates.
+        """Raise ``TooFewUpdates`` unless n updates satisfy the rule's bound on n and f."""
+        ...
 
-        Raises:
-            TooFewUpdates: it does not.
+
+@runtime_checkable
+class PlainRule(_RuleBase, Protocol):
+    """Rule that needs no distances, such as the mean or a coordinate-wise rule."""
+
+    def decide(self, shares_N: npt.NDArray[np.float64]) -> Decision:
+        """Decide how to combine the updates.
+
+        Args:
+            shares_N: Input weights of the updates, non-negative and summing to 1.
         """
         ...
 
 
 @runtime_checkable
-class PlainRule(_Conditions, Protocol):
-    """Decides without looking at the updates: the mean, and the rules of one coordinate at a time."""
-
-    def decide(self, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """From the shares of the updates (float64, not negative, summing to 1)."""
-        ...
-
-
-@runtime_checkable
-class DistanceRule(_Conditions, Protocol):
-    """Decides by the distances between the updates."""
+class DistanceRule(_RuleBase, Protocol):
+    """Rule based on the pairwise distances between updates, such as Krum."""
 
     def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """From the geometry of the updates, and their shares (float64, not negative, summing to 1)."""
+        """Score the updates and decide how to combine them.
+
+        Args:
+            geometry: Squared distances between the updates, any reference rows and the origin.
+            shares_N: Input weights of the updates, non-negative and summing to 1.
+        """
         ...
 
 
 @runtime_checkable
-class SampleRule(_Conditions, Protocol):
-    """Decides by the distances between the updates in random samples of their coordinates."""
+class SampleRule(_RuleBase, Protocol):
+    """Rule based on pairwise distances within random samples of the coordinates, such as DnC."""
 
     @property
     def samples(self) -> int:
-        """How many samples it wants."""
+        """Number of samples to draw."""
         ...
 
     @property
     def coordinates(self) -> int:
-        """How many coordinates make one; all, where the updates have no more."""
+        """Number of coordinates per sample. Shorter updates are used in full."""
         ...
 
     def judge_samples(self, geometries: Sequence[Geometry], shares_N: npt.NDArray[np.float64]) -> Decision:
-        """From the geometry of the updates in each sample, and their shares (float64, not negative, summing to 1)."""
+        """Score the updates and decide how to combine them.
+
+        Args:
+            geometries: Squared distances within each sample.
+            shares_N: Input weights of the updates, non-negative and summing to 1.
+        """
         ...
 
 
 Rule: TypeAlias = PlainRule | DistanceRule | SampleRule
 
 
-R = TypeVar("R", bound=_Conditions)
+R = TypeVar("R", bound=_RuleBase)
 
 
 def replace_f(rule: R, f: int) -> R:
-    """The same rule with another f: fewer liars are left once some have been refused."""
+    """Return a copy of the rule that tolerates f Byzantine updates."""
     return cast(R, replace(cast(Any, rule), f=f))
 
 
 def require_count(name: str, value: int, at_least: int = 0) -> None:
-    """Refuse a parameter that is no whole number from ``at_least`` on.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ``ConfigError`` unless the option is an integer of at least ``at_least``."""
     if isinstance(value, bool) or not isinstance(value, int) or value < at_least:
-        raise ConfigError(f"{name} is {value!r}, expected a whole number from {at_least} on")
+        raise ConfigError(f"{name} is {value!r}, expected an integer of at least {at_least}")
 
 
 def require_positive(name: str, value: float) -> None:
-    """Refuse a parameter that is no finite number above 0.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ``ConfigError`` unless the option is a finite positive number."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
         raise ConfigError(f"{name} is {value!r}, expected a positive number")
 
 
-def require_updates(rule: str, n: int, needed: int, condition: str) -> None:
-    """Refuse a round that a rule's theorem does not cover.
-
-    Raises:
-        TooFewUpdates: n is below ``needed``.
-    """
+def require_sites(rule: str, n: int, f: int, needed: int) -> None:
+    """Raise ``TooFewUpdates`` if n is below the number of sites ``needed`` to tolerate f Byzantine ones."""
     if n < needed:
-        raise TooFewUpdates(
-            f"{rule} needs {condition}: at least {needed} updates, got {n}",
-            hint="ask more sites, raise the quorum, or expect fewer liars (a smaller f)",
-        )
+        sites = "site" if needed == 1 else "sites"
+        raise TooFewUpdates(f"{rule} needs {needed} {sites} to tolerate {f} Byzantine, got {n}", hint=_TOO_FEW_HINT)
+
+
+def require_updates(rule: str, n: int, needed: int, condition: str) -> None:
+    """Raise ``TooFewUpdates`` if n is below ``needed``. ``condition`` names the requirement in the message."""
+    if n < needed:
+        updates = "update" if needed == 1 else "updates"
+        raise TooFewUpdates(f"{rule} needs {condition}: at least {needed} {updates}, got {n}", hint=_TOO_FEW_HINT)

@@ -1,7 +1,7 @@
-"""Rules by name, foedus's own and those that other packages bring.
+"""Registry of built-in and third-party aggregation rules.
 
-A package brings a rule with an entry point in the group ``foedus.aggregators``: its name is the
-rule's, its object is called with the rule's parameters and returns a ``Rule``.
+A package adds a rule with an entry point in the group ``foedus.aggregators``. The entry point's name is the rule's
+name. Its object is called with the rule's options and must return a ``Rule``.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ _RULES: dict[str, Callable[..., Rule]] = {
     "foolsgold": FoolsGold,
 }
 _PRE = ("nnm", "bucketing")
-# What every rule may be given, as `rule` takes it.
-_FOR_ALL = ("weighting", "max_examples", "pre", "buckets", "clip_norm", "reject_norm")
+# Options of `rule` that apply to every aggregation rule.
+_COMMON_OPTIONS = ("weighting", "max_examples", "pre", "buckets", "clip_norm", "reject_norm")
 
 
 def rule(
@@ -65,50 +65,51 @@ def rule(
     reject_norm: float | None = None,
     **parameters: Any,
 ) -> Aggregator:
-    """The rule called ``name``, ready for use: ``rule("krum", f=1)(updates_ND).update_D``.
+    """Create an aggregator by name, as in ``rule("krum", f=1)(updates_ND).update_D``.
 
-    foedus's own rules come first: a package cannot take the place of "mean".
+    Built-in rules take precedence over those of other packages.
 
     Args:
-        name: such as "multi-krum".
-        weighting: what an update may weigh; by default "examples" for the mean and "uniform" for
-            every other rule, which a liar's count must not move.
-        max_examples: the most examples that are believed of one update.
-        pre: "nnm" and "bucketing", in the order in which they mix the updates.
-        buckets: how many updates share a bucket.
-        clip_norm: the norm that longer updates are scaled back to.
-        reject_norm: the norm beyond which an update is refused.
-        parameters: the rule's own, such as ``f`` and ``m``.
+        name: Name of the rule, such as "mean", "median" or "multi-krum".
+        weighting: Weight updates by example count or equally. Defaults to "examples" for the mean and "uniform" for
+            other rules, because a Byzantine site can report any count.
+        max_examples: Cap on the example count of each update.
+        pre: Pre-aggregation steps in order of application: "nnm", "bucketing" or both.
+        buckets: Number of updates per bucket.
+        clip_norm: L2 norm to which larger updates are scaled down.
+        reject_norm: L2 norm above which an update is excluded.
+        parameters: Options of the rule itself, such as ``f``, the number of Byzantine sites to tolerate.
 
     Raises:
-        ConfigError: no such rule, or it does not take these parameters.
+        ConfigError: The rule is unknown, or an option is unknown or invalid.
     """
-    make = _RULES.get(name) or _from_packages(name)
+    factory = _RULES.get(name) or _load_entry_point(name)
     parameters = {key: value.item() if isinstance(value, np.generic) else value for key, value in parameters.items()}
-    require_parameters(f"aggregator {name!r}", make, parameters, beside=_FOR_ALL)
-    made = make(**parameters)
-    if not isinstance(made, PlainRule | DistanceRule | SampleRule) or not hasattr(made, "__dataclass_fields__"):
+    require_parameters(f"aggregator {name!r}", factory, parameters, beside=_COMMON_OPTIONS)
+    instance = factory(**parameters)
+    if not isinstance(instance, PlainRule | DistanceRule | SampleRule) or not hasattr(instance, "__dataclass_fields__"):
         raise ConfigError(
-            f"aggregator {name!r} is a {type(made).__name__}, which is no rule: a dataclass that can decide or judge"
+            f"aggregator {name!r} is a {type(instance).__name__}, which is not a rule",
+            hint="return a dataclass that implements PlainRule, DistanceRule or SampleRule",
         )
     return Aggregator(
         name=name,
-        rule=made,
-        weighting=weighting or ("examples" if isinstance(made, Mean) else "uniform"),
+        rule=instance,
+        weighting=weighting or ("examples" if isinstance(instance, Mean) else "uniform"),
         max_examples=max_examples,
-        pre=tuple(_mixing(step, made, buckets) for step in ((pre,) if isinstance(pre, str) else pre)),
+        pre=tuple(_create_pre_step(step, instance, buckets) for step in ((pre,) if isinstance(pre, str) else pre)),
         clip_norm=clip_norm,
         reject_norm=reject_norm,
     )
 
 
 def aggregator_for(plan: AggregatorPlan) -> Aggregator:
-    """The rule a plan asks for, ready for use.
+    """Create the aggregator that a plan's ``[aggregator]`` table describes.
 
     Raises:
-        ConfigError: there is no such rule, or it does not take what the plan gives it.
+        ConfigError: The rule is unknown, or an option is unknown or invalid.
     """
-    own = plan.model_dump(include={"f", "m", "iterations", "clip", "selections", "coordinates"}, exclude_none=True)
+    options = plan.model_dump(include={"f", "m", "iterations", "clip", "selections", "coordinates"}, exclude_none=True)
     return rule(
         plan.name,
         weighting=plan.weighting,
@@ -117,17 +118,17 @@ def aggregator_for(plan: AggregatorPlan) -> Aggregator:
         buckets=plan.buckets,
         clip_norm=plan.clip_norm,
         reject_norm=plan.reject_norm,
-        **own,
+        **options,
         **plan.parameters,
     )
 
 
-def _mixing(name: str, rule: Rule, buckets: int) -> Mixing:
+def _create_pre_step(name: str, rule: Rule, buckets: int) -> Mixing:
     match name:
         case "nnm":
             f = None if isinstance(rule, Mean) else rule.f
-            if f is None:  # every mixture would be the mean of all, liars included
-                raise ConfigError("nnm must know how many liars to expect", hint="give f to the rule it comes before")
+            if f is None:  # every mixture would be the mean of all updates, including Byzantine ones
+                raise ConfigError("nnm needs f, the number of Byzantine sites", hint="use a robust rule and set its f")
             return NearestNeighbourMixing(f)
         case "bucketing":
             return Bucketing(buckets)
@@ -135,17 +136,16 @@ def _mixing(name: str, rule: Rule, buckets: int) -> Mixing:
             raise ConfigError(f"there is no pre-aggregation {name!r}", hint=nearest(name, _PRE))
 
 
-def _from_packages(name: str) -> Callable[..., Rule]:
-    found = entry_points(group=GROUP)
-    if name not in found.names:
-        raise ConfigError(f"there is no aggregator {name!r}", hint=nearest(name, sorted({*_RULES, *found.names})))
+def _load_entry_point(name: str) -> Callable[..., Rule]:
+    plugins = entry_points(group=GROUP)
+    if name not in plugins.names:
+        raise ConfigError(f"there is no aggregator {name!r}", hint=nearest(name, sorted({*_RULES, *plugins.names})))
     try:
-        make: Callable[..., Rule] = found[name].load()
+        factory: Callable[..., Rule] = plugins[name].load()
     except Exception as error:
         raise ConfigError(f"aggregator {name!r} cannot be loaded: {type(error).__name__}: {error}") from error
-    makes = inspect.isfunction(make) or inspect.isclass(make)
-    if not makes:
+    if not (inspect.isfunction(factory) or inspect.isclass(factory)):
         raise ConfigError(
-            f"aggregator {name!r} is a {type(make).__name__}, expected a class or function that makes a rule"
+            f"aggregator {name!r} is a {type(factory).__name__}, expected a class or function that makes a rule"
         )
-    return make
+    return factory

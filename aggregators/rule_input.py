@@ -1,6 +1,6 @@
-"""What a rule is shown of a round, and how its decision reads for all the updates.
+"""Preparation of a rule's input, and mapping of its decision back to the round's updates.
 
-Shape suffixes: N updates, K those that are shown, M rows mixed of them, S sampled columns.
+Shape suffixes: N updates, K valid updates, M mixed rows, S sampled columns.
 """
 
 from __future__ import annotations
@@ -26,17 +26,16 @@ Mixing: TypeAlias = NearestNeighbourMixing | Bucketing
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RuleInput:
-    """The updates that were not refused.
+    """Valid updates of a round, with the distances that the rule needs.
 
     Attributes:
-        rows: what distances are measured between: the updates, scaled, and the reference behind
-            them; for a rule on histories, the histories.
-        indices: of the K updates among all N.
-        factors_K: what each update is scaled by.
-        num_updates: N.
-        num_references: how many rows are no update of the round.
-        geometry: of the rows, once it was measured.
-        samples: the geometry of the rows in each random sample of columns, once it was measured.
+        rows: The scaled updates followed by the reference rows, or the site histories if the rule uses those.
+        indices: Indices of the K valid updates among all N.
+        factors_K: Scale factor of each valid update.
+        num_updates: N, including the removed updates.
+        num_references: Number of reference rows.
+        geometry: Distances between the rows, set by ``compute_geometry``.
+        samples: Distances within each sample of columns, set by ``sample_geometries``.
     """
 
     rows: Rows
@@ -56,7 +55,7 @@ class RuleInput:
         *,
         history: bool,
     ) -> RuleInput:
-        """All updates but the refused ones."""
+        """Build the input from the updates whose indices are not in ``refused``."""
         indices = tuple(index for index in range(rows.num_rows) if index not in refused)
         factors_K = factors_N[list(indices)]
         if history and reference is not None:
@@ -69,11 +68,11 @@ class RuleInput:
         return RuleInput(stack_rows(updates, reference), indices, factors_K, rows.num_rows, reference.num_rows)
 
     def compute_geometry(self, workers: Workers) -> RuleInput:
-        """With its geometry."""
+        """Return a copy with the pairwise distances."""
         return replace(self, geometry=Geometry(squared_distances(self.rows, workers=workers), self.num_references))
 
     def sample_geometries(self, rule: SampleRule, seed: int, workers: Workers) -> RuleInput:
-        """With the samples that the rule wants."""
+        """Return a copy with the distances within each of the rule's coordinate samples."""
         num_columns, generator = self.rows.num_columns, np.random.default_rng(seed)
         if rule.coordinates >= num_columns:
             whole = Geometry(squared_distances(self.rows, workers=workers), self.num_references)
@@ -86,13 +85,13 @@ class RuleInput:
         return replace(self, samples=tuple(samples))
 
     def find_non_finite(self, workers: Workers) -> tuple[int, ...]:
-        """The positions of updates that hold NaN or an infinity; only rows of infinite length are looked at.
+        """Return the positions of updates with NaN or infinity, scanning only rows whose norm is not finite.
 
         Raises:
-            InvalidUpdate: a reference row does.
+            InvalidUpdate: A reference row is not finite.
         """
-        measured = [geometry for geometry in (self.geometry, *self.samples) if geometry is not None]
-        suspects = sorted({k for g in measured for k in np.flatnonzero(~np.isfinite(g.squared_PP[:-1, -1])).tolist()})
+        computed = [geometry for geometry in (self.geometry, *self.samples) if geometry is not None]
+        suspects = sorted({k for g in computed for k in np.flatnonzero(~np.isfinite(g.squared_PP[:-1, -1])).tolist()})
         if not suspects:
             return ()
         bad = tuple(suspects[k] for k in find_non_finite_rows(select_rows(self.rows, suspects), workers=workers))
@@ -101,7 +100,7 @@ class RuleInput:
         return bad
 
     def without(self, positions: Collection[int]) -> RuleInput:
-        """The other updates."""
+        """Return a copy without the updates at these positions."""
         if not positions:
             return self
         kept = [position for position in range(self.rows.num_rows) if position not in positions]
@@ -116,24 +115,24 @@ class RuleInput:
         )
 
     def decide(self, rule: Rule, pre: tuple[Mixing, ...], shares_N: npt.NDArray[np.float64], seed: int) -> Decision:
-        """What the rule decides of the mixed rows, told of all N updates; each has the score of its own mixture.
+        """Run pre-aggregation and the rule, and return a decision over all N updates. Each gets its mixture's score.
 
         Raises:
-            TooFewUpdates: as the rule and the mixings.
-            TooFewExamples: the updates rest on no example.
+            TooFewUpdates: There are too few updates for the rule or a pre-aggregation step.
+            TooFewExamples: The valid updates were trained on no examples.
         """
         mix_MK, mixture_K = np.eye(len(self.indices)), np.arange(len(self.indices))
         geometry = self.geometry
         for step in pre:
             step_MM = step.mix(len(mix_MK), geometry, seed)
             mix_MK = step_MM @ mix_MK
-            if isinstance(step, Bucketing):  # mixing by neighbours keeps each in its place
+            if isinstance(step, Bucketing):  # nearest-neighbour mixing preserves positions
                 mixture_K = np.argmax(step_MM[:, mixture_K] > 0, axis=0)
             geometry = geometry and mix_geometry(geometry, step_MM)
         shares_M = mix_MK @ shares_N[list(self.indices)]
         if not shares_M.any():
             raise TooFewExamples(
-                f"the {len(self.indices)} updates that were not refused rest on no example at all",
+                f"the {len(self.indices)} valid updates were trained on no examples",
                 hint="check that the sites' data loaders find their data",
             )
         shares_M = shares_M / shares_M.sum()
@@ -144,18 +143,18 @@ class RuleInput:
                 samples = [mix_geometry(sample, mix_MK) if pre else sample for sample in self.samples]
                 decision = rule.judge_samples(samples, shares_M)
             case DistanceRule():
-                assert geometry is not None  # noqa: S101  (measured for every such rule)
+                assert geometry is not None  # noqa: S101  (computed for every DistanceRule)
                 decision = rule.judge(geometry, shares_M)
         cliques = () if self.geometry is None else self.geometry.cliques
         return replace(
-            self._told(decision, mix_MK if pre else None, mixture_K),
+            self._map_decision(decision, mix_MK if pre else None, mixture_K),
             cliques=tuple(tuple(self.indices[k] for k in clique) for clique in cliques),
         )
 
-    def _told(
+    def _map_decision(
         self, decision: Decision, mix_MK: npt.NDArray[np.float64] | None, mixture_K: npt.NDArray[np.intp]
     ) -> Decision:
-        combination = self._unmixed(decision.combination, mix_MK)
+        combination = self._map_combination(decision.combination, mix_MK)
         selected = tuple(index for index in combination.used if index < self.num_updates)
         scores_N = None
         if decision.scores_N is not None:
@@ -163,20 +162,20 @@ class RuleInput:
             scores_N[list(self.indices)] = decision.scores_N[mixture_K]
         return Decision(combination, selected, scores_N)
 
-    def _unmixed(self, combination: Combination, mix_MK: npt.NDArray[np.float64] | None) -> Combination:
-        """The combination of N updates that a combination of the mixed rows stands for."""
-        places, K = list(self.indices), len(self.indices)
+    def _map_combination(self, combination: Combination, mix_MK: npt.NDArray[np.float64] | None) -> Combination:
+        """Express a combination of the mixed rows as one of the N original updates."""
+        indices, K = list(self.indices), len(self.indices)
         match combination:
             case WeightedSum(weights_M):
                 num_mixed = K if mix_MK is None else len(mix_MK)
                 weights_K = weights_M[:num_mixed] if mix_MK is None else weights_M[:num_mixed] @ mix_MK
                 weights_N = np.zeros(self.num_updates)
-                weights_N[places] = weights_K * self.factors_K
+                weights_N[indices] = weights_K * self.factors_K
                 return WeightedSum(np.concatenate([weights_N, weights_M[num_mixed:]]))
             case Coordinatewise(statistic, taken, _):
                 if mix_MK is None and (self.factors_K == 1).all():
                     return Coordinatewise(statistic, tuple(self.indices[k] for k in taken))
                 mix_MK = np.eye(K) if mix_MK is None else mix_MK
                 mix_MN = np.zeros((len(mix_MK), self.num_updates))
-                mix_MN[:, places] = mix_MK * self.factors_K
+                mix_MN[:, indices] = mix_MK * self.factors_K
                 return Coordinatewise(statistic, taken, mix_MN)

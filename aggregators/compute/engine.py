@@ -1,9 +1,9 @@
-"""The two passes over the updates: one measures how far they lie apart, one combines them.
+"""Streaming passes over the updates: the first computes pairwise distances, the second the aggregate.
 
-Neither holds more than a few blocks of columns, however long the rows; both give the same bits
-whatever the block, the kernel, the number of threads and the pool that computes them.
+Each pass holds only a few blocks of columns in memory. Results are bit-identical for every block size, kernel and
+worker pool.
 
-Shape suffixes: N rows, D columns, C the columns of one block, P = N + 1 points, the last the origin.
+Shape suffixes: N rows, D columns, C columns of a block, P = N + 1 points (the last is the origin).
 """
 
 from __future__ import annotations
@@ -26,8 +26,7 @@ from .rows import FLOAT_BYTES, ArrayRows, Rows, select_rows
 from .sorting_network import Network, middle_network, sorting_network
 from .workers import Span, Threads, Workers
 
-# Blocks this long keep the calls and mappings per block cheap; a multiple of the kernels' chunk,
-# for the sums of distances are taken block by block.
+# Large blocks amortise calls and memory mappings. Distances are summed by chunk, so sizes are multiples of a chunk.
 MAX_BLOCK_COLUMNS = 1 << 17
 MIN_BLOCK_COLUMNS = CHUNK_COLUMNS
 BLOCK_BYTES = 16 << 20
@@ -37,11 +36,11 @@ Row = npt.NDArray[np.float32]
 
 
 class NotFinite(InvalidUpdate):
-    """A pass met a value that is NaN or infinite; ``rows_not_finite`` finds whose."""
+    """A pass read NaN or infinity. ``find_non_finite_rows`` identifies the updates."""
 
 
 def block_columns(num_rows: int) -> int:
-    """C: how many columns of ``num_rows`` updates are read at a time, within BLOCK_BYTES where it can be."""
+    """Return the number of columns to read at a time, keeping a block within BLOCK_BYTES if possible."""
     fitting = BLOCK_BYTES // (FLOAT_BYTES * max(num_rows, 1)) // CHUNK_COLUMNS * CHUNK_COLUMNS
     return min(MAX_BLOCK_COLUMNS, max(MIN_BLOCK_COLUMNS, fitting))
 
@@ -49,29 +48,28 @@ def block_columns(num_rows: int) -> int:
 def squared_distances(
     rows: Rows, *, block: int | None = None, workers: Workers | None = None, kernel: Kernel | None = None
 ) -> npt.NDArray[np.float64]:
-    """The squared distances between the rows and the origin, P x P float64: the first pass.
+    """Compute the P x P squared distances between the rows and the origin.
 
-    From differences in float32, summed in float64 (see ``Kernel.squared_distances``): an error of
-    about 1e-7 relative to *each* distance, whatever the length of the rows and whoever else is far
-    away. Not ‖x‖² + ‖y‖² - 2⟨x, y⟩, which loses everything where updates nearly coincide. A row
-    that is not finite has no finite distance to the origin, and leaves the other pairs alone.
-    Memory: O(N² + N * block) for each worker.
+    Differences are taken in float32 and accumulated in float64 (see ``Kernel.squared_distances``), so each distance has
+    a relative error of about 1e-7, whatever the row length or the other rows. The expansion ‖x‖² + ‖y‖² - 2⟨x, y⟩ would
+    cancel catastrophically for nearly equal updates. A non-finite row has a non-finite distance to the origin and does
+    not affect other pairs. Each worker needs O(N² + N * block) memory.
 
     Args:
-        rows: N rows.
-        block: how many columns are read at a time, in whole chunks of CHUNK_COLUMNS.
-        workers: who computes the blocks; None for threads of this process.
-        kernel: the inner loops; None for the fastest there is.
+        rows: The N rows.
+        block: Columns to read at a time, rounded to a multiple of CHUNK_COLUMNS.
+        workers: Pool that computes the blocks. Defaults to local threads.
+        kernel: Inner loops. Defaults to the fastest available.
 
     Raises:
-        StoreError: a row cannot be read; Corrupt if it is cut short.
+        StoreError: A row cannot be read (``Corrupt`` if it is truncated).
     """
     columns = max(CHUNK_COLUMNS, (block or block_columns(rows.num_rows)) // CHUNK_COLUMNS * CHUNK_COLUMNS)
     columns = min(columns, MAX_BLOCK_COLUMNS)
-    measure = _Distances(rows, kernel or best_kernel(), columns, _rooms(rows, columns))
-    # Summed by spans of one length, so that the block changes nothing.
+    task = _DistanceTask(rows, kernel or best_kernel(), columns, _create_pool(rows, columns))
+    # Spans have a fixed length, so that the order of summation does not depend on the block size.
     total_PP = np.zeros((rows.num_rows + 1, rows.num_rows + 1))
-    for part_PP in (workers or Threads()).map(measure, _spans(rows.num_columns, MAX_BLOCK_COLUMNS)):
+    for part_PP in (workers or Threads()).map(task, _split_columns(rows.num_columns, MAX_BLOCK_COLUMNS)):
         total_PP += part_PP
     return total_PP
 
@@ -84,24 +82,17 @@ def combine(
     workers: Workers | None = None,
     kernel: Kernel | None = None,
 ) -> Iterator[tuple[int, Row]]:
-    """The combined row as (first column, float32 values), block by block, in order: the second pass.
+    """Yield the aggregate block by block, in order, as (first column, float32 values).
 
-    A row of weight 0 is not read, so that what it holds leaves no trace. Memory: O(N * block) for
-    each worker.
-
-    Args:
-        rows: N rows.
-        combination: what to make of them.
-        block: C, how many columns are read at a time.
-        workers: who computes the blocks; None for threads of this process.
-        kernel: the inner loops; None for the fastest there is.
+    Rows of weight 0 are not read, so their values cannot affect the result. Each worker needs O(N * block) memory. See
+    ``squared_distances`` for the keyword arguments.
 
     Raises:
-        InvalidUpdate: the combination does not fit N rows.
-        NotFinite: a row that a coordinate rule reads holds NaN or an infinity.
-        StoreError: a row cannot be read; Corrupt if it is cut short.
+        InvalidUpdate: The combination does not match the number of rows.
+        NotFinite: A coordinate-wise rule read NaN or infinity.
+        StoreError: A row cannot be read (``Corrupt`` if it is truncated).
     """
-    return combine_then(_as_it_is, rows, combination, block=block, workers=workers, kernel=kernel)
+    return combine_then(_identity, rows, combination, block=block, workers=workers, kernel=kernel)
 
 
 def combine_then(
@@ -113,25 +104,22 @@ def combine_then(
     workers: Workers | None = None,
     kernel: Kernel | None = None,
 ) -> Iterator[T]:
-    """As ``combine``, with ``then`` applied to each block by the worker that made it."""
-    return _combining(then, rows, combination, None, block, workers, kernel)
+    """Run ``combine`` and apply ``then`` to each block on the worker that computed it."""
+    return _combine_blocks(then, rows, combination, None, block, workers, kernel)
 
 
 def combine_into(
     out_D: npt.NDArray[Any], rows: Rows, combination: Combination, *, kernel: Kernel | None = None
 ) -> bool:
-    """As ``combine``, into one row in memory, by threads; returns whether all of it is finite.
-
-    ``out_D`` is float32, or float64 where the rows are.
-    """
+    """Write the aggregate to ``out_D``, which has the rows' dtype, and return whether it is finite."""
 
     def finite(_: int, row_C: Row) -> bool:
         return first_not_finite(row_C) is None
 
-    return all(list(_combining(finite, rows, combination, out_D, None, None, kernel)))
+    return all(list(_combine_blocks(finite, rows, combination, out_D, None, None, kernel)))
 
 
-def _combining(
+def _combine_blocks(
     then: Callable[[int, Row], T],
     rows: Rows,
     combination: Combination,
@@ -140,34 +128,34 @@ def _combining(
     workers: Workers | None,
     kernel: Kernel | None,
 ) -> Iterator[T]:
-    used, work = _work(rows, combination)
+    used, work = _plan_operation(rows, combination)
     columns = block or block_columns(used.num_rows)
-    combined = _Combined(used, work, kernel or best_kernel(), _rooms(used, columns), then, out_D)
-    return (workers or Threads()).map(combined, _spans(rows.num_columns, columns))
+    task = _CombineTask(used, work, kernel or best_kernel(), _create_pool(used, columns), then, out_D)
+    return (workers or Threads()).map(task, _split_columns(rows.num_columns, columns))
 
 
 def squared_norms(
     rows: Rows, *, workers: Workers | None = None, kernel: Kernel | None = None
 ) -> npt.NDArray[np.float64]:
-    """‖x_i‖² of each row, float64: the diagonal part of ``squared_distances`` alone, one read of the rows."""
+    """Compute the squared L2 norm of each row in one pass."""
     columns = block_columns(rows.num_rows)
-    measure = _Norms(rows, kernel or best_kernel(), columns, _rooms(rows, columns))
+    task = _NormTask(rows, kernel or best_kernel(), columns, _create_pool(rows, columns))
     total_N = np.zeros(rows.num_rows)
-    for part_N in (workers or Threads()).map(measure, _spans(rows.num_columns, MAX_BLOCK_COLUMNS)):
+    for part_N in (workers or Threads()).map(task, _split_columns(rows.num_columns, MAX_BLOCK_COLUMNS)):
         total_N += part_N
     return total_N
 
 
 def gather_columns(rows: Rows, columns_S: npt.NDArray[np.int64]) -> ArrayRows:
-    """Some columns of every row, in memory: N x S float32. ``columns_S`` is ascending."""
+    """Copy the given columns, which must be in ascending order, into an N x S float32 array."""
     sample_NS = np.empty((rows.num_rows, columns_S.size), np.float32)
-    rooms = _rooms(rows, block_columns(rows.num_rows))
-    for start, stop in _spans(rows.num_columns, block_columns(rows.num_rows)):
+    pool = _create_pool(rows, block_columns(rows.num_rows))
+    for start, stop in _split_columns(rows.num_columns, block_columns(rows.num_rows)):
         first, last = np.searchsorted(columns_S, (start, stop))
         if first == last:
             continue
-        with rooms.lent() as room_NC:
-            for row_C, sample_S in zip(rows.read(start, stop, room_NC), sample_NS, strict=True):
+        with pool.borrow() as scratch_NC:
+            for row_C, sample_S in zip(rows.read(start, stop, scratch_NC), sample_NS, strict=True):
                 sample_S[first:last] = row_C[columns_S[first:last] - start]
     return ArrayRows(sample_NS)
 
@@ -175,97 +163,97 @@ def gather_columns(rows: Rows, columns_S: npt.NDArray[np.int64]) -> ArrayRows:
 def find_non_finite_rows(
     rows: Rows, *, workers: Workers | None = None, kernel: Kernel | None = None
 ) -> tuple[int, ...]:
-    """The indices of the rows that hold NaN or an infinity, ascending."""
+    """Return the indices of the rows that contain NaN or infinity, in ascending order."""
     columns = block_columns(rows.num_rows)
-    look = _Finite(rows, kernel or best_kernel(), _rooms(rows, columns))
+    task = _FiniteTask(rows, kernel or best_kernel(), _create_pool(rows, columns))
     finite_N = np.ones(rows.num_rows, np.bool_)
-    for part_N in (workers or Threads()).map(look, _spans(rows.num_columns, columns)):
+    for part_N in (workers or Threads()).map(task, _split_columns(rows.num_columns, columns)):
         finite_N &= part_N
     return tuple(np.flatnonzero(~finite_N).tolist())
 
 
-def _as_it_is(start: int, row_C: Row) -> tuple[int, Row]:
+def _identity(start: int, row_C: Row) -> tuple[int, Row]:
     return start, row_C
 
 
-def _spans(num_columns: int, columns: int) -> list[Span]:
+def _split_columns(num_columns: int, columns: int) -> list[Span]:
     return [(start, min(start + columns, num_columns)) for start in range(0, num_columns, columns)]
 
 
-class _Rooms:
-    """Room for one block of rows, used again by whoever computes the next one."""
+class _ScratchPool:
+    """Pool of reusable scratch arrays, each the size of one block."""
 
     def __init__(self, num_rows: int, columns: int) -> None:
         self._shape = num_rows, columns
         self._free: SimpleQueue[npt.NDArray[np.float32]] = SimpleQueue()
 
     @contextmanager
-    def lent(self) -> Iterator[npt.NDArray[np.float32]]:
+    def borrow(self) -> Iterator[npt.NDArray[np.float32]]:
         try:
-            room_NC = self._free.get_nowait()
+            scratch_NC = self._free.get_nowait()
         except Empty:
-            room_NC = np.empty(self._shape, np.float32)  # pages are only taken when they are written
+            scratch_NC = np.empty(self._shape, np.float32)  # pages are allocated on first write
         try:
-            yield room_NC
+            yield scratch_NC
         finally:
-            self._free.put(room_NC)
+            self._free.put(scratch_NC)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Rooms, self._shape  # another process makes its own
+        return _ScratchPool, self._shape  # each process has its own pool
 
 
-def _rooms(rows: Rows, columns: int) -> _Rooms:
-    return _Rooms(rows.num_rows, min(columns, rows.num_columns))
+def _create_pool(rows: Rows, columns: int) -> _ScratchPool:
+    return _ScratchPool(rows.num_rows, min(columns, rows.num_columns))
 
 
 @dataclass(frozen=True, slots=True)
-class _Distances:
-    """One span's part of every distance."""
+class _DistanceTask:
+    """Worker task that computes one span's contribution to the squared distances."""
 
     rows: Rows
     kernel: Kernel
     columns: int
-    rooms: _Rooms
+    pool: _ScratchPool
 
     def __call__(self, span: Span) -> npt.NDArray[np.float64]:
         sums_PP = np.zeros((self.rows.num_rows + 1, self.rows.num_rows + 1))
-        with self.rooms.lent() as room_NC:
+        with self.pool.borrow() as scratch_NC:
             for start in range(*span, self.columns):
                 stop = min(start + self.columns, span[1])
-                self.kernel.squared_distances(self.rows.read(start, stop, room_NC), sums_PP)
+                self.kernel.squared_distances(self.rows.read(start, stop, scratch_NC), sums_PP)
         return sums_PP
 
 
 @dataclass(frozen=True, slots=True)
-class _Norms:
-    """One span's part of every norm."""
+class _NormTask:
+    """Worker task that computes one span's contribution to the squared norms."""
 
     rows: Rows
     kernel: Kernel
     columns: int
-    rooms: _Rooms
+    pool: _ScratchPool
 
     def __call__(self, span: Span) -> npt.NDArray[np.float64]:
         sums_N22 = np.zeros((self.rows.num_rows, 2, 2))
-        with self.rooms.lent() as room_NC:
+        with self.pool.borrow() as scratch_NC:
             for start in range(*span, self.columns):
-                block = self.rows.read(start, min(start + self.columns, span[1]), room_NC)
+                block = self.rows.read(start, min(start + self.columns, span[1]), scratch_NC)
                 for row_C, sums_22 in zip(block, sums_N22, strict=True):
                     self.kernel.squared_distances([row_C], sums_22)
         return np.ascontiguousarray(sums_N22[:, 0, 1])
 
 
 @dataclass(frozen=True, slots=True)
-class _Finite:
-    """Which rows are finite in one span."""
+class _FiniteTask:
+    """Worker task that checks which rows are finite in one span."""
 
     rows: Rows
     kernel: Kernel
-    rooms: _Rooms
+    pool: _ScratchPool
 
     def __call__(self, span: Span) -> npt.NDArray[np.bool_]:
-        with self.rooms.lent() as room_NC:
-            return self.kernel.finite(self.rows.read(*span, room_NC))
+        with self.pool.borrow() as scratch_NC:
+            return self.kernel.finite(self.rows.read(*span, scratch_NC))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -274,16 +262,16 @@ class _Sum:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Ranks:
-    """A statistic with its network, over the rows or over mixtures of them."""
+class _OrderStatistic:
+    """Order statistic with its sorting network and an optional pre-aggregation matrix."""
 
     statistic: Middle | Closest
     network: Network
     mix_MN: npt.NDArray[np.float64] | None
 
 
-def _work(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | _Ranks]:
-    """The rows a combination reads, and what it does with a block of them."""
+def _plan_operation(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | _OrderStatistic]:
+    """Return the rows that a combination reads, and the operation to apply to each block."""
     match combination:
         case WeightedSum(weights_N):
             if weights_N.shape != (rows.num_rows,) or not np.isfinite(weights_N).all():
@@ -292,15 +280,15 @@ def _work(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | _Ranks]:
             return select_rows(rows, used), _Sum(np.ascontiguousarray(weights_N[list(used)]))
         case Coordinatewise(statistic, taken, mix_MN):
             if not taken:
-                raise InvalidUpdate("a coordinate rule needs at least one update")
-            network = _network(statistic, len(taken))
+                raise InvalidUpdate("a coordinate-wise rule needs at least one update")
+            network = _build_network(statistic, len(taken))
             if mix_MN is None:
-                return select_rows(rows, taken), _Ranks(statistic, network, None)
+                return select_rows(rows, taken), _OrderStatistic(statistic, network, None)
             used = combination.used
-            return select_rows(rows, used), _Ranks(statistic, network, mix_MN[np.ix_(taken, used)])
+            return select_rows(rows, used), _OrderStatistic(statistic, network, mix_MN[np.ix_(taken, used)])
 
 
-def _network(statistic: Middle | Closest, num_lines: int) -> Network:
+def _build_network(statistic: Middle | Closest, num_lines: int) -> Network:
     match statistic:
         case Middle(drop):
             return middle_network(num_lines, drop)
@@ -309,24 +297,24 @@ def _network(statistic: Middle | Closest, num_lines: int) -> Network:
 
 
 @dataclass(frozen=True, slots=True)
-class _Combined:
-    """One span of the combined row."""
+class _CombineTask:
+    """Worker task that computes one span of the aggregate."""
 
     rows: Rows
-    work: _Sum | _Ranks
+    work: _Sum | _OrderStatistic
     kernel: Kernel
-    rooms: _Rooms
+    pool: _ScratchPool
     then: Callable[[int, Row], Any]
     out_D: npt.NDArray[Any] | None = None
 
     def __call__(self, span: Span) -> Any:
-        with self.rooms.lent() as room_NC:
-            block = self.rows.read(*span, room_NC)
+        with self.pool.borrow() as scratch_NC:
+            block = self.rows.read(*span, scratch_NC)
             out_C = np.empty(span[1] - span[0], np.float32) if self.out_D is None else self.out_D[slice(*span)]
             match self.work:
                 case _Sum(weights_N):
                     self.kernel.weighted_sum(block, weights_N, out_C)
-                case _Ranks(statistic, network, mix_MN):
+                case _OrderStatistic(statistic, network, mix_MN):
                     if mix_MN is not None:
                         mixed_MC = np.empty((len(mix_MN), out_C.size), out_C.dtype)
                         for weights_N, mixed_C in zip(mix_MN, mixed_MC, strict=True):
@@ -337,5 +325,5 @@ class _Combined:
                     else:
                         finite = self.kernel.middle(block, network, out_C)
                     if not finite:
-                        raise NotFinite("an update holds a value that is not finite")
+                        raise NotFinite("an update has a value that is not finite")
         return self.then(span[0], out_C)

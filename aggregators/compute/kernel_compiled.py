@@ -1,8 +1,6 @@
-"""The inner loops compiled from kernels.c, where that could be done when foedus was installed.
+"""Bindings for kernels.c, with a fallback to numpy if it was not compiled at installation.
 
-Shape suffixes: N rows, C the columns of a block, P = N + 1 points, the last the origin.
-
-Which inner loops run here.
+Shape suffixes: N rows, C columns of a block, P = N + 1 points (the last is the origin).
 """
 
 from __future__ import annotations
@@ -30,17 +28,17 @@ log = logging.getLogger(__name__)
 
 @cache
 def best_kernel() -> Kernel:
-    """The compiled kernel if it was built and can be loaded, numpy's otherwise; both give the same bits."""
+    """Return the compiled kernel if it can be loaded, otherwise the bit-identical numpy kernel."""
     try:
         return CompiledKernel.load()
     except ModuleNotFoundError:
         return NumpyKernel()
     except ImportError as error:
-        log_event(log, "compiled_kernel_refused", logging.WARNING, reason=str(error), hint="install foedus again")
+        log_event(log, "compiled_kernel_refused", logging.WARNING, reason=str(error), hint="reinstall foedus")
         return NumpyKernel()
 
 
-# What kernels.c calls VERSION: raised with every change of a function's parameters or results.
+# Must equal VERSION in kernels.c. Increment both when a function's parameters or results change.
 VERSION = 2
 
 _ROWS = (c_void_p, c_int, c_ssize_t)
@@ -56,23 +54,19 @@ _SIGNATURES: dict[str, tuple[Any, tuple[Any, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class CompiledKernel:
-    """``Kernel`` in C, called without the interpreter's lock.
-
-    Attributes:
-        library: the loaded functions of kernels.c.
-    """
+    """``Kernel`` implemented in C. Calls release the GIL."""
 
     library: ctypes.CDLL
 
     @classmethod
     def load(cls, path: Path | None = None) -> Self:
-        """The functions in ``path``, or in the file that was built at install.
+        """Load the shared library at ``path``, by default the one built at installation.
 
         Raises:
-            ModuleNotFoundError: nothing was built.
-            ImportError: the file cannot be loaded, or is not of this version.
+            ModuleNotFoundError: No library was built.
+            ImportError: The library cannot be loaded or has another version.
         """
-        path = path or _built()
+        path = path or _find_library()
         try:
             library = ctypes.CDLL(str(path))
             version = library.foedus_version()
@@ -86,72 +80,68 @@ class CompiledKernel:
         return cls(library)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return best_kernel, ()  # functions stay in their process: another one takes the best that it has
+        return best_kernel, ()  # a library cannot be pickled, so each process loads its own
 
     @property
     def name(self) -> str:
-        """With the variant that this processor runs, such as "compiled (avx2)"."""
+        """Name with the instruction set in use, such as "compiled (avx2)"."""
         return f"compiled ({self.library.foedus_variant().decode()})"
 
     def squared_distances(self, block: Block, sums_PP: npt.NDArray[np.float64]) -> None:
-        """As ``Kernel.squared_distances``, with ``sums_PP`` symmetric."""
-        rows = _contiguous(block, block[0].size if block else 0)
+        """See ``Kernel.squared_distances``."""
+        rows = _to_contiguous(block, block[0].size if block else 0)
         sums = _address(sums_PP, np.float64, (len(rows) + 1, len(rows) + 1))
         _check(self.library.foedus_squared_distances(*_pointers(rows), sums))
 
     def weighted_sum(self, block: Block, weights_N: npt.NDArray[np.float64], out_C: npt.NDArray[np.float32]) -> None:
-        """As ``Kernel.weighted_sum``."""
+        """See ``Kernel.weighted_sum``."""
         read = np.flatnonzero(weights_N).tolist()
-        rows = _contiguous([block[row] for row in read], out_C.size)
+        rows = _to_contiguous([block[row] for row in read], out_C.size)
         weights = np.ascontiguousarray(weights_N[read], np.float64)
         addresses, num_rows, _ = _pointers(rows)
         out = _address(out_C, np.float32, out_C.shape)
         self.library.foedus_weighted_sum(addresses, num_rows, out_C.size, weights.ctypes.data, out)
 
     def middle(self, block: Block, network: Network, out_C: npt.NDArray[np.float32]) -> bool:
-        """As ``Kernel.middle``."""
-        rows = _contiguous(block, out_C.size)
+        """See ``Kernel.middle``."""
+        rows = _to_contiguous(block, out_C.size)
         return self._combine(self.library.foedus_middle, rows, network, len(network.kept), out_C)
 
     def closest(self, block: Block, network: Network, count: int, out_C: npt.NDArray[np.float32]) -> bool:
-        """As ``Kernel.closest``."""
-        rows = _contiguous(block, out_C.size)
+        """See ``Kernel.closest``."""
+        rows = _to_contiguous(block, out_C.size)
         if not 1 <= count <= len(rows):
-            raise ValueError(f"the {count} closest of {len(rows)} values were asked for")
+            raise ValueError(f"cannot select the {count} closest of {len(rows)} values")
         return self._combine(self.library.foedus_closest, rows, network, count, out_C)
 
     def _combine(
         self, function: Any, rows: list[npt.NDArray[np.float32]], network: Network, count: int, out_C: npt.NDArray[Any]
     ) -> bool:
-        runs, kept = _packed(network, len(rows))
+        runs, kept = _pack_network(network, len(rows))
         out, finite = _address(out_C, np.float32, out_C.shape), c_int()
         _check(function(*_pointers(rows), runs.ctypes.data, len(runs), kept.ctypes.data, count, out, byref(finite)))
         return bool(finite)
 
     def finite(self, block: Block) -> npt.NDArray[np.bool_]:
-        """As ``Kernel.finite``."""
-        rows = _contiguous(block, block[0].size if block else 0)
+        """See ``Kernel.finite``."""
+        rows = _to_contiguous(block, block[0].size if block else 0)
         finite_N = np.empty(len(rows), np.bool_)
         self.library.foedus_finite(*_pointers(rows), finite_N.ctypes.data)
         return finite_N
 
 
-def _built() -> Path:
-    """The file that was built at install.
-
-    Raises:
-        ModuleNotFoundError: there is none.
-    """
+def _find_library() -> Path:
+    """Return the path of the library built at installation, or raise ``ModuleNotFoundError``."""
     spec = importlib.util.find_spec("._kernels", __package__)
     if spec is None or spec.origin is None:
         raise ModuleNotFoundError("no compiled kernel was built when foedus was installed")
     return Path(spec.origin)
 
 
-# The C functions trust what they are given, so that everything is looked at here.
+# The C functions do not validate their arguments, so these helpers must.
 
 
-def _contiguous(block: Block, columns: int) -> list[npt.NDArray[np.float32]]:
+def _to_contiguous(block: Block, columns: int) -> list[npt.NDArray[np.float32]]:
     rows = [np.ascontiguousarray(row_C, np.float32) for row_C in block]
     for row_C in rows:
         if row_C.shape != (columns,):
@@ -160,22 +150,20 @@ def _contiguous(block: Block, columns: int) -> list[npt.NDArray[np.float32]]:
 
 
 def _pointers(rows: list[npt.NDArray[np.float32]]) -> tuple[ctypes.Array[c_void_p], int, int]:
-    """The first three arguments of most functions; valid as long as the rows are."""
+    """Return the C arguments (rows, num_rows, columns). The caller must keep ``rows`` alive."""
     addresses = (c_void_p * len(rows))(*(row_C.ctypes.data for row_C in rows))
     return addresses, len(rows), rows[0].size if rows else 0
 
 
 def _address(array: npt.NDArray[Any], dtype: type, shape: tuple[int, ...]) -> int:
     if array.dtype != dtype or array.shape != shape or not array.flags.c_contiguous or not array.flags.writeable:
-        raise ValueError(
-            f"the result would be {array.dtype} {array.shape}, expected contiguous {dtype.__name__} {shape}"
-        )
+        raise ValueError(f"the output is {array.dtype} {array.shape}, expected contiguous {dtype.__name__} {shape}")
     return int(array.ctypes.data)
 
 
 @lru_cache(maxsize=64)
-def _packed(network: Network, num_rows: int) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.int32]]:
-    """The network's runs and kept lines as C reads them."""
+def _pack_network(network: Network, num_rows: int) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.int32]]:
+    """Convert a network's runs and kept lines to int32 arrays for C."""
     if network.num_lines != num_rows:
         raise ValueError(f"a network of {network.num_lines} lines cannot order {num_rows} rows")
     return np.array(network.runs, np.int32).reshape(-1, 3), np.array(network.kept, np.int32)
@@ -183,4 +171,4 @@ def _packed(network: Network, num_rows: int) -> tuple[npt.NDArray[np.int32], npt
 
 def _check(failed: int) -> None:
     if failed:
-        raise MemoryError("there is no memory for a block of columns")
+        raise MemoryError("out of memory while allocating a block of columns")

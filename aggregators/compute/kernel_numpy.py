@@ -1,7 +1,7 @@
-"""The inner loops in numpy, for machines where nothing could be compiled.
+"""Numpy implementation of the aggregation kernel, for machines without a C compiler.
 
-Shape suffixes: N rows, C the columns of a part, P = N + 1 points, the last the origin; S shifts,
-G chunks, K steps through a chunk, L lanes.
+Shape suffixes: N rows, C columns of a part, P = N + 1 points (the last is the origin), S shifts, G chunks, K steps
+through a chunk, L lanes.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from .kernel import CHUNK_COLUMNS, LANES
 from .rows import Block
 from .sorting_network import MAXIMUM, MINIMUM, Network
 
-# The columns that the sum and the coordinate rules work on at a time: a line of them stays in the cache.
+# Columns per part of a sum or order statistic, chosen so that a line stays in the cache.
 PART_COLUMNS = 16384
-# Distances: numpy takes three times as long over shorter stretches of memory.
+# Minimum contiguous length in the distance computation. Numpy is three times slower on shorter runs.
 MIN_STRETCH = 4096
-# Distances: how many sums of lanes wait to be folded together.
+# Maximum number of lane sums that the distance computation buffers before reducing them.
 MAX_LANE_SUMS = 1 << 18
 
 Line: TypeAlias = npt.NDArray[np.floating[Any]]
@@ -30,7 +30,7 @@ Double: TypeAlias = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, slots=True)
 class NumpyKernel:
-    """``Kernel`` in numpy alone. Takes float64 rows too, compares them as such and writes float64 results."""
+    """``Kernel`` implemented in numpy. It also accepts float64 rows, and then writes float64 results."""
 
     @property
     def name(self) -> str:
@@ -38,10 +38,9 @@ class NumpyKernel:
         return "numpy"
 
     def squared_distances(self, block: Block, sums_PP: Double) -> None:
-        """As ``Kernel.squared_distances``, with ``sums_PP`` symmetric.
+        """See ``Kernel.squared_distances``.
 
-        The points stand in a circle, and each meets the one that is 1, 2, … places further, up to
-        half the circle: every pair is met, in long stretches of memory.
+        The points are compared with their cyclic shifts by 1 … P/2, which covers every pair in long contiguous runs.
         """
         num_points, num_shifts = len(block) + 1, (len(block) + 1) // 2
         if not block or not block[0].size:
@@ -56,24 +55,24 @@ class NumpyKernel:
         lanes_SPGL = np.empty((batch, *squares_KPGL[0].shape), block[0].dtype)
         with np.errstate(all="ignore"):
             for start in range(0, block[0].size, num_chunks * CHUNK_COLUMNS):
-                _lay_out(block, start, points_KPGL)
+                _interleave(block, start, points_KPGL)
                 for done in range(0, num_shifts, batch):
-                    met_SPGL = lanes_SPGL[: num_shifts - done]
-                    for shift, lanes_PGL in enumerate(met_SPGL, done + 1):
+                    batch_SPGL = lanes_SPGL[: num_shifts - done]
+                    for shift, lanes_PGL in enumerate(batch_SPGL, done + 1):
                         shifted_KPGL = points_KPGL[:, shift : shift + num_points]
                         np.subtract(points_KPGL[:, :num_points], shifted_KPGL, out=squares_KPGL)
                         np.multiply(squares_KPGL, squares_KPGL, out=squares_KPGL)
                         np.add.reduce(squares_KPGL, axis=0, out=lanes_PGL)
-                    for chunk_SP in _folded(met_SPGL):
-                        sums_SP[done : done + len(met_SPGL)] += chunk_SP
+                    for chunk_SP in _reduce_lanes(batch_SPGL):
+                        sums_SP[done : done + len(batch_SPGL)] += chunk_SP
         sums_PP[first_P, second_SP] = sums_SP
         sums_PP[second_SP, first_P] = sums_SP
 
     def weighted_sum(self, block: Block, weights_N: Double, out_C: Line) -> None:
-        """As ``Kernel.weighted_sum``."""
+        """See ``Kernel.weighted_sum``."""
         read = [(row_C, weight) for row_C, weight in zip(block, weights_N.tolist(), strict=True) if weight]
         with np.errstate(all="ignore"):
-            for part, (sum_C, product_C) in _parts(out_C.size, 2):
+            for part, (sum_C, product_C) in _iter_parts(out_C.size, 2):
                 sum_C[:] = 0
                 for row_C, weight in read:
                     np.copyto(product_C, row_C[part])
@@ -82,45 +81,45 @@ class NumpyKernel:
                 np.copyto(out_C[part], sum_C, casting="same_kind")
 
     def middle(self, block: Block, network: Network, out_C: Line) -> bool:
-        """As ``Kernel.middle``."""
-        room = _room(block)
+        """See ``Kernel.middle``."""
+        scratch = _allocate_scratch(block)
         finite = True
         with np.errstate(all="ignore"):
-            for part, (sum_C,) in _parts(out_C.size, 1):
+            for part, (sum_C,) in _iter_parts(out_C.size, 1):
                 inputs = [row_C[part] for row_C in block]
                 finite = finite and all(map(_all_finite, inputs))
-                lines = _put_in_place(inputs, network, room)
-                _add_up([lines[line] for line in network.kept], sum_C)
+                lines = _apply_network(inputs, network, scratch)
+                _sum_lines([lines[line] for line in network.kept], sum_C)
                 np.divide(sum_C, len(network.kept), out=sum_C)
                 np.copyto(out_C[part], sum_C, casting="same_kind")
         return finite
 
     def closest(self, block: Block, network: Network, count: int, out_C: Line) -> bool:
-        """As ``Kernel.closest``."""
-        room = _room(block)
+        """See ``Kernel.closest``."""
+        scratch = _allocate_scratch(block)
         finite = True
         with np.errstate(all="ignore"):
-            for part, (sum_C, middle_C, pair_C) in _parts(out_C.size, 3):
-                lines = _put_in_place([row_C[part] for row_C in block], network, room)
-                # A comparison hands NaN to both of its ends, so that first and last line tell of all of them.
+            for part, (sum_C, middle_C, pair_C) in _iter_parts(out_C.size, 3):
+                lines = _apply_network([row_C[part] for row_C in block], network, scratch)
+                # A comparator propagates NaN to both outputs, so checking the first and last line is enough.
                 finite = finite and _all_finite(lines[0]) and _all_finite(lines[-1])
                 np.add(lines[(len(lines) - 1) // 2], lines[len(lines) // 2], out=middle_C, dtype=np.float64)
                 chosen = lines[:count]
                 for k, (low_C, high_C) in enumerate(zip(lines, lines[count:], strict=False)):
                     np.add(high_C, low_C, out=pair_C, dtype=np.float64)
                     chosen[k % count] = np.where(np.less(pair_C, middle_C), high_C, chosen[k % count])
-                _add_up(chosen, sum_C)
+                _sum_lines(chosen, sum_C)
                 np.divide(sum_C, count, out=sum_C)
                 np.copyto(out_C[part], sum_C, casting="same_kind")
         return finite
 
     def finite(self, block: Block) -> npt.NDArray[np.bool_]:
-        """As ``Kernel.finite``."""
+        """See ``Kernel.finite``."""
         return np.array([_all_finite(row_C) for row_C in block], np.bool_)
 
 
-def _lay_out(block: Block, start: int, points_KPGL: Line) -> None:
-    """Put ``num_chunks`` chunks of every row side by side, those of the first points again behind the last."""
+def _interleave(block: Block, start: int, points_KPGL: Line) -> None:
+    """Interleave G chunks of every row, and repeat the first points at the end for the cyclic shifts."""
     num_steps, _, num_chunks, num_lanes = points_KPGL.shape
     # One item per step, so that numpy moves all its lanes at once.
     item = np.dtype((np.void, num_lanes * points_KPGL.itemsize))
@@ -135,43 +134,43 @@ def _lay_out(block: Block, start: int, points_KPGL: Line) -> None:
     items_KPG[:, num_points:] = items_KPG[:, : items_KPG.shape[1] - num_points]
 
 
-def _folded(lanes_SPGL: Line) -> list[Double]:
-    """The lanes' sums of each chunk, widened and folded in halves: S x P sums per chunk."""
+def _reduce_lanes(lanes_SPGL: Line) -> list[Double]:
+    """Reduce the lanes by halves in float64, giving S x P sums for each chunk."""
     halves = np.ascontiguousarray(lanes_SPGL.transpose(3, 2, 0, 1), np.float64)
     while len(halves) > 1:
         halves = halves[: len(halves) // 2] + halves[len(halves) // 2 :]
     return list(halves[0])
 
 
-def _parts(num_columns: int, num_sums: int) -> Iterator[tuple[slice, Double]]:
-    """The columns part by part, each with room for ``num_sums`` lines of float64."""
+def _iter_parts(num_columns: int, num_sums: int) -> Iterator[tuple[slice, Double]]:
+    """Yield the column slice of each part, with ``num_sums`` float64 scratch lines."""
     sums = np.empty((num_sums, min(PART_COLUMNS, num_columns)))
     for start in range(0, num_columns, PART_COLUMNS):
         stop = min(start + PART_COLUMNS, num_columns)
         yield slice(start, stop), sums[:, : stop - start]
 
 
-def _room(block: Block) -> list[Line]:
-    """Room for the lines of a part, and one more."""
+def _allocate_scratch(block: Block) -> list[Line]:
+    """Allocate one scratch line per row, plus a spare."""
     return list(np.empty((len(block) + 1, min(PART_COLUMNS, block[0].size)), block[0].dtype))
 
 
-def _put_in_place(lines: list[Line], network: Network, room: list[Line]) -> list[Line]:
-    """The lines after the network, in the room; the given ones are not written to."""
+def _apply_network(lines: list[Line], network: Network, scratch: list[Line]) -> list[Line]:
+    """Run the sorting network in the scratch lines, leaving the input unchanged."""
     lines = list(lines)
-    *own, spare = (line_C[: lines[0].size] for line_C in room)
-    for i, j, what in network.steps:
+    *own, spare = (line_C[: lines[0].size] for line_C in scratch)
+    for i, j, outputs in network.steps:
         low_C, high_C = lines[i], lines[j]
-        if what & MINIMUM:
+        if outputs & MINIMUM:
             lines[i] = np.minimum(low_C, high_C, out=spare)
             own[i], spare = spare, own[i]
-        if what & MAXIMUM:
+        if outputs & MAXIMUM:
             lines[j] = np.maximum(low_C, high_C, out=own[j])
     return lines
 
 
-def _add_up(lines: Sequence[Line], sum_C: Double) -> None:
-    """The sum of the lines, one after the other, from +0."""
+def _sum_lines(lines: Sequence[Line], sum_C: Double) -> None:
+    """Sum the lines in order, starting from +0."""
     sum_C[:] = 0
     for line_C in lines:
         np.add(sum_C, line_C, out=sum_C)

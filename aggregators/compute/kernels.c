@@ -1,8 +1,8 @@
-/* The inner loops of kernel.py, which says what each must compute, to the last bit.
+/* C implementation of the aggregation kernel. kernel.py specifies each result bit for bit.
 
-   Plain C functions, called through ctypes without the interpreter's lock; nothing of Python is
-   needed to build or to load them. Every product and sum is one rounding, in a stated order: to be
-   compiled with -ffp-contract=off and never with -ffast-math. */
+   The functions are called through ctypes with the GIL released, and need no Python headers.
+   Every product and sum must be rounded separately and in the specified order, so
+   compile with -ffp-contract=off and never with -ffast-math. */
 #include <stddef.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -22,34 +22,34 @@
 #define COLUMN_BY_COLUMN _Pragma("clang loop vectorize(assume_safety)")
 #else
 #define COLUMN_BY_COLUMN _Pragma("GCC ivdep")
-/* One copies short lines by a slow `rep movs`, the other makes loops that nothing can make vectors of. */
+/* The first optimisation copies short lines with a slow `rep movs`; the second prevents vectorisation. */
 #pragma GCC optimize("no-tree-loop-distribute-patterns", "no-loop-unroll-and-jam")
 #endif
 #define INLINE static inline __attribute__((always_inline))
 
 enum { VERSION = 2 }; /* as in kernel_compiled.py */
 enum { OUT_OF_MEMORY = 1 };
-enum { MINIMUM = 1, MAXIMUM = 2, BOTH = 3, RUN = 4 }; /* as in network.py */
+enum { MINIMUM = 1, MAXIMUM = 2, BOTH = 3, RUN = 4 }; /* as in sorting_network.py */
 enum { CHUNK = 1024, LANES = 16 };           /* columns; as in kernel.py */
-enum { HALF = LANES / 2 };                   /* lanes in a register, but in a wide one */
-enum { TALL = 4, WIDE = 2 };                 /* the points whose distances are taken at a time */
-enum { TILE = 128 };                         /* columns whose N lines lie in the innermost cache */
-enum { PIECE = 16, PIECES = TILE / PIECE };  /* columns that memory delivers at a time */
+enum { HALF = LANES / 2 };                   /* lanes in a 256-bit register */
+enum { TALL = 4, WIDE = 2 };                 /* shape of a tile of the distance matrix */
+enum { TILE = 128 };                         /* columns whose N lines fit in the L1 cache */
+enum { PIECE = 16, PIECES = TILE / PIECE };  /* columns per cache line */
 enum { GROUP = 4 };                          /* rows that are added at a time */
-enum { AHEAD = 2 * TILE };                   /* how far ahead memory is asked for while tiles are sorted */
-enum { STRETCH = 8192, FAR = 1024 };         /* columns of a few rows that are added in one go; how far ahead then */
+enum { AHEAD = 2 * TILE };                   /* prefetch distance while sorting */
+enum { STRETCH = 8192, FAR = 1024 };         /* weighted sum: columns per pass, and prefetch distance */
 enum { ALIGNMENT = 64 };                     /* bytes */
-enum { INFINITE = 0x7f800000 };              /* the bits of a float */
+enum { INFINITE = 0x7f800000 };              /* bit pattern of float infinity */
 
 typedef float f8 __attribute__((vector_size(32), may_alias));
 typedef float f16 __attribute__((vector_size(64), may_alias));
-/* Rows may begin at any byte. */
+/* Rows may be unaligned. */
 typedef float row_float __attribute__((aligned(1), may_alias));
 typedef uint32_t row_bits __attribute__((aligned(1), may_alias));
 
 int foedus_version(void) { return VERSION; }
 
-/* Whether all lanes fit into a register. */
+/* Returns whether all 16 lanes fit in one register (AVX-512). */
 static int has_wide_registers(void) {
 #ifdef ONE_VARIANT
 #ifdef __AVX512F__
@@ -81,12 +81,12 @@ static float *lines_for(ptrdiff_t num_lines, ptrdiff_t columns) { /* zeros, or N
 
 INLINE ptrdiff_t smaller(ptrdiff_t x, ptrdiff_t y) { return x < y ? x : y; }
 
-/* Grows with the size of the float with these bits; NaN and the infinities have at least INFINITE. */
+/* Returns a float's magnitude as an order-preserving integer. NaN and infinity give at least INFINITE. */
 INLINE int32_t size_of(uint32_t bits) { return (int32_t)(bits & 0x7fffffffu); }
 
 INLINE int32_t larger(int32_t x, int32_t y) { return x > y ? x : y; }
 
-/* Copies some columns of a row; returns the largest size. */
+/* Copies some columns of a row; returns the largest magnitude. */
 INLINE int32_t copy(uint32_t *restrict line, const row_bits *restrict row, ptrdiff_t columns) {
     int32_t largest = 0;
     for (ptrdiff_t c = 0; c < columns; c++) {
@@ -96,7 +96,7 @@ INLINE int32_t copy(uint32_t *restrict line, const row_bits *restrict row, ptrdi
     return largest;
 }
 
-/* The same for a line of `length` columns, where the row may end earlier: zeros stand behind. */
+/* Like copy, but pads the line with zeros to `length` columns. */
 INLINE int32_t take(float *line, const float *row, ptrdiff_t columns, int length) {
     if (columns >= length) return copy((uint32_t *)line, (const row_bits *)row, length);
     memset(line, 0, (size_t)length * sizeof(float));
@@ -105,8 +105,8 @@ INLINE int32_t take(float *line, const float *row, ptrdiff_t columns, int length
 
 /* ---- squared distances ---- */
 
-/* Sums the squared differences of TALL points and WIDE others over one chunk, the lanes of one register apart.
-   Meanwhile memory is asked for a row's next chunk. */
+/* Sums the squared differences of TALL points and WIDE others over one chunk, separately for each lane.
+   Also prefetches a row's next chunk. */
 #define SQUARES(name, lanes)                                                                      \
     INLINE void name(const float *x, const float *y, const row_float *next, float *out) {         \
         lanes sums[TALL][WIDE] = {{{0}}};                                                         \
@@ -126,7 +126,7 @@ INLINE int32_t take(float *line, const float *row, ptrdiff_t columns, int length
 SQUARES(squares_of_half, f8)
 SQUARES(squares, f16)
 
-/* The squared distances between TALL points and WIDE others over one chunk. */
+/* Computes the squared distances between TALL points and WIDE others over one chunk. */
 INLINE void tile_distances(const float *x, const float *y, const row_float *next, int wide, double out[TALL][WIDE]) {
     float sums[TALL * WIDE * LANES] __attribute__((aligned(ALIGNMENT)));
     if (wide)
@@ -148,7 +148,7 @@ INLINE void tile_distances(const float *x, const float *y, const row_float *next
 VARIANTS int foedus_squared_distances(const float *const *rows, int num_rows, ptrdiff_t columns, double *sums) {
     ptrdiff_t num_points = (ptrdiff_t)num_rows + 1;
     int wide = has_wide_registers();
-    float *points = lines_for(num_points + TALL, CHUNK); /* a tile may look beyond the last */
+    float *points = lines_for(num_points + TALL, CHUNK); /* a tile may read past the last point */
     if (!points) return OUT_OF_MEMORY;
     for (ptrdiff_t start = 0; start < columns; start += CHUNK) {
         for (int i = 0; i < num_rows; i++)
@@ -172,7 +172,7 @@ VARIANTS int foedus_squared_distances(const float *const *rows, int num_rows, pt
 
 /* ---- weighted sum ---- */
 
-/* Asks memory for TILE columns of a row. */
+/* Prefetches TILE columns of a row. */
 INLINE void ask_for(const float *row) {
     for (int piece = 0; piece < PIECES; piece++) __builtin_prefetch((const row_float *)row + piece * PIECE);
 }
@@ -209,12 +209,12 @@ VARIANTS void foedus_weighted_sum(const float *const *rows, int num_rows, ptrdif
     }
 }
 
-/* ---- one coordinate at a time ---- */
+/* ---- coordinate-wise rules ---- */
 
-/* Puts two values into order. */
+/* Compare-exchange: x becomes the minimum and y the maximum. */
 #define ORDER(x, y) { float low_ = x < y ? x : y; y = x > y ? x : y; x = low_; }
 
-/* Sorts a run of TILE columns out of RUN rows; returns the largest size. */
+/* Sorts RUN rows in each of TILE columns; returns the largest magnitude. */
 INLINE int32_t sort(const float *const rows[RUN], float *run) {
     const row_float *r0 = rows[0], *r1 = rows[1], *r2 = rows[2], *r3 = rows[3];
     const row_bits *b0 = (const row_bits *)r0, *b1 = (const row_bits *)r1;
@@ -233,7 +233,7 @@ INLINE int32_t sort(const float *const rows[RUN], float *run) {
     return largest;
 }
 
-/* Of two sorted runs makes the smaller and the larger half of both, or only one of them. */
+/* Merges two sorted runs into a lower and an upper half. `what` selects the halves to store. */
 INLINE void merge(float *low, float *high, int what) {
     COLUMN_BY_COLUMN
     for (int c = 0; c < TILE; c++) {
@@ -251,18 +251,18 @@ typedef struct {
     const float *const *rows;
     int num_rows;
     ptrdiff_t columns;
-    const int32_t *runs; /* as in network.py, three numbers each */
+    const int32_t *runs; /* as in sorting_network.py, three numbers each */
     ptrdiff_t num_runs;
 } block;
 
-/* The lines of TILE columns after the network; returns the largest size. */
+/* Applies the sorting network to TILE columns; returns the largest magnitude. */
 INLINE int32_t put_in_place(float *lines, block b, ptrdiff_t start) {
     int32_t largest = 0;
-    /* Runs of rows that do not end here are sorted without a copy. */
+    /* Full runs of a full tile are sorted directly from the rows, without a copy. */
     int direct = b.num_runs && start + TILE <= b.columns ? b.num_rows / RUN * RUN : 0;
     for (int i = direct; i < b.num_rows; i++)
         largest = larger(largest, take(lines + (ptrdiff_t)i * TILE, b.rows[i] + start, b.columns - start, TILE));
-    /* Memory is asked for later columns meanwhile, those of a few rows with every run. */
+    /* Each step of the network prefetches later columns of a few rows. */
     int asked = start + AHEAD < b.columns ? 0 : b.num_rows;
     ptrdiff_t share = b.num_rows / (b.num_runs + 1) + 1;
     for (const int32_t *run = b.runs; run < b.runs + 3 * b.num_runs; run += 3) {
@@ -272,7 +272,7 @@ INLINE int32_t put_in_place(float *lines, block b, ptrdiff_t start) {
             const float *copied[RUN] = {low, low + TILE, low + 2 * TILE, low + 3 * TILE}, *taken[RUN];
             for (int k = 0; k < RUN; k++) taken[k] = run[0] < direct ? b.rows[run[0] + k] + start : copied[k];
             int32_t size = sort(taken, low);
-            if (run[0] < direct) largest = larger(largest, size); /* the others' last lines may be infinite */
+            if (run[0] < direct) largest = larger(largest, size); /* other runs may be padded with infinity */
         } else if (run[2] == BOTH) {
             merge(low, high, BOTH);
         } else if (run[2] == MINIMUM) {
@@ -298,7 +298,7 @@ INLINE void choose_closest(float *lines, int num_lines, int count) {
     }
 }
 
-/* The mean of the kept lines. */
+/* Writes the mean of the kept lines. */
 INLINE void mean_of_kept(const float *lines, const int32_t *kept, int num_kept, float *out, ptrdiff_t width) {
     double sum[TILE] __attribute__((aligned(ALIGNMENT)));
     for (int c = 0; c < TILE; c++) sum[c] = 0;
@@ -314,7 +314,7 @@ INLINE void mean_of_kept(const float *lines, const int32_t *kept, int num_kept, 
     for (ptrdiff_t c = 0; c < width; c++) out[c] = (float)(sum[c] / (double)num_kept);
 }
 
-/* The mean of the kept lines, where it is asked for after the closest were moved there. Returns 0 or OUT_OF_MEMORY. */
+/* Sorts, optionally selects the values closest to the median, and averages. Returns 0 or OUT_OF_MEMORY. */
 INLINE int combine(block b, const int32_t *kept, int num_kept, int closest, float *out, int *finite) {
     ptrdiff_t num_lines = (b.num_rows + RUN - 1) / RUN * RUN;
     float *lines = lines_for(num_lines, TILE);
@@ -336,7 +336,7 @@ VARIANTS int foedus_middle(const float *const *rows, int num_rows, ptrdiff_t col
     return combine((block){rows, num_rows, columns, runs, num_runs}, kept, num_kept, 0, out, finite);
 }
 
-/* `kept` are all lines, in order. */
+/* `kept` must list all lines, in order. */
 VARIANTS int foedus_closest(const float *const *rows, int num_rows, ptrdiff_t columns, const int32_t *runs,
                             ptrdiff_t num_runs, const int32_t *kept, int count, float *out, int *finite) {
     return combine((block){rows, num_rows, columns, runs, num_runs}, kept, count, 1, out, finite);

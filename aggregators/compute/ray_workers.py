@@ -1,7 +1,6 @@
-"""Blocks over a Ray cluster, for updates that one machine takes too long over.
+"""Ray worker pool, for updates that are too slow to aggregate on one machine.
 
-The bits are those of one machine: a block does not know where it is computed. Rows in files are
-read where the block is computed, so that the folder must be on a file system that all machines share.
+Results are bit-identical to local ones. Workers read the update files themselves, so they need a shared file system.
 """
 
 from __future__ import annotations
@@ -21,11 +20,10 @@ TASKS_PER_CPU = 2
 
 @dataclass(frozen=True, slots=True)
 class RayWorkers:
-    """``Workers`` of the Ray cluster that ``address`` names.
+    """Worker pool that computes blocks on a Ray cluster.
 
     Attributes:
-        address: as for ``ray.init``: "auto" or a host and port; None for the one that RAY_ADDRESS
-            names, or one started on this machine.
+        address: "auto" or "host:port", passed to ``ray.init``. None uses RAY_ADDRESS or starts a local cluster.
 
     Raises:
         ConfigError: Ray is not installed.
@@ -34,28 +32,28 @@ class RayWorkers:
     address: str | None = None
 
     def __post_init__(self) -> None:
-        _ray()
+        _import_ray()
 
     def map(self, function: Callable[[Span], T], spans: Sequence[Span]) -> Iterator[T]:
-        """As ``Workers.map``; what the function holds is sent to each machine once.
+        """Yield ``function(span)`` for each span, in order. The function is sent to each machine once.
 
         Raises:
-            StoreError: the cluster cannot be reached, or lost a block.
+            StoreError: The cluster is unreachable or lost a block.
         """
-        ray, in_flight = _ray(), deque[Any]()
+        ray, in_flight = _import_ray(), deque[Any]()
         try:
             if not ray.is_initialized():
                 ray.init(self.address, log_to_driver=False, configure_logging=False)
-            sent, compute = ray.put(function), ray.remote(_compute)
-            at_once = TASKS_PER_CPU * max(1, int(ray.cluster_resources().get("CPU", 1)))
+            function_ref, compute = ray.put(function), ray.remote(_compute)
+            max_in_flight = TASKS_PER_CPU * max(1, int(ray.cluster_resources().get("CPU", 1)))
             for span in spans:
-                in_flight.append(compute.remote(sent, span))
-                if len(in_flight) > at_once:
+                in_flight.append(compute.remote(function_ref, span))
+                if len(in_flight) > max_in_flight:
                     yield ray.get(in_flight.popleft())
             while in_flight:
                 yield ray.get(in_flight.popleft())
         except ray.exceptions.RayTaskError as error:
-            raise error.cause from None  # what the function itself raised
+            raise error.cause from None  # the function's own exception
         except (ray.exceptions.RayError, ConnectionError) as error:
             raise StoreError(
                 f"the Ray cluster failed: {error}", hint="see 'ray status', then resume the run"
@@ -66,7 +64,7 @@ def _compute(function: Callable[[Span], T], span: Span) -> T:
     return function(span)
 
 
-def _ray() -> Any:
+def _import_ray() -> Any:
     try:
         import ray
     except ImportError:

@@ -1,4 +1,4 @@
-"""The n updates of a round as the rows of an n x D matrix that need not fit in memory.
+"""Row stores: the updates of a round as an N x D matrix that need not fit in memory.
 
 Shape suffixes: N updates, D parameters, C the columns of one block.
 """
@@ -20,7 +20,7 @@ from ...errors import Corrupt, InvalidUpdate
 
 FLOAT_BYTES = 4
 
-# One float32 row of C values per update. Rows need not lie side by side.
+# One float32 row of C values per update. The rows need not be adjacent in memory.
 Block: TypeAlias = Sequence[npt.NDArray[np.float32]]
 
 
@@ -30,34 +30,35 @@ class Rows(Protocol):
 
     @property
     def num_rows(self) -> int:
-        """N."""
+        """Number of updates."""
         ...
 
     @property
     def num_columns(self) -> int:
-        """D."""
+        """Number of values per update."""
         ...
 
     def read(self, start: int, stop: int, room_NC: npt.NDArray[np.float32] | None = None) -> Block:
-        """Columns ``start`` to ``stop`` of every row, to be read and not changed.
+        """Return a block of columns of every row. The caller must not modify it.
 
-        ``room_NC`` is room the store may use: N rows, at least ``stop - start`` columns. The block
-        returned may lie in it or in the store itself, and holds until the same room is used again.
+        Args:
+            start: First column.
+            stop: Column after the last.
+            room_NC: Optional scratch array of N rows and at least ``stop - start`` columns. The block may be a view of
+                it, and is then valid only until the array is reused.
 
         Raises:
-            StoreError: a row cannot be read; Corrupt if it is cut short.
+            StoreError: A row cannot be read (``Corrupt`` if it is truncated).
         """
         ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ArrayRows:
-    """Rows of an array in memory; other real dtypes become ``dtype`` block by block.
-
-    ``dtype`` is float32, the one the compiled kernels know, or float64.
+    """Rows of an in-memory array, converted block by block to ``dtype``: float32, or float64 for ``NumpyKernel``.
 
     Raises:
-        InvalidUpdate: the array does not have two dimensions, or does not hold real numbers.
+        InvalidUpdate: The array is not a matrix of real numbers.
     """
 
     updates_ND: npt.NDArray[Any]
@@ -73,29 +74,29 @@ class ArrayRows:
 
     @property
     def num_rows(self) -> int:
-        """N."""
+        """Number of updates."""
         return int(self.updates_ND.shape[0])
 
     @property
     def num_columns(self) -> int:
-        """D."""
+        """Number of values per update."""
         return int(self.updates_ND.shape[1])
 
     def read(self, start: int, stop: int, room_NC: npt.NDArray[np.float32] | None = None) -> Block:
-        """A view of some columns, or their converted values in the room."""
+        """Return a view of the columns, or a converted copy if the dtype differs."""
         block_NC = self.updates_ND[:, start:stop]
         if block_NC.dtype == self.dtype:
             return list(block_NC)
         if room_NC is None or room_NC.dtype != self.dtype:
             room_NC = np.empty(block_NC.shape, self.dtype)
-        with np.errstate(over="ignore"):  # what float32 cannot hold becomes infinite, and is refused as that
+        with np.errstate(over="ignore"):  # overflow gives infinity, which is rejected later
             np.copyto(room_NC[:, : stop - start], block_NC, casting="unsafe")
         return list(room_NC[:, : stop - start])
 
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """One row in a file: little-endian float32 values from ``offset_bytes`` on."""
+    """Location of a row in a file: little-endian float32 values starting at ``offset_bytes``."""
 
     path: Path
     offset_bytes: int = 0
@@ -103,9 +104,9 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class FileRows:
-    """Rows in files, copied out by positioned reads: for files that another process could cut short.
+    """Rows copied from files by positioned reads, which is safe even if another process truncates a file.
 
-    A file is open only while it is read, so that a thousand rows need no thousand descriptors.
+    Each file is open only during its read, so many rows do not exhaust the file descriptors.
     """
 
     windows: tuple[Window, ...]
@@ -113,11 +114,11 @@ class FileRows:
 
     @property
     def num_rows(self) -> int:
-        """N."""
+        """Number of updates."""
         return len(self.windows)
 
     def read(self, start: int, stop: int, room_NC: npt.NDArray[np.float32] | None = None) -> Block:
-        """Some columns, read into the room or a new array."""
+        """Read the columns into the scratch array or a new one."""
         if room_NC is None:
             room_NC = np.empty((self.num_rows, stop - start), np.float32)
         block_NC = room_NC[:, : stop - start]
@@ -128,14 +129,12 @@ class FileRows:
 
 @dataclass(frozen=True, slots=True)
 class MappedRows:
-    """Rows in files of our own, mapped into memory a block at a time: no copy is made.
+    """Rows memory-mapped from files one block at a time, without copying.
 
-    A block's pages are let go with the block. A file cut short *while it is mapped* ends the
-    process, so that this is for files that nobody else writes; one that is too short when the
-    block is read is refused like any other.
+    Truncating a mapped file kills the process, so use this only for files that no other process writes. A file that is
+    already too short raises ``Corrupt``. Pages are unmapped when their block is released.
 
-    Of few rows, whole huge pages are mapped around a block: where the system holds a file in such
-    pages, one entry in the page table does for 2 MiB, and mapping costs a third.
+    With few rows, mappings are aligned to 2 MiB. If the file is cached in huge pages, this cuts their cost to a third.
     """
 
     windows: tuple[Window, ...]
@@ -143,40 +142,40 @@ class MappedRows:
 
     @property
     def num_rows(self) -> int:
-        """N."""
+        """Number of updates."""
         return len(self.windows)
 
     def read(
         self,
         start: int,
         stop: int,
-        room_NC: npt.NDArray[np.float32] | None = None,  # noqa: ARG002 (needs no room)
+        room_NC: npt.NDArray[np.float32] | None = None,  # noqa: ARG002 (nothing is copied)
     ) -> Block:
-        """Some columns, as views of the files' pages."""
+        """Return the columns as views of the mapped files."""
         whole_pages = self.num_rows * _HUGE_PAGE_BYTES <= _MAX_MAPPED_BYTES
         page_bytes = _HUGE_PAGE_BYTES if whole_pages else mmap.ALLOCATIONGRANULARITY
-        return [_mapped(window, start, stop, page_bytes) for window in self.windows]
+        return [_map_columns(window, start, stop, page_bytes) for window in self.windows]
 
 
 @dataclass(frozen=True, slots=True)
 class StackedRows:
-    """The rows of one store, then those of another, over the same columns."""
+    """Concatenation of the rows of two stores."""
 
     first: Rows
     second: Rows
 
     @property
     def num_rows(self) -> int:
-        """N."""
+        """Number of updates."""
         return self.first.num_rows + self.second.num_rows
 
     @property
     def num_columns(self) -> int:
-        """D."""
+        """Number of values per update."""
         return self.first.num_columns
 
     def read(self, start: int, stop: int, room_NC: npt.NDArray[np.float32] | None = None) -> Block:
-        """Some columns of both."""
+        """Return the columns of both stores."""
         split = self.first.num_rows
         above, below = (None, None) if room_NC is None else (room_NC[:split], room_NC[split:])
         return [*self.first.read(start, stop, above), *self.second.read(start, stop, below)]
@@ -184,51 +183,51 @@ class StackedRows:
 
 @dataclass(frozen=True, slots=True)
 class SelectedRows:
-    """Some rows of a store, in the order given."""
+    """Subset of a store's rows, in the given order."""
 
     rows: Rows
     indices: tuple[int, ...]
 
     @property
     def num_rows(self) -> int:
-        """N."""
+        """Number of updates."""
         return len(self.indices)
 
     @property
     def num_columns(self) -> int:
-        """D."""
+        """Number of values per update."""
         return self.rows.num_columns
 
     def read(
         self,
         start: int,
         stop: int,
-        room_NC: npt.NDArray[np.float32] | None = None,  # noqa: ARG002 (the store would need room for all its rows)
+        room_NC: npt.NDArray[np.float32] | None = None,  # noqa: ARG002 (too small for the underlying store)
     ) -> Block:
-        """Some columns of the chosen rows."""
+        """Return the columns of the selected rows."""
         block = self.rows.read(start, stop)
         return [block[index] for index in self.indices]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ScaledRows:
-    """The rows of a store, each times its factor, rounded to float32."""
+    """Rows of a store, each multiplied by its factor and rounded to float32."""
 
     rows: Rows
     factors_N: npt.NDArray[np.float64]
 
     @property
     def num_rows(self) -> int:
-        """N."""
+        """Number of updates."""
         return self.rows.num_rows
 
     @property
     def num_columns(self) -> int:
-        """D."""
+        """Number of values per update."""
         return self.rows.num_columns
 
     def read(self, start: int, stop: int, room_NC: npt.NDArray[np.float32] | None = None) -> Block:
-        """Some columns, scaled; a row with factor 1 is passed on as it is."""
+        """Return the scaled columns. Rows with factor 1 are not copied."""
         block = self.rows.read(start, stop, room_NC)
         return [
             row_C if factor == 1 else np.multiply(row_C, factor, dtype=np.float64).astype(np.float32)
@@ -237,18 +236,14 @@ class ScaledRows:
 
 
 def stack_rows(first: Rows, second: Rows) -> Rows:
-    """The rows of two stores as one.
-
-    Raises:
-        InvalidUpdate: they have different numbers of columns.
-    """
+    """Concatenate two stores, or raise ``InvalidUpdate`` if their row lengths differ."""
     if first.num_columns != second.num_columns:
         raise InvalidUpdate(f"rows of {second.num_columns} values cannot join rows of {first.num_columns}")
     return StackedRows(first, second)
 
 
 def select_rows(rows: Rows, indices: Sequence[int]) -> Rows:
-    """Some rows of a store as a store of their own; files that hold none of them are not read."""
+    """Return a store of the given rows. The files of other rows are not read."""
     wanted = tuple(indices)
     if wanted == tuple(range(rows.num_rows)):
         return rows
@@ -257,13 +252,13 @@ def select_rows(rows: Rows, indices: Sequence[int]) -> Rows:
     return SelectedRows(rows, wanted)
 
 
-# What is mapped counts as the process's memory, so that it is kept small.
+# Mapped pages count towards the process's memory, so their total is limited.
 _HUGE_PAGE_BYTES = 2 << 20
 _MAX_MAPPED_BYTES = 64 << 20
 
 
-def _mapped(window: Window, start: int, stop: int, page_bytes: int) -> npt.NDArray[np.float32]:
-    """Some columns of a row, with the pages around them mapped as far as the file goes."""
+def _map_columns(window: Window, start: int, stop: int, page_bytes: int) -> npt.NDArray[np.float32]:
+    """Map some columns of a row, extending the mapping to page boundaries or the end of the file."""
     if start == stop:
         return np.empty(0, np.float32)
     first, last = (window.offset_bytes + FLOAT_BYTES * column for column in (start, stop))

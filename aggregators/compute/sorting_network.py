@@ -1,13 +1,13 @@
-"""Networks of comparisons that bring the wanted ranks of N values into place, for all columns at once.
+"""Sorting and selection networks for coordinate-wise rules, applied to all columns at once.
 
-The lines are taken in runs of four. Each run is sorted, then runs are merged: two sorted runs become
-the smaller and the larger half of both, each sorted. A network that sorts single values sorts runs
-too if it merges where it would compare (Baudet and Stevenson, Optimal Sorting Algorithms for
-Parallel Computers, IEEE Transactions on Computers C-27, 1978); this one is Batcher's merge exchange
-(Knuth, The Art of Computer Programming 3, 5.2.2, algorithm M), and four lines are sorted and merged
-by his odd-even merge (5.3.4). Of twenty lines it makes a tenth more comparisons than merge exchange
-by itself, and half the reads and writes, for eight lines fit into a processor's registers. What can
-no longer change what is asked for is left out, from the end backwards.
+A line is a wire of the network and holds one value per column. Lines are sorted in runs of four, which are then merged
+pairwise into a lower and an upper half. Any sorting network also sorts runs if its comparators are replaced by merges
+(Baudet and Stevenson, Optimal Sorting Algorithms for Parallel Computers, IEEE Transactions on Computers C-27, 1978).
+The outer network is Batcher's merge exchange (Knuth, The Art of Computer Programming 3, 5.2.2, algorithm M); runs are
+sorted and merged by his odd-even merge (5.3.4).
+
+For twenty lines this takes 10% more comparisons than merge exchange alone but half the memory accesses, because eight
+lines fit in registers. A backward pass prunes the steps that cannot affect the requested ranks.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
 
-# Which ends of a merge, or of a comparison, are used later: 1 the smaller, 2 the larger, 3 both.
+# Bit flags for the outputs of a merge or comparator that are used later.
 MINIMUM, MAXIMUM, BOTH = 1, 2, 3
 
-# Lines that are ordered together; as in kernels.c.
+# Lines per run. Must equal RUN in kernels.c.
 RUN = 4
 _SORT = ((0, 1), (2, 3), (0, 2), (1, 3), (1, 2))
 _MERGE = ((0, 4), (1, 5), (2, 6), (3, 7), (2, 4), (3, 5), (1, 2), (3, 4), (5, 6))
@@ -30,17 +30,15 @@ Step = tuple[int, int, int]
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """What to do with ``num_lines`` lines, and the lines that hold the result.
+    """Pruned sorting network over N lines.
 
     Attributes:
-        num_lines: N.
-        runs: (i, j, what), i and j multiples of RUN. With i = j the lines i to i + RUN - 1 are sorted; with
-            i < j they are merged with those from j on, and become the smaller half of both if ``what``
-            has MINIMUM, those from j on the larger half if it has MAXIMUM. Lines from N on, up to a
-            multiple of RUN, stand for infinite values. Every run is sorted first, or there is no work.
-        steps: the same as single comparisons, (i, j, what) with i < j < N: line i becomes the smaller
-            of both if ``what`` has MINIMUM, line j the larger if it has MAXIMUM.
-        kept: the lines that hold the wanted values afterwards, ascending.
+        num_lines: N. The last run is padded with lines of infinity.
+        runs: Steps (i, j, outputs) on the runs starting at lines i and j. If i = j, the run is sorted. If i < j, the
+            two are merged: MINIMUM stores the lower half in run i, and MAXIMUM the upper half in run j. A non-empty
+            network starts by sorting every run.
+        steps: The same network as comparators (i, j, outputs) on single lines, with i < j < N.
+        kept: Lines that hold the requested values at the end, in ascending order.
     """
 
     num_lines: int
@@ -51,19 +49,19 @@ class Network:
 
 @lru_cache(maxsize=64)
 def middle_network(num_lines: int, drop: int) -> Network:
-    """Keeps all but the ``drop`` smallest and the ``drop`` largest values, in no particular order."""
-    return _network(num_lines, range(drop, num_lines - drop), "any order")
+    """Build a network that discards the ``drop`` smallest and largest values and leaves the rest unordered."""
+    return _build_network(num_lines, range(drop, num_lines - drop), "any order")
 
 
 @lru_cache(maxsize=64)
 def sorting_network(num_lines: int) -> Network:
-    """Sorts all values, ascending."""
-    return _network(num_lines, range(num_lines), "sorted")
+    """Build a network that sorts all values in ascending order."""
+    return _build_network(num_lines, range(num_lines), "sorted")
 
 
-def _network(num_lines: int, kept: range, order: Literal["any order", "sorted"]) -> Network:
-    runs = _runs(num_lines, kept, order)
-    return Network(num_lines, runs, _steps(num_lines, runs, kept), tuple(kept))
+def _build_network(num_lines: int, kept: range, order: Literal["any order", "sorted"]) -> Network:
+    runs = _plan_runs(num_lines, kept, order)
+    return Network(num_lines, runs, _expand_runs(num_lines, runs, kept), tuple(kept))
 
 
 def _merge_exchange(num_lines: int) -> list[tuple[int, int]]:
@@ -81,37 +79,37 @@ def _merge_exchange(num_lines: int) -> list[tuple[int, int]]:
     return pairs
 
 
-def _runs(num_lines: int, kept: range, order: Literal["any order", "sorted"]) -> tuple[Step, ...]:
+def _plan_runs(num_lines: int, kept: range, order: Literal["any order", "sorted"]) -> tuple[Step, ...]:
     num_runs = -(-num_lines // RUN)
-    # What becomes of a run's values from a merge on: dropped, kept beside others, or needed in their ranks.
-    fates = [_fate(range(start, min(start + RUN, num_lines)), kept, order) for start in range(0, num_lines, RUN)]
+    # Walk backwards, tracking whether each run is dropped, kept in any order, or needed by rank.
+    uses = [_classify_run(range(start, min(start + RUN, num_lines)), kept, order) for start in range(0, num_lines, RUN)]
     merges: list[Step] = []
     for i, j in reversed(_merge_exchange(num_runs)):
-        if fates[i] == fates[j] != "ranked":
-            continue  # both go the same way: which is which does not matter
-        what = (MINIMUM if fates[i] != "dropped" else 0) | (MAXIMUM if fates[j] != "dropped" else 0)
-        merges.append((RUN * i, RUN * j, what))
-        fates[i] = fates[j] = "ranked"
-    sorts = [(RUN * i, RUN * i, BOTH) for i in range(num_runs)] if "ranked" in fates else []
+        if uses[i] == uses[j] != "ranked":
+            continue  # both runs are dropped or both are kept, so their order is irrelevant
+        outputs = (MINIMUM if uses[i] != "dropped" else 0) | (MAXIMUM if uses[j] != "dropped" else 0)
+        merges.append((RUN * i, RUN * j, outputs))
+        uses[i] = uses[j] = "ranked"
+    sorts = [(RUN * i, RUN * i, BOTH) for i in range(num_runs)] if "ranked" in uses else []
     return (*sorts, *reversed(merges))
 
 
-def _fate(lines: range, kept: range, order: Literal["any order", "sorted"]) -> str:
+def _classify_run(lines: range, kept: range, order: Literal["any order", "sorted"]) -> str:
     num_kept = sum(line in kept for line in lines)
     if not num_kept:
         return "dropped"
     return "kept" if num_kept == len(lines) and order == "any order" else "ranked"
 
 
-def _steps(num_lines: int, runs: tuple[Step, ...], kept: Iterable[int]) -> tuple[Step, ...]:
-    """The comparisons that have an end which is used later; those with an infinite value change nothing."""
+def _expand_runs(num_lines: int, runs: tuple[Step, ...], kept: Iterable[int]) -> tuple[Step, ...]:
+    """Expand runs into comparators, omitting those that have unused outputs or involve padding."""
     used = set(kept)
     steps: list[Step] = []
     for first, second, _ in reversed(runs):
         for low, high in reversed(_SORT if first == second else _MERGE):
             i, j = (first + line if line < RUN else second + line - RUN for line in (low, high))
-            what = (MINIMUM if i in used else 0) | (MAXIMUM if j in used else 0)
-            if what and j < num_lines:
-                steps.append((i, j, what))
+            outputs = (MINIMUM if i in used else 0) | (MAXIMUM if j in used else 0)
+            if outputs and j < num_lines:
+                steps.append((i, j, outputs))
                 used |= {i, j}
     return tuple(reversed(steps))

@@ -1,4 +1,4 @@
-"""Who computes the blocks of a pass: threads of this process, or another pool of the same shape."""
+"""Worker pools that compute blocks of columns in parallel."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from typing import Protocol, TypeAlias, TypeVar
 
 MAX_THREADS = 8
 
-# A block of columns: the first, and the one after the last.
+# Half-open range of columns: (start, stop).
 Span: TypeAlias = tuple[int, int]
 T = TypeVar("T")
 
 
 class Workers(Protocol):
-    """Computes independent blocks, in any order and at any place."""
+    """Worker pool that may compute independent blocks in any order and on any machine."""
 
     def map(self, function: Callable[[Span], T], spans: Sequence[Span]) -> Iterator[T]:
-        """What the function makes of each span, in the order of the spans; a few are in flight."""
+        """Yield ``function(span)`` for each span, in order, with a bounded number in flight."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Threads:
-    """Threads of this process: the kernels run without the interpreter's lock.
+    """Local thread pool. Threads run in parallel because the kernels release the GIL.
 
     Attributes:
-        num_threads: how many; None takes the machine's cores, MAX_THREADS at most.
+        num_threads: Pool size. Defaults to the number of cores, up to MAX_THREADS.
     """
 
     num_threads: int | None = None
 
     def map(self, function: Callable[[Span], T], spans: Sequence[Span]) -> Iterator[T]:
-        """As ``Workers.map``; with one thread or one span everything is computed in the caller's."""
+        """See ``Workers.map``. With one thread or one span, the calling thread does the work."""
         num_threads = min(self.num_threads or min(os.cpu_count() or 1, MAX_THREADS), len(spans))
         if num_threads < 2:
             yield from map(function, spans)

@@ -1,1 +1,1 @@
-"""Sites that average among neighbours: who sends to whom, and what each makes of what came. Pure maths on arrays."""
+"""Gossip averaging for decentralised training: topologies, mixing weights and mixing methods, without I/O."""

@@ -1,4 +1,4 @@
-"""Gossip with whole models: means of mutual neighbours, of whatever came, and of mass that is pushed on."""
+"""Gossip methods that exchange full models: D-PSGD, Epidemic Learning and push-sum."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from .weights import metropolis_weights, push_sum_weights
 
 @dataclass(frozen=True, slots=True)
 class MetropolisAverage:
-    """x_i ← Σ_j W_ij x_j with Metropolis-Hastings weights (D-PSGD: Lian et al. 2017, algorithm 1).
+    """Neighbour averaging with Metropolis-Hastings weights (D-PSGD: Lian et al. 2017, algorithm 1).
 
-    A delivery counts if the one the other way was made as well, so that the mean of all models stays what it was.
+    x_i ← Σ_j W_ij x_j. Only links that delivered in both directions count, which preserves the global mean.
     """
 
-    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
-        """The whole model."""
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002
+        """Return the full model."""
         return state.whole
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
-        """As ``Mixing.mix``."""
+        """See ``GossipMethod.mix``."""
         if not state.ready:
             return initialise_from_peers(received)
         weights = metropolis_weights(delivered, me)
@@ -34,17 +34,17 @@ class MetropolisAverage:
 
 @dataclass(frozen=True, slots=True)
 class EpidemicAverage:
-    """x_i ← the plain mean of x_i and all that came (Epidemic Learning: de Vos et al. 2023, algorithm 1).
+    """Unweighted mean of a site's own and all received models (de Vos et al. 2023, algorithm 1).
 
-    No delivery needs an answer. The mean of all models is kept in expectation alone.
+    One-way deliveries count, so the global mean is preserved only in expectation.
     """
 
-    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
-        """The whole model."""
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002
+        """Return the full model."""
         return state.whole
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:  # noqa: ARG002
-        """As ``Mixing.mix``."""
+        """See ``GossipMethod.mix``."""
         if not state.ready:
             return initialise_from_peers(received)
         models = extract_models(received)
@@ -54,24 +54,24 @@ class EpidemicAverage:
 
 @dataclass(frozen=True, slots=True)
 class PushSum:
-    """w_i ← Σ_j P_ij w_j and x_i ← Σ_j P_ij w_j x_j / w_i (SGP: Assran et al. 2019, algorithm 1).
+    """Push-sum averaging (stochastic gradient push: Assran et al. 2019, algorithm 1).
 
-    Each splits its mass w evenly among itself and whom it reached, and whoever is among ``left`` all of it among those.
-    Since P is column-stochastic, no mass is lost or made, and the models come to the exact mean of all who were ever
-    there, over links that work one way only, or sometimes.
+    w_i ← Σ_j P_ij w_j and x_i ← Σ_j P_ij w_j x_j / w_i. Each site splits its mass w evenly among itself and the sites
+    that it reached; the departing sites in ``left`` keep none. P is column-stochastic, so mass is conserved and the
+    models converge to the exact mean of all past and present sites, even over one-way or intermittent links.
     """
 
     left: frozenset[str] = frozenset()
 
-    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
-        """The whole model, with its weight; how it is split is settled when it is known who was reached."""
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002
+        """Return the full model and its mass. The mass is split later, once the deliveries are known."""
         return state.whole
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
-        """As ``Mixing.mix``; who joins gets its first mass from others."""
-        parcels = {**received, me: state.whole}
-        shares, models = push_sum_weights(delivered, me, self.left), extract_models(parcels)
-        masses = {name: float(shares.get(name, 0)) * parcels[name].weight for name in models}
+        """See ``GossipMethod.mix``. A joining site receives its first mass from its peers."""
+        messages = {**received, me: state.whole}
+        shares, models = push_sum_weights(delivered, me, self.left), extract_models(messages)
+        masses = {name: float(shares.get(name, 0)) * messages[name].weight for name in models}
         total = sum(masses.values())
         if not total:
             return JOINING

@@ -1,6 +1,6 @@
-"""Compressed gossip that forgets nothing: neighbours keep what they know of each other, and send what has changed most.
+"""CHOCO-Gossip: top-k compressed gossip with error compensation.
 
-Shape suffixes: D values of the model, K those that are sent.
+Shape suffixes: D model values, K transmitted values.
 """
 
 from __future__ import annotations
@@ -15,69 +15,71 @@ from .state import GossipMessage, GossipState, Link, Values
 from .topology import Graph
 from .weights import metropolis_weights
 
-_MOST_IDLE = 16  # rounds after which a link is forgotten; most topologies come back to a neighbour sooner
+_MAX_IDLE_ROUNDS = 16  # unused links are then dropped; most topologies revisit a neighbour sooner
 
 
 @dataclass(frozen=True, slots=True)
 class Choco:
-    """q_i = C(x_i - x̂_i), x̂_i ← x̂_i + q_i, x_i ← x_i + γ Σ_j W_ij (x̂_j - x̂_i) (Koloskova et al. 2019, algorithm 1).
+    """CHOCO-Gossip with top-k compression C (Koloskova et al. 2019, algorithm 1).
 
-    C keeps the share ``compression`` of the values, the largest ones; γ is ``step_size``. With a γ of no more than that
-    share models came together on every graph tried; with several times it they part for good. Here every two neighbours
-    have an x̂ of their own for either side, which changes when deliveries were made both ways and not otherwise: so both
-    know the same whatever is lost, and the mean of all models stays what it was. Two that have no x̂ yet, or of whom one
-    has lost its own, send each other whole models first. It costs two vectors per neighbour.
+    q_i = C(x_i - x̂_i), x̂_i ← x̂_i + q_i, x_i ← x_i + γ Σ_j W_ij (x̂_j - x̂_i).
+
+    The estimates x̂ are kept per link, at a cost of two vectors per neighbour, and change only if both directions were
+    delivered. Both ends therefore agree despite message loss, and the global mean is preserved. If either end has no
+    estimate, the two first exchange full models.
+
+    Attributes:
+        compression: Fraction of the values to send.
+        step_size: γ. Values up to ``compression`` converged on every graph tested; several times that diverges.
     """
 
     compression: float
     step_size: float
 
     def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:
-        """What has changed most since the receiver last heard, or the whole model."""
+        """Return the largest differences from the receiver's estimate, or the full model on a new link."""
         link = state.links.get(receiver)
         if link is None:
             return state.whole
-        return _largest(state.values_D - link.mine_D, self.compression, link.exchanges)
+        return _compress_top_k(state.values_D - link.mine_D, self.compression, link.exchanges)
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
-        """As ``Mixing.mix``; ``state`` is the very one that was sent from."""
+        """See ``GossipMethod.mix``. ``state`` must be the one that was passed to ``outgoing``."""
         if not state.ready:
             return initialise_from_peers(received)
         weights = metropolis_weights(delivered, me)
         links = {name: replace(link, idle=link.idle + 1) for name, link in state.links.items()}
-        heard: dict[str, Link] = {}
+        updated: dict[str, Link] = {}
         for name in weights.keys() - {me}:
             links.pop(name, None)
-            link = _exchanged(state.links.get(name), self.outgoing(state, name), received[name])
+            link = _update_link(state.links.get(name), self.outgoing(state, name), received[name])
             if link is not None:
-                heard[name] = link
-        pulled_D = state.values_D.astype(np.float64)
-        for name, link in sorted(heard.items()):
-            pulled_D += (
-                self.step_size * float(weights[name]) * np.subtract(link.theirs_D, link.mine_D, dtype=np.float64)
-            )
-        kept = {name: link for name, link in links.items() if link.idle <= _MOST_IDLE}
-        return GossipState(pulled_D.astype(state.values_D.dtype), links=kept | heard)
+                updated[name] = link
+        mixed_D = state.values_D.astype(np.float64)
+        for name, link in sorted(updated.items()):
+            mixed_D += self.step_size * float(weights[name]) * np.subtract(link.theirs_D, link.mine_D, dtype=np.float64)
+        kept = {name: link for name, link in links.items() if link.idle <= _MAX_IDLE_ROUNDS}
+        return GossipState(mixed_D.astype(state.values_D.dtype), links=kept | updated)
 
 
-def _largest(change_D: Values, share: float, exchanges: int) -> GossipMessage:
-    count = max(1, round(share * len(change_D)))
+def _compress_top_k(change_D: Values, fraction: float, exchanges: int) -> GossipMessage:
+    count = max(1, round(fraction * len(change_D)))
     chosen_D = np.zeros(len(change_D), np.bool_)
     chosen_D[np.argpartition(np.abs(change_D), -count)[-count:]] = True
     return GossipMessage(change_D[chosen_D], chosen_D=chosen_D, exchanges=exchanges)
 
 
-def _exchanged(link: Link | None, sent: GossipMessage, came: GossipMessage) -> Link | None:
-    """What both know after two parcels have crossed; None where one of them did not know what the other built on."""
-    alike = sent.exchanges == came.exchanges and (sent.chosen_D is None) == (came.chosen_D is None)
-    if not alike or not came.ready or came.words_W is not None:
+def _update_link(link: Link | None, sent: GossipMessage, received: GossipMessage) -> Link | None:
+    """Return the link after a two-way exchange, or None if its ends were out of sync."""
+    in_sync = sent.exchanges == received.exchanges and (sent.chosen_D is None) == (received.chosen_D is None)
+    if not in_sync or not received.ready or received.words_W is not None:
         return None
     if link is None:
-        return Link(sent.values_K, came.values_K, 1)
-    return Link(_moved(link.mine_D, sent), _moved(link.theirs_D, came), link.exchanges + 1)
+        return Link(sent.values_K, received.values_K, 1)
+    return Link(_apply_change(link.mine_D, sent), _apply_change(link.theirs_D, received), link.exchanges + 1)
 
 
-def _moved(known_D: Values, change: GossipMessage) -> Values:
-    moved_D = known_D.copy()
-    moved_D[change.chosen_D] += change.values_K
-    return moved_D
+def _apply_change(estimate_D: Values, change: GossipMessage) -> Values:
+    updated_D = estimate_D.copy()
+    updated_D[change.chosen_D] += change.values_K
+    return updated_D

@@ -1,4 +1,4 @@
-"""Gossip in which nobody pulls harder than the honest ones among one's neighbours."""
+"""ClippedGossip: Byzantine-robust gossip that bounds each neighbour's influence."""
 
 from __future__ import annotations
 
@@ -18,33 +18,37 @@ _BLOCK = 1 << 14  # values at a time, so that differences stay in the cache
 
 @dataclass(frozen=True, slots=True)
 class ClippedGossip:
-    """x_i ← x_i + Σ_j W_ij (x_j - x_i) min(1, τ_i / ‖x_j - x_i‖) (ClippedGossip: He, Karimireddy & Jaggi 2022).
+    """ClippedGossip (He, Karimireddy & Jaggi 2022).
 
-    ``clip`` is τ. Without it, τ_i is the distance of the farthest neighbour but ``liars`` of them, so that a liar pulls
-    no harder than an honest neighbour; more than half of them must be honest. What can be withstood shrinks
-    with the graph's spectral gap, and the mean of all is no longer kept exactly.
+    x_i ← x_i + Σ_j W_ij (x_j - x_i) min(1, τ_i / ‖x_j - x_i‖). Most of a site's neighbours must be honest. Robustness
+    falls with the graph's spectral gap, and the global mean is not preserved exactly.
+
+    Attributes:
+        clip: Radius τ. If None, τ_i is the largest distance to a neighbour after ignoring the ``liars`` farthest, so a
+            Byzantine neighbour has no more influence than an honest one.
+        liars: Number of Byzantine neighbours to tolerate, named after the plan key.
     """
 
     clip: float | None = None
     liars: int = 1
 
-    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
-        """The whole model."""
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002
+        """Return the full model."""
         return state.whole
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
-        """As ``Mixing.mix``."""
+        """See ``GossipMethod.mix``."""
         if not state.ready:
             return initialise_from_peers(received)
         weights = metropolis_weights(delivered, me)
         models = {name: model_D for name, model_D in extract_models(received).items() if name in weights}
         distances = {name: _distance(model_D, state.values_D) for name, model_D in models.items()}
         clip = self._radius(list(distances.values()))
-        pulls = {
+        clipped_weights = {
             name: float(weights[name]) * min(1.0, clip / distance if distance else 1.0)
             for name, distance in distances.items()
         }
-        return replace(state, values_D=mix_with_neighbours(state.values_D, me, models, pulls))
+        return replace(state, values_D=mix_with_neighbours(state.values_D, me, models, clipped_weights))
 
     def _radius(self, distances: list[float]) -> float:
         if self.clip is not None:
@@ -57,6 +61,6 @@ def _distance(one_D: Values, other_D: Values) -> float:
     squared = 0.0
     for start in range(0, len(one_D), _BLOCK):
         part = slice(start, start + _BLOCK)
-        apart = np.subtract(one_D[part], other_D[part], dtype=np.float64)
-        squared += float(apart @ apart)
+        difference = np.subtract(one_D[part], other_D[part], dtype=np.float64)
+        squared += float(difference @ difference)
     return math.sqrt(squared)

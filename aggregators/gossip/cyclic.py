@@ -1,4 +1,4 @@
-"""Cyclic weight transfer: one model that goes from site to site, trained by whoever has it."""
+"""Cyclic weight transfer: the sites train a single model in turn."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from .topology import Graph, receivers
 
 @dataclass(frozen=True, slots=True)
 class CyclicTransfer:
-    """Who has handed the model over has none any more, and does not train (Chang et al. 2018, "cyclical").
+    """Cyclic weight transfer (Chang et al. 2018). Only the site that holds the model trains.
 
-    So there is one model, and it is where the agreed deliveries say: lost on the way, it stays where it was. What it
-    learnt long ago fades, and the last sites weigh the most.
+    The agreed deliveries determine the holder, so after a failed transfer the sender keeps the model. The model
+    gradually forgets earlier sites and is biased towards the most recent ones.
     """
 
-    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
-        """The whole model, or nothing."""
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002
+        """Return the full model, or an empty message if another site holds it."""
         return state.whole
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
-        """As ``Mixing.mix``."""
+        """See ``GossipMethod.mix``."""
         models = extract_models(received)
         if models:
             return GossipState(models[min(models)])

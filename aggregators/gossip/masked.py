@@ -1,4 +1,4 @@
-"""Means of cliques whose members see no model but their own."""
+"""Masked gossip: the sites of a clique learn their mean without seeing each other's models."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ from .topology import Graph
 
 
 class Masks(Protocol):
-    """What hides the models of one exchange in their sum (``foedus.privacy.peers.clique_masks``)."""
+    """Pairwise masks for one exchange, implemented in ``foedus.privacy.peers.clique_masks``."""
 
     @property
     def members(self) -> frozenset[str]:
-        """Whose models are summed: all of a clique who have one."""
+        """Sites whose models are summed: every site of the clique that has a model."""
         ...
 
     def mask(self, values_D: Values) -> Words:
-        """A member's model, hidden."""
+        """Return this site's model as a masked vector."""
         ...
 
     def unmask_mean(self, rows: Iterable[Words]) -> Values | None:
-        """The mean, from the words of every member; None where these do not belong together."""
+        """Return the mean from all members' masked vectors, or None if the masks do not cancel."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MaskedGossip:
-    """x_i ← the mean of a clique, each of whose members sends all others its model under masks.
+    """Clique averaging in which each member sends its masked model to all others.
 
-    A clique averages as a whole or not at all: if one delivery between two of its members is missing, all keep the
-    states they had. Who joins learns the mean as well, without being in it. Without ``masks`` the clique is too small
-    to hide anything, so that nothing is sent and nothing changes.
+    If any delivery between members is missing, they all keep their previous state. A joining site learns the mean
+    without contributing. ``masks`` is None if the clique is too small to hide a model; no model is then sent or
+    changed.
     """
 
     masks: Masks | None
 
-    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002 (the same for everybody)
-        """The model under masks."""
+    def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002
+        """Return the masked model."""
         if not state.ready or self.masks is None:
             return JOINING.whole
         return GossipMessage(np.empty(0, np.float32), words_W=self.masks.mask(state.values_D))
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
-        """As ``Mixing.mix``."""
+        """See ``GossipMethod.mix``."""
         if self.masks is None:
             return state
         members = self.masks.members

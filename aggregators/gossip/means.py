@@ -1,4 +1,4 @@
-"""Weighted means of models, the same bytes wherever they are made of the same models.
+"""Weighted means of models that are bit-identical at every site.
 
 Shape suffixes: N models, D values of each.
 """
@@ -16,7 +16,7 @@ from .state import JOINING, GossipMessage, GossipState, Values
 
 
 def mean(models: Mapping[str, Values], weights: Mapping[str, float | Fraction]) -> Values:
-    """Σ w_i x_i, summed in float64 in the order of the names; the weights sum to 1."""
+    """Return Σ w_i x_i, summed in float64 in order of site name. The weights must sum to 1."""
     names = sorted(models)
     mean_D = np.empty_like(models[names[0]])
     kernel = best_kernel() if mean_D.dtype == np.float32 else NumpyKernel()
@@ -27,28 +27,24 @@ def mean(models: Mapping[str, Values], weights: Mapping[str, float | Fraction]) 
 def mix_with_neighbours(
     own_D: Values, me: str, models: Mapping[str, Values], weights: Mapping[str, float | Fraction]
 ) -> Values:
-    """(1 - Σ w_j) x_i + Σ w_j x_j: whatever the others do not weigh, ``me`` does."""
+    """Return (1 - Σ w_j) x_i + Σ w_j x_j, where x_i is this site's model."""
     others = {name: weights[name] for name in models}
     return mean({**models, me: own_D}, {**others, me: 1 - sum(others.values(), Fraction())})
 
 
 def extract_models(received: Mapping[str, GossipMessage]) -> dict[str, Values]:
-    """The models that came whole, by sender: nothing of who has none, nor of who sends something else."""
+    """Return the full models by sender, skipping empty, compressed and masked messages."""
     return {name: parcel.values_K for name, parcel in received.items() if parcel.whole}
 
 
 def merge_models(parcels: Mapping[str, GossipMessage]) -> Values:
-    """The exact mean of all models, Σ w_i x_i / Σ w_i, with which a run ends.
-
-    Args:
-        parcels: each site's whole model (``State.whole``), by name; at least one that is ready.
-    """
+    """Return the global mean Σ w_i x_i / Σ w_i that ends a run. At least one message must hold a full model."""
     models = extract_models(parcels)
     total = sum(Fraction(parcels[name].weight) for name in models)
     return mean(models, {name: Fraction(parcels[name].weight) / total for name in models})
 
 
 def initialise_from_peers(received: Mapping[str, GossipMessage]) -> GossipState:
-    """Where somebody begins who had no model: the mean of the whole ones that came, or still nowhere."""
+    """Start a joining site from the mean of the full models it received. Return JOINING if there are none."""
     models = extract_models(received)
     return GossipState(mean(models, dict.fromkeys(models, Fraction(1, len(models))))) if models else JOINING

@@ -1,4 +1,4 @@
-"""How a site mixes its model with its neighbours': one interface, and the methods by name."""
+"""Interface of the gossip mixing methods, and their selection from a plan."""
 
 from __future__ import annotations
 
@@ -19,21 +19,20 @@ from .topology import Graph
 
 
 class GossipMethod(Protocol):
-    """Two pure functions, for before and after the exchange of a round."""
+    """Gossip mixing method: two pure functions, called before and after a round's exchange."""
 
     def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:
-        """What is sent to a neighbour. Of the same state it is the same again."""
+        """Return the message for a neighbour. The same state must give the same message."""
         ...
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:
-        """The state after a round, or after joining.
+        """Return the site's state after the exchange.
 
         Args:
-            state: the one that was sent from.
-            received: the parcel of every sender of whom ``delivered`` says that ``me`` has it.
-            delivered: the deliveries that happened, of all members: the same graph for everybody, since weights hang on
-                neighbours' neighbours.
-            me: this site.
+            state: The state that was passed to ``outgoing``.
+            received: Message of every sender that has an edge to ``me`` in ``delivered``.
+            delivered: All successful deliveries. Sites must agree on it, since weights depend on neighbours' degrees.
+            me: Name of this site.
         """
         ...
 
@@ -41,7 +40,7 @@ class GossipMethod(Protocol):
 def mix_if_finite(
     method: GossipMethod, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str
 ) -> GossipState:
-    """As ``Mixing.mix``; the same state where what others have sent makes no finite model of it."""
+    """Call ``method.mix``, but keep the previous state if the mixed model is not finite."""
     with np.errstate(over="ignore", invalid="ignore"):
         after = method.mix(state, received, delivered, me)
     return after if first_not_finite(after.values_D) is None else state
@@ -50,7 +49,7 @@ def mix_if_finite(
 def simulate_exchange(
     method: GossipMethod, states: Mapping[str, GossipState], delivered: Graph
 ) -> dict[str, GossipState]:
-    """All members' states after a round in which these deliveries were made, without a network between them."""
+    """Run one exchange in memory with the given deliveries, and return every site's new state."""
     received: dict[str, dict[str, GossipMessage]] = {name: {} for name in states}
     for sender, receiver in delivered:
         received[receiver][sender] = method.outgoing(states[sender], receiver)
@@ -60,12 +59,12 @@ def simulate_exchange(
 def create_gossip_method(
     settings: Gossip, masks: Masks | None = None, left: frozenset[str] = frozenset()
 ) -> GossipMethod:
-    """The method that a plan names, for one exchange.
+    """Create the plan's mixing method for one exchange.
 
     Args:
-        settings: the plan's.
-        masks: of the exchange, for "masked", if the clique is large enough.
-        left: whoever has gone in it, and has handed on all it had.
+        settings: The plan's ``[gossip]`` table.
+        masks: Masks for "masked" mixing, if the clique is large enough.
+        left: Sites that leave in this exchange and pass on all their push-sum mass.
     """
     if settings.topology == "cyclic":
         return CyclicTransfer()

@@ -1,6 +1,6 @@
-"""What a site holds of a gossip run, and what it sends to another.
+"""State of a site in a gossip run, and the messages that sites exchange.
 
-Shape suffixes: D values of the model, K those that are sent, W masked words.
+Shape suffixes: D model values, K transmitted values, W integers of a masked vector.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ Values: TypeAlias = npt.NDArray[np.floating[Any]]
 Words: TypeAlias = npt.NDArray[np.unsignedinteger[Any]]
 Arrays: TypeAlias = Mapping[str, npt.NDArray[Any]]
 
-# A site that is heard and hears nobody halves its weight each time. Once nobody takes it any more, it keeps the rest.
+# A push-sum site that only sends halves its weight each round. Below this, peers reject it and it keeps the rest.
 MIN_WEIGHT: Final = 2.0**-32
-MAX_WEIGHT: Final = 2.0**32  # all sites together have theirs; sums of larger ones might overflow
+MAX_WEIGHT: Final = 2.0**32  # weights sum to the number of sites; larger ones could overflow
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class GossipMessage:
-    """What one site sends to another in a round.
+    """Message from one site to another in a gossip round.
 
     Attributes:
-        values_K: float32, flat: the sender's model, or the part that ``chosen_D`` marks; none of who has no model yet.
-        weight: the sender's (see ``State``).
-        chosen_D: bool; None for all.
-        exchanges: how many came before it between the two, where the method counts them.
-        words_W: uint64, D + 1 of them: the sender's model under masks, in place of values.
+        values_K: The flat float32 model, or its changes at ``chosen_D``. Empty if the sender has no model yet.
+        weight: The sender's ``GossipState.weight``.
+        chosen_D: Boolean mask of the transmitted coordinates, or None for all.
+        exchanges: Number of earlier exchanges on this link (CHOCO only).
+        words_W: The masked model as D + 1 uint64 values, sent instead of ``values_K``.
     """
 
     values_K: Values
@@ -44,63 +44,59 @@ class GossipMessage:
 
     @property
     def ready(self) -> bool:
-        """Whether the sender had a model."""
+        """True if the sender had a model."""
         return self.weight > 0
 
     @property
     def whole(self) -> bool:
-        """Whether it is a model by itself: no part of one, nor a masked one."""
+        """True if the message holds a full model that is neither compressed nor masked."""
         return self.ready and self.chosen_D is None and self.words_W is None
 
     def arrays(self) -> dict[str, npt.NDArray[Any]]:
-        """For a safetensors file; which values were chosen takes a bit each."""
-        found = {"values": self.values_K, "weight": np.array([self.weight]), "exchanges": np.array([self.exchanges])}
+        """Return the arrays for a safetensors file. ``chosen_D`` is packed to one bit per coordinate."""
+        arrays = {"values": self.values_K, "weight": np.array([self.weight]), "exchanges": np.array([self.exchanges])}
         if self.chosen_D is not None:
-            found["chosen"] = np.packbits(self.chosen_D)
+            arrays["chosen"] = np.packbits(self.chosen_D)
         if self.words_W is not None:
-            found["words"] = self.words_W
-        return found
+            arrays["words"] = self.words_W
+        return arrays
 
     @staticmethod
     def from_arrays(arrays: Arrays, num_values: int) -> GossipMessage:
-        """Read what ``arrays`` gave, from a sender that may send anything.
-
-        Args:
-            arrays: by name, already bounded in size.
-            num_values: D.
+        """Parse an untrusted message for a model of ``num_values`` values. The caller must bound its size.
 
         Raises:
-            InvalidUpdate: a part is missing or of another form, or a value is not finite.
+            InvalidUpdate: An array is missing or malformed, or a value is not finite.
         """
-        values_K = _part(arrays, "values", np.float32)
-        weight = float(_part(arrays, "weight", np.float64, 1)[0])
-        exchanges = int(_part(arrays, "exchanges", np.int64, 1)[0])
+        values_K = _read_array(arrays, "values", np.float32)
+        weight = float(_read_array(arrays, "weight", np.float64, 1)[0])
+        exchanges = int(_read_array(arrays, "exchanges", np.int64, 1)[0])
         chosen_D, num_sent = None, num_values if weight else 0
         if "chosen" in arrays:
-            bits = _part(arrays, "chosen", np.uint8, -(-num_values // 8))
+            bits = _read_array(arrays, "chosen", np.uint8, -(-num_values // 8))
             chosen_D = np.unpackbits(bits, count=num_values).view(np.bool_)
             num_sent = int(np.count_nonzero(chosen_D))
         words_W = None
         if "words" in arrays:
-            words_W, num_sent = _part(arrays, "words", np.uint64, num_values + 1), 0
+            words_W, num_sent = _read_array(arrays, "words", np.uint64, num_values + 1), 0
         if len(values_K) != num_sent:
-            raise InvalidUpdate(f"the parcel has {len(values_K)} values, expected {num_sent}")
+            raise InvalidUpdate(f"the peer message has {len(values_K)} values, expected {num_sent}")
         if first_not_finite(values_K) is not None or exchanges < 0:
-            raise InvalidUpdate("the parcel holds a value that is not finite, or a count below 0")
+            raise InvalidUpdate("the peer message has a value that is not finite, or a negative exchange count")
         if weight and not MIN_WEIGHT <= weight <= MAX_WEIGHT:
-            raise InvalidUpdate(f"the parcel has weight {weight:.3g}, expected 0 or 2^-32 to 2^32")
+            raise InvalidUpdate(f"the peer message has weight {weight:.3g}, expected 0 or 2^-32 to 2^32")
         return GossipMessage(values_K, weight, chosen_D, exchanges, words_W)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Link:
-    """What two neighbours know of each other, the same on both sides: the models as far as they have been sent.
+    """CHOCO estimates of two neighbours' models, identical at both ends of their link.
 
     Attributes:
-        mine_D: this site's model as the neighbour has it.
-        theirs_D: the neighbour's as it is here.
-        exchanges: how many made it, from 1.
-        idle: rounds since the last.
+        mine_D: The neighbour's estimate of this site's model.
+        theirs_D: This site's estimate of the neighbour's model.
+        exchanges: Number of completed exchanges, at least 1.
+        idle: Rounds since the last exchange.
     """
 
     mine_D: Values
@@ -111,12 +107,12 @@ class Link:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class GossipState:
-    """A site's part in a gossip run between two rounds.
+    """State of a site between two gossip rounds.
 
     Attributes:
-        values_D: float32, flat: trainable values, then floating buffers. What is trained and measured.
-        weight: n times the site's share of the mean of all: 1 but under push-sum; 0 of who has no model yet.
-        links: by neighbour, where the method keeps any.
+        values_D: The flat float32 model to train and evaluate: trainable values, then floating-point buffers.
+        weight: Push-sum mass, n times the site's share of the global mean. 1 for other methods; 0 without a model.
+        links: CHOCO estimates, by neighbour.
     """
 
     values_D: Values
@@ -125,35 +121,35 @@ class GossipState:
 
     @property
     def ready(self) -> bool:
-        """Whether there is a model to train."""
+        """True if the site has a model to train."""
         return self.weight > 0
 
     @property
     def whole(self) -> GossipMessage:
-        """All of the model."""
+        """Message with the full model."""
         return GossipMessage(self.values_D, self.weight)
 
     def apply_training(self, values_D: Values) -> GossipState:
-        """After local training made ``values_D`` of the model.
+        """Return the state after local training produced ``values_D``.
 
-        What training adds counts the same from every site, so that a model of weight w moves by 1/w of it
-        (Assran et al. 2019, algorithm 1, where the step is made on w times the model).
+        The step is divided by the push-sum weight w, so that every site contributes equally to the global mean (Assran
+        et al. 2019, algorithm 1, which applies the step to w times the model).
         """
         if self.weight != 1:
             values_D = (self.values_D + (values_D - self.values_D) / self.weight).astype(self.values_D.dtype)
         return replace(self, values_D=values_D)
 
     def arrays(self) -> dict[str, npt.NDArray[Any]]:
-        """For a safetensors file."""
-        found = {"values": self.values_D, "weight": np.array([self.weight])}
+        """Return the arrays for a safetensors file."""
+        arrays = {"values": self.values_D, "weight": np.array([self.weight])}
         for name, link in self.links.items():
             counts = np.array([link.exchanges, link.idle])
-            found |= {f"mine/{name}": link.mine_D, f"theirs/{name}": link.theirs_D, f"counts/{name}": counts}
-        return found
+            arrays |= {f"mine/{name}": link.mine_D, f"theirs/{name}": link.theirs_D, f"counts/{name}": counts}
+        return arrays
 
     @staticmethod
     def from_arrays(arrays: Arrays) -> GossipState:
-        """Read what ``arrays`` gave."""
+        """Restore a state from the output of ``arrays``."""
         names = [key.removeprefix("counts/") for key in arrays if key.startswith("counts/")]
         links = {
             name: Link(arrays[f"mine/{name}"], arrays[f"theirs/{name}"], *arrays[f"counts/{name}"].tolist())
@@ -162,13 +158,13 @@ class GossipState:
         return GossipState(arrays["values"], float(arrays["weight"][0]), links)
 
 
-JOINING = GossipState(np.empty(0, np.float32), weight=0.0)  # who has no model yet
+JOINING = GossipState(np.empty(0, np.float32), weight=0.0)  # a site that has no model yet
 
 
-def _part(arrays: Arrays, name: str, dtype: type[np.generic], length: int | None = None) -> npt.NDArray[Any]:
-    part = arrays.get(name)
-    if part is None or part.dtype != dtype or part.ndim != 1 or length not in (None, len(part)):
-        seen = "nothing" if part is None else f"{part.dtype} of shape {part.shape}"
+def _read_array(arrays: Arrays, name: str, dtype: type[np.generic], length: int | None = None) -> npt.NDArray[Any]:
+    array = arrays.get(name)
+    if array is None or array.dtype != dtype or array.ndim != 1 or length not in (None, len(array)):
+        actual = "nothing" if array is None else f"{array.dtype} of shape {array.shape}"
         expected = f"{np.dtype(dtype)} of shape ({'any' if length is None else length},)"
-        raise InvalidUpdate(f"the parcel holds {seen} as {name}, expected {expected}")
-    return part
+        raise InvalidUpdate(f"the peer message has {actual} as {name}, expected {expected}")
+    return array

@@ -1,6 +1,6 @@
-"""What neighbours weigh in a mean, found from the deliveries that happened, and how fast such means agree.
+"""Gossip mixing weights, derived from the successful deliveries, and their spectral gap.
 
-Shape suffixes: N members.
+Shape suffixes: N sites.
 """
 
 from __future__ import annotations
@@ -16,12 +16,10 @@ from .topology import Graph, mutual_neighbours, receivers, senders
 
 
 def metropolis_weights(delivered: Graph, me: str) -> dict[str, Fraction]:
-    """W_ij = 1 / (1 + max(d_i, d_j)) over deliveries that went both ways, and W_ii = 1 - Σ (Xiao, Boyd & Lall 2005).
+    """Return this site's row of the Metropolis-Hastings matrix W (Xiao, Boyd & Lall 2005).
 
-    W is symmetric and doubly stochastic, exactly, whatever was lost: the mean of all stays what it was.
-
-    Returns:
-        the row of ``me``, itself among them.
+    W_ij = 1 / (1 + max(d_i, d_j)) on links that delivered both ways, and W_ii = 1 - Σ_j W_ij. W is exactly symmetric
+    and doubly stochastic despite message loss, so it preserves the global mean.
     """
     linked = mutual_neighbours(delivered)
     mine = linked.get(me, frozenset())
@@ -30,38 +28,38 @@ def metropolis_weights(delivered: Graph, me: str) -> dict[str, Fraction]:
 
 
 def push_sum_weights(delivered: Graph, me: str, left: Collection[str] = ()) -> dict[str, Fraction]:
-    """What ``me`` gets of each one's mass, its own among it: a sender keeps as much as each of its receivers gets.
+    """Return the fraction of each sender's mass that this site receives (Kempe, Dobra & Gehrke 2003).
 
-    Those who have ``left`` keep nothing. Column-stochastic, exactly: Σ over the receivers of a sender is 1 whatever was
-    lost (Kempe, Dobra & Gehrke 2003).
+    A sender splits its mass evenly among its receivers and itself, but the sites in ``left`` keep none. The matrix is
+    exactly column-stochastic despite message loss.
     """
     sources = senders(delivered, me) | {me}.difference(left)
     return {source: Fraction(1, len(receivers(delivered, source)) + (source not in left)) for source in sources}
 
 
 def spectral_gap(period: Sequence[Graph], members: Collection[str]) -> float:
-    """1 - λ, where every round of averaging leaves λ of how far members are apart, in the long run.
+    """Return 1 - λ, where λ is the long-run factor by which a round shrinks the disagreement between sites.
 
     Args:
-        period: the graphs that follow one another again and again; a single one where it stays the same.
-        members: all of them, those without a neighbour too.
+        period: The repeating sequence of T graphs; a single graph for a static topology.
+        members: All sites, including isolated ones.
 
     Returns:
-        1 - ‖W_T … W_1 - 11ᵀ/n‖₂^(1/T) of Metropolis-Hastings weights W; of one graph 1 - max(|λ₂|, |λ_n|). 1 if the
-        members agree after a period at most, 0 if they never do.
+        1 - ‖W_T … W_1 - 11ᵀ/n‖₂^(1/T) for Metropolis-Hastings weights W, which is 1 - max(|λ₂|, |λ_n|) for one graph.
+            It is 1 if the sites reach consensus within a period, and 0 if they never do.
     """
     names = sorted(members)
-    apart_NN = np.eye(len(names)) - 1 / len(names)
+    residual_NN = np.eye(len(names)) - 1 / len(names)
     for graph in period:
-        apart_NN = _matrix(graph, names) @ apart_NN
-    left = float(np.linalg.norm(apart_NN, 2))
-    return 1.0 - math.pow(0.0 if left < 1e-12 else min(left, 1.0), 1 / len(period))
+        residual_NN = _mixing_matrix(graph, names) @ residual_NN
+    norm = float(np.linalg.norm(residual_NN, 2))
+    return 1.0 - math.pow(0.0 if norm < 1e-12 else min(norm, 1.0), 1 / len(period))
 
 
-def _matrix(graph: Graph, names: Sequence[str]) -> npt.NDArray[np.float64]:
-    places = {name: place for place, name in enumerate(names)}
+def _mixing_matrix(graph: Graph, names: Sequence[str]) -> npt.NDArray[np.float64]:
+    indices = {name: index for index, name in enumerate(names)}
     weights_NN = np.zeros((len(names), len(names)))
-    for name, place in places.items():
+    for name, index in indices.items():
         for other, weight in metropolis_weights(graph, name).items():
-            weights_NN[place, places[other]] = weight
+            weights_NN[index, indices[other]] = weight
     return weights_NN

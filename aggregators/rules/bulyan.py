@@ -1,4 +1,4 @@
-"""Bulyan: Krum chooses, then each coordinate is averaged around its median; and its choice as a rule of its own.
+"""Bulyan: iterated Krum selection, followed by a coordinate-wise mean around the median.
 
 Shape suffixes: N updates.
 """
@@ -15,7 +15,7 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from ..decision import Closest, Coordinatewise, Decision, decide_mean
 from ..geometry import Geometry
-from ..protocols import Reference, require_count, require_updates
+from ..protocols import Reference, require_count, require_sites
 from .krum import krum_scores
 
 Selections: TypeAlias = Literal["n-2f-2", "n-2f"]
@@ -23,26 +23,18 @@ Selections: TypeAlias = Literal["n-2f-2", "n-2f"]
 
 @dataclass(frozen=True, slots=True)
 class Bulyan:
-    """Per coordinate the mean of the θ - 2f values closest to the median of θ chosen updates.
+    """Bulyan (El Mhamdi, Guerraoui & Rouault 2018). Requires n >= 4f + 3.
 
-    El Mhamdi, Guerraoui & Rouault 2018. The θ are chosen one by one, without replacement: each time
-    Krum's choice among the r updates that are left, with r - f - 2 neighbours (at least 1), so
-    that the scores change with every choice. Choosing the θ lowest scores at once is another rule.
+    The first stage selects θ updates one at a time, by running Krum on the r remaining updates with max(1, r - f - 2)
+    neighbours. Unlike in Multi-Krum, the scores are recomputed after each selection. The second stage averages the θ -
+    2f values closest to the median in each coordinate. At n = 4f + 3 that is only 1 or 3 values, so the result is noisy
+    near the bound. The reported scores are the Krum scores over all n updates.
 
-    ``selections`` is θ:
-
-    - "n-2f-2", the authors' own code: every choice has at least 2f + 3 updates to choose from,
-      which is Krum's condition.
-    - "n-2f", as published: the last choice is among 2f + 1 updates by f - 1 neighbours, so that f
-      equal liars score 0 and one of them is chosen. The second stage still holds it in check.
-
-    Condition: n >= 4f + 3 for both; the second stage then averages at least 1 or 3 values. Of
-    few updates little is left to average, so it is noisy where n is close to 4f + 3.
-
-    Scores are Krum's over all n updates.
-
-    Raises:
-        ConfigError: f is no whole number from 0 on, or ``selections`` is neither of the two.
+    Attributes:
+        f: Number of Byzantine sites to tolerate.
+        selections: θ. "n-2f-2" follows the authors' code and keeps Krum's bound of 2f + 3 candidates in every step.
+            "n-2f" follows the paper. Its last step uses f - 1 neighbours among 2f + 1 updates, so one of f identical
+            Byzantine updates is selected with score 0; the second stage still limits its effect.
     """
 
     f: int
@@ -55,49 +47,37 @@ class Bulyan:
 
     @property
     def first_stage(self) -> BulyanSelection:
-        """The choice alone."""
+        """Selection stage as a separate rule."""
         return BulyanSelection(self.f, self.selections)
 
     def require(self, n: int) -> None:
-        """n >= 4f + 3.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"bulyan with f = {self.f}", n, 4 * self.f + 3, "n >= 4f + 3")
+        """Raise ``TooFewUpdates`` unless n >= 4f + 3."""
+        require_sites("bulyan", n, self.f, 4 * self.f + 3)
 
     def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """The chosen updates, to be averaged coordinate by coordinate.
-
-        Raises:
-            TooFewUpdates: there are fewer than 4f + 3.
-        """
+        """Select θ updates and combine them coordinate-wise."""
         self.require(geometry.num_updates)
         first = self.first_stage.judge(geometry, shares_N)
         return replace(first, combination=self.second_stage(first.selected))
 
     def second_stage(self, chosen: Sequence[int]) -> Coordinatewise:
-        """Per coordinate the mean of all but 2f of the chosen rows, those closest to their median.
-
-        Raises:
-            TooFewUpdates: there are no more than 2f.
-        """
+        """Average all but the 2f values farthest from each coordinate's median. Needs more than 2f rows."""
         count = len(chosen)
-        require_updates(f"the second stage of bulyan with f = {self.f}", count, 2 * self.f + 1, "n > 2f")
+        require_sites("the second stage of bulyan", count, self.f, 2 * self.f + 1)
         return Coordinatewise(Closest(count - 2 * self.f), tuple(chosen))
 
 
 @dataclass(frozen=True, slots=True)
 class BulyanSelection:
-    """The plain mean of the θ updates that Bulyan's first stage chooses (El Mhamdi, Guerraoui & Rouault 2018).
+    """Mean of the updates selected by the first stage of ``Bulyan``. Requires n >= 4f + 3.
 
-    θ and the choice are those of ``Bulyan``, as is the condition, n >= 4f + 3. For where a second stage cannot be
-    had, since nobody sees single updates. Without it a liar that is chosen has 1/θ of every coordinate, and may put
-    all that its distance allows, of the order of √d times the honest spread of one coordinate, into a single one.
-    So it withstands what Multi-Krum does, choosing anew after each choice, and no more.
+    Use it when secure aggregation rules out the coordinate-wise second stage. It is only as robust as Multi-Krum: a
+    selected Byzantine update has weight 1/θ, and can put its whole distance, about √d times the honest standard
+    deviation of a coordinate, into one coordinate.
 
-    Raises:
-        ConfigError: as ``Bulyan``.
+    Attributes:
+        f: Number of Byzantine sites to tolerate.
+        selections: Number θ of updates to select: "n-2f-2" or "n-2f" (see ``Bulyan``).
     """
 
     f: int
@@ -109,29 +89,21 @@ class BulyanSelection:
         _require_parameters(self.f, self.selections)
 
     def require(self, n: int) -> None:
-        """n >= 4f + 3.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"bulyan-selection with f = {self.f}", n, 4 * self.f + 3, "n >= 4f + 3")
+        """Raise ``TooFewUpdates`` unless n >= 4f + 3."""
+        require_sites("bulyan-selection", n, self.f, 4 * self.f + 3)
 
     def num_selected(self, n: int) -> int:
-        """θ: how many of n updates are chosen."""
+        """Return θ, the number of updates selected from n."""
         return n - 2 * self.f - (2 if self.selections == "n-2f-2" else 0)
 
-    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (not weighed)
-        """The mean of the chosen updates.
-
-        Raises:
-            TooFewUpdates: there are fewer than 4f + 3.
-        """
+    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (unweighted)
+        """Select θ updates by iterated Krum and average them."""
         n = geometry.num_updates
         self.require(n)
-        left, chosen = list(range(n)), []
+        remaining, chosen = list(range(n)), []
         for _ in range(self.num_selected(n)):
-            scores = krum_scores(geometry.squared_NN[np.ix_(left, left)], max(1, len(left) - self.f - 2))
-            chosen.append(left.pop(int(np.argmin(scores))))
+            scores = krum_scores(geometry.squared_NN[np.ix_(remaining, remaining)], max(1, len(remaining) - self.f - 2))
+            chosen.append(remaining.pop(int(np.argmin(scores))))
         return decide_mean(chosen, krum_scores(geometry.squared_NN, n - self.f - 2))
 
 

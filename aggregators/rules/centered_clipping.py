@@ -1,6 +1,6 @@
-"""Centred clipping: from where the model was going, no update pulls harder than τ.
+"""Centred clipping: updates are clipped around the previous aggregate and averaged.
 
-Shape suffixes: N updates, P = N + 1 points, the last of them the start.
+Shape suffixes: N updates, P = N + 1 points (the last is the starting point).
 """
 
 from __future__ import annotations
@@ -13,25 +13,24 @@ import numpy.typing as npt
 
 from ..decision import Decision, decide_weighted_sum
 from ..geometry import MAX_DISTANCE_RATIO, Geometry, clip_to_radius
-from ..protocols import Reference, require_count, require_positive, require_updates
+from ..protocols import Reference, require_count, require_positive, require_sites
 
 
 @dataclass(frozen=True, slots=True)
 class CenteredClipping:
-    """v ← v + (1/n) Σ (x_i - v) min(1, τ / ‖x_i - v‖), ``iterations`` times (Karimireddy, He & Jaggi 2021).
+    """Centred clipping (Karimireddy, He & Jaggi 2021). Requires n > 2f.
 
-    It starts from the reference row, which is to be the last round's aggregate; without one, from
-    the origin. ``clip`` is τ. What is farther than 1e5 τ from the start is brought within that
-    reach. The weights of the updates need not sum to 1: the origin has the rest.
+    Iterates v ← v + (1/n) Σ (x_i - v) min(1, τ / ‖x_i - v‖), starting from the reference row (the previous aggregate)
+    or else from the origin. The starting point keeps any weight that the updates do not get. Updates farther than 1e5 τ
+    from it are first clipped to that radius. Scores are the distances from the final v.
 
-    Condition: n > 2f (for f None whatever n). The theorem wants more: f / n of at most about 0.1, a
-    start near the honest mean, a τ that fits the updates' spread, and sites that send momentum.
-    A single call moves at most ``iterations`` τ, so that it answers slowly to a start far off.
+    The theorem also assumes f / n up to about 0.1, a start near the honest mean, a τ that matches the spread of the
+    updates, and client momentum. Each iteration moves v by at most τ, so recovery from a distant start is slow.
 
-    Scores are the distances from the last v.
-
-    Raises:
-        ConfigError: f or ``iterations`` is no whole number, or ``clip`` is no positive one.
+    Attributes:
+        clip: Clipping radius τ.
+        iterations: Number of iterations per round.
+        f: Number of Byzantine sites to tolerate. If None, any number of sites is accepted.
     """
 
     clip: float
@@ -47,20 +46,12 @@ class CenteredClipping:
         require_positive("clip", self.clip)
 
     def require(self, n: int) -> None:
-        """n > 2f.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
+        """Raise ``TooFewUpdates`` unless n > 2f."""
         f = self.f or 0
-        require_updates(f"centered-clipping with f = {f}", n, 2 * f + 1, "n > 2f")
+        require_sites("centered-clipping", n, f, 2 * f + 1)
 
-    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (not weighed)
-        """The updates' weights in the last v, and the reference row's behind them if there is one.
-
-        Raises:
-            TooFewUpdates: n <= 2f.
-        """
+    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (unweighted)
+        """Compute the weights of the updates, and of the reference row if any, in the final v."""
         n = geometry.num_updates
         self.require(n)
         used = [*range(n), n if geometry.num_references else -1]

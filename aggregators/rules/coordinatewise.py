@@ -1,8 +1,7 @@
-"""The rules of one coordinate at a time: median, trimmed mean, mean around the median.
+"""Coordinate-wise rules: median, trimmed mean and mean around the median.
 
-They look at no distance, and a site that lies in one coordinate alone is cut there and nowhere
-else. Each coordinate may come from other sites, so that the result can be far from every update
-where the sites' data differ; nearest-neighbour mixing before them helps.
+An outlier in one coordinate is discarded in that coordinate only. Each coordinate may come from different sites, so on
+non-IID data the result can be far from every update. Nearest-neighbour mixing reduces this effect.
 
 Shape suffixes: N updates.
 """
@@ -16,17 +15,17 @@ import numpy as np
 import numpy.typing as npt
 
 from ..decision import Closest, Coordinatewise, Decision, Middle
-from ..protocols import Reference, require_count, require_updates
+from ..protocols import Reference, require_count, require_sites
 
 
 @dataclass(frozen=True, slots=True)
 class Median:
-    """Per coordinate the median, the mean of the two middle values if n is even (Yin et al. 2018, definition 1).
+    """Coordinate-wise median (Yin et al. 2018, definition 1). Requires n > 2f.
 
-    Condition: n > 2f, for f None whatever n. Nothing else depends on f.
+    For even n it is the mean of the two middle values.
 
-    Raises:
-        ConfigError: f is no whole number from 0 on.
+    Attributes:
+        f: Number of Byzantine sites to tolerate. It does not change the median. If None, any n is accepted.
     """
 
     f: int | None = None
@@ -38,35 +37,23 @@ class Median:
             require_count("f", self.f)
 
     def require(self, n: int) -> None:
-        """n > 2f.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
+        """Raise ``TooFewUpdates`` unless n > 2f."""
         f = self.f or 0
-        require_updates(f"median with f = {f}", n, 2 * f + 1, "n > 2f")
+        require_sites("median", n, f, 2 * f + 1)
 
     def decide(self, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """The middle value of each coordinate.
-
-        Raises:
-            TooFewUpdates: n <= 2f.
-        """
+        """Take the median of each coordinate."""
         n = len(shares_N)
         self.require(n)
-        return _over_all(Middle((n - 1) // 2), n)
+        return _decide_coordinatewise(Middle((n - 1) // 2), n)
 
 
 @dataclass(frozen=True, slots=True)
 class TrimmedMean:
-    """Per coordinate the mean without the f smallest and the f largest values (Yin et al. 2018, definition 2).
+    """Coordinate-wise trimmed mean (Yin et al. 2018, definition 2). Requires n > 2f.
 
-    A whole number is trimmed, never a fraction of n rounded down.
-
-    Condition: n > 2f.
-
-    Raises:
-        ConfigError: f is no whole number from 0 on.
+    Attributes:
+        f: Number of Byzantine sites to tolerate, and of values trimmed at each end. It is a count, not a fraction.
     """
 
     f: int
@@ -77,32 +64,22 @@ class TrimmedMean:
         require_count("f", self.f)
 
     def require(self, n: int) -> None:
-        """n > 2f.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"trimmed-mean with f = {self.f}", n, 2 * self.f + 1, "n > 2f")
+        """Raise ``TooFewUpdates`` unless n > 2f."""
+        require_sites("trimmed-mean", n, self.f, 2 * self.f + 1)
 
     def decide(self, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """The mean of the n - 2f middle values of each coordinate.
-
-        Raises:
-            TooFewUpdates: n <= 2f.
-        """
+        """Average the n - 2f middle values of each coordinate."""
         n = len(shares_N)
         self.require(n)
-        return _over_all(Middle(self.f), n)
+        return _decide_coordinatewise(Middle(self.f), n)
 
 
 @dataclass(frozen=True, slots=True)
 class MeanAroundMedian:
-    """Per coordinate the mean of the n - f values closest to the median (Xie, Koyejo & Gupta 2018).
+    """Coordinate-wise mean around the median (MeaMed: Xie, Koyejo & Gupta 2018). Requires n > 2f.
 
-    Condition: n > 2f.
-
-    Raises:
-        ConfigError: f is no whole number from 0 on.
+    Attributes:
+        f: Number of Byzantine sites to tolerate. The f values farthest from each median are discarded.
     """
 
     f: int
@@ -113,24 +90,16 @@ class MeanAroundMedian:
         require_count("f", self.f)
 
     def require(self, n: int) -> None:
-        """n > 2f.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"meamed with f = {self.f}", n, 2 * self.f + 1, "n > 2f")
+        """Raise ``TooFewUpdates`` unless n > 2f."""
+        require_sites("meamed", n, self.f, 2 * self.f + 1)
 
     def decide(self, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """The mean of the n - f values closest to the median of each coordinate.
-
-        Raises:
-            TooFewUpdates: n <= 2f.
-        """
+        """Average the n - f values closest to the median of each coordinate."""
         n = len(shares_N)
         self.require(n)
-        return _over_all(Closest(n - self.f), n)
+        return _decide_coordinatewise(Closest(n - self.f), n)
 
 
-def _over_all(statistic: Middle | Closest, n: int) -> Decision:
-    every = tuple(range(n))
-    return Decision(Coordinatewise(statistic, every), every)
+def _decide_coordinatewise(statistic: Middle | Closest, n: int) -> Decision:
+    indices = tuple(range(n))
+    return Decision(Coordinatewise(statistic, indices), indices)

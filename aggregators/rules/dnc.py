@@ -1,6 +1,6 @@
-"""Divide and conquer: drop the updates that stand out along the direction in which they differ most.
+"""Divide-and-conquer (DnC): spectral filtering of outliers.
 
-Shape suffixes: N updates.
+Shape suffixes: N updates, S samples of coordinates.
 """
 
 from __future__ import annotations
@@ -15,28 +15,26 @@ import numpy.typing as npt
 
 from ..decision import Decision, decide_mean
 from ..geometry import Geometry
-from ..protocols import Reference, require_count, require_positive, require_updates
+from ..protocols import Reference, require_count, require_positive, require_sites
 
 
 @dataclass(frozen=True, slots=True)
 class DivideAndConquer:
-    """The mean of the updates that no sample gives away (DnC: Shejwalkar & Houmansadr 2021, algorithm 2).
+    """Divide-and-conquer (DnC: Shejwalkar & Houmansadr 2021, algorithm 2). Requires n > 2f and n > ⌈c f⌉.
 
-    ``iterations`` times, over a random sample of ``coordinates``: with the rows centred on their
-    mean and u the top left singular vector, the outlier score of update i is (σ₁ u_i)², its squared
-    projection on the direction in which the updates differ most. The c f with the highest scores
-    are dropped, c f rounded up, of equal scores the highest index. The paper keeps who is left in
-    every sample; that can be nobody, so it is who is left in the most samples, which is the same
-    wherever somebody is left in all.
+    Each iteration samples coordinates, scores the centred updates by their squared projection on the first principal
+    component, and drops the ⌈c f⌉ highest (on ties, the highest index). The result is the mean of the updates that
+    survive the most iterations. This equals the paper's intersection unless that is empty. The reported scores are
+    averaged over the iterations.
 
-    Condition: n > 2f and n > c f; there is no theorem without an assumption on the honest
-    covariance. One update far enough off is the top direction all by itself, and hides a second
-    one, so bound the norms before it.
+    The guarantee needs an assumption on the honest covariance. One extreme update can determine the principal component
+    and hide a second one, so combine this rule with a norm bound.
 
-    Scores are the outlier scores, averaged over the samples.
-
-    Raises:
-        ConfigError: f, ``iterations`` or ``coordinates`` is no whole number, or c no positive one.
+    Attributes:
+        f: Number of Byzantine sites to tolerate.
+        iterations: Number of coordinate samples.
+        c: Filtering factor: each iteration drops ⌈c f⌉ updates.
+        coordinates: Number of coordinates per sample.
     """
 
     f: int
@@ -54,44 +52,35 @@ class DivideAndConquer:
 
     @property
     def samples(self) -> int:
-        """One per iteration."""
+        """Number of coordinate samples, one per iteration."""
         return self.iterations
 
     @property
     def num_dropped(self) -> int:
-        """How many updates each sample drops."""
+        """Number of updates dropped in each iteration."""
         return math.ceil(round(self.c * self.f, 9))  # 1.1 * 10 is 11.000000000000002
 
     def require(self, n: int) -> None:
-        """n > 2f and n > c f.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"dnc with f = {self.f}", n, 2 * self.f + 1, "n > 2f")
-        require_updates(f"dnc with f = {self.f} and c = {self.c:g}", n, self.num_dropped + 1, "n > c f")
+        """Raise ``TooFewUpdates`` unless n > 2f and n > ⌈c f⌉."""
+        require_sites("dnc", n, self.f, 2 * self.f + 1)
+        require_sites(f"dnc with c = {self.c:g}", n, self.f, self.num_dropped + 1)
 
     def judge_samples(self, geometries: Sequence[Geometry], shares_N: npt.NDArray[np.float64]) -> Decision:
-        """Who is left in the most samples.
-
-        Raises:
-            TooFewUpdates: there are too few for f or c.
-        """
+        """Average the updates that survive in the most samples."""
         n = len(shares_N)
         self.require(n)
         scores_SN = np.array([outlier_scores(geometry.squared_NN) for geometry in geometries])
-        left_SN = np.argsort(scores_SN, axis=1, kind="stable")[:, : n - self.num_dropped]
-        times_left_N = np.bincount(left_SN.ravel(), minlength=n)
-        chosen = np.flatnonzero(times_left_N == times_left_N.max())
+        kept_SN = np.argsort(scores_SN, axis=1, kind="stable")[:, : n - self.num_dropped]
+        times_kept_N = np.bincount(kept_SN.ravel(), minlength=n)
+        chosen = np.flatnonzero(times_kept_N == times_kept_N.max())
         return decide_mean(chosen.tolist(), scores_SN.mean(axis=0))
 
 
 def outlier_scores(squared_NN: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-    """The squared projection of each row, less the mean row, on the direction in which the rows differ most.
+    """Return the squared projection (σ₁ u_i)² of each centred row on the first principal component.
 
-    The inner products of the centred rows are -½ J D J with J = 1 - 1/n, their top eigenvalue is
-    σ₁² and its vector u. An infinite distance counts as 1e5 times the largest finite one: far enough
-    to be the top direction, near enough to leave digits for the others.
+    σ₁² and u are the top eigenpair of the Gram matrix -½ J D J, where J = I - 11ᵀ/n. An infinite distance is replaced
+    by 1e5 times the largest finite one, which dominates the component but leaves precision for the other rows.
     """
     finite_NN = squared_NN[np.isfinite(squared_NN)]
     squared_NN = np.minimum(squared_NN, 1e10 * (finite_NN.max() or 1.0))

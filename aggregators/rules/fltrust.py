@@ -1,4 +1,4 @@
-"""FLTrust: each update is trusted as far as it agrees with one that the server knows to be good.
+"""FLTrust: updates are weighted by their cosine similarity to a trusted update.
 
 Shape suffixes: N updates.
 """
@@ -14,25 +14,23 @@ import numpy.typing as npt
 from ...errors import InvalidUpdate
 from ..decision import Decision, decide_weighted_sum
 from ..geometry import Geometry, cosines
-from ..protocols import Reference, require_count, require_updates
+from ..protocols import Reference, require_count, require_sites
 
 
 @dataclass(frozen=True, slots=True)
 class FLTrust:
-    """Σ t_i (‖g_0‖ / ‖g_i‖) g_i / Σ t_i with t_i = max(0, cos(g_i, g_0)) (Cao et al. 2021, equations 2 to 4).
+    """FLTrust (Cao et al. 2021, equations 2 to 4). Requires n > f.
 
-    g_0 is the reference row: an update trained on clean data of the server's own, about a hundred
-    examples like those of the sites. Every update counts with the length of g_0. Where no update is
-    trusted the result is the zero update: all weights are 0.
+    The result is Σ t_i (‖g_0‖ / ‖g_i‖) g_i / Σ t_i with trust scores t_i = max(0, cos(g_i, g_0)), or zero if all t_i
+    are 0. The reference row g_0 is trained on a clean root dataset of about a hundred examples similar to the sites'
+    data. t_i is 0 if the norm of g_i is 0 or differs from that of g_0 by a factor above 1e5. The reported scores are 1
+    - t_i.
 
-    Condition: n > f, however many lie; what holds the rule up is g_0. It states no bound for a
-    round, and a liar orthogonal to g_0 but for a little is trusted that little at full length. A
-    row of norm 0, and one more than 1e5 times longer or shorter than g_0, is not trusted.
+    Robustness comes from g_0, so no honest majority is needed. There is no per-round bound: a Byzantine update almost
+    orthogonal to g_0 gets a small weight but the full norm of g_0.
 
-    Scores are 1 - t_i.
-
-    Raises:
-        ConfigError: f is no whole number from 0 on.
+    Attributes:
+        f: Number of Byzantine sites to tolerate. If None, any number of sites is accepted.
     """
 
     f: int | None = None
@@ -44,21 +42,12 @@ class FLTrust:
             require_count("f", self.f)
 
     def require(self, n: int) -> None:
-        """n > f.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
+        """Raise ``TooFewUpdates`` unless n > f."""
         f = self.f or 0
-        require_updates(f"fltrust with f = {f}", n, f + 1, "n > f")
+        require_sites("fltrust", n, f, f + 1)
 
-    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (not weighed)
-        """The updates' trust, rescaled.
-
-        Raises:
-            TooFewUpdates: n <= f.
-            InvalidUpdate: there is not exactly one reference row.
-        """
+    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (unweighted)
+        """Weight the updates by trust score and rescale them to the norm of the single reference row."""
         n = geometry.num_updates
         self.require(n)
         if geometry.num_references != 1:

@@ -1,4 +1,4 @@
-"""The geometric median: the point with the least sum of distances.
+"""Geometric median: the point that minimises the sum of distances to the updates.
 
 Shape suffixes: N updates, P points.
 """
@@ -15,29 +15,27 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from ..decision import Decision, decide_weighted_sum
 from ..geometry import MAX_DISTANCE_RATIO, Geometry, clip_to_radius
-from ..protocols import Reference, require_count, require_positive, require_updates
+from ..protocols import Reference, require_count, require_positive, require_sites
 
 
 @dataclass(frozen=True, slots=True)
 class GeometricMedian:
-    """RFA: argmin_z Σ α_i ‖z - x_i‖, the α_i being the shares (Pillutla, Kakade & Harchaoui 2022, algorithm 2).
+    """Geometric median (RFA: Pillutla, Kakade & Harchaoui 2022, algorithm 2). Requires n > 2f.
 
-    Smoothed Weiszfeld steps, z ← Σ β_i x_i / Σ β_i with β_i = α_i / max(ν, ‖z - x_i‖), carried
-    out on the weights of the updates. The centre is the update with more than half of the shares
-    nearest to it, s is the distance within which they lie, and both are as robust as the median:
-    there is an honest update within s of the centre. The steps begin near it, each update's pull
-    on it bounded by s; ν is ``smoothing`` times s, so that the result scales with the updates; what
-    is farther than 1e5 s is brought within that reach. Where more than half of the shares coincide
-    (s = 0) that point is the median.
+    Minimises Σ α_i ‖z - x_i‖ for input weights α by smoothed Weiszfeld steps on the coefficients of z: z ← Σ β_i x_i /
+    Σ β_i with β_i = α_i / max(ν, ‖z - x_i‖). Scores are the distances from the result.
 
-    Condition: n > 2f (for f None whatever n); with shares, less than half of them in liars' hands.
-    It is one point for all coordinates: a liar gains a bounded shift that grows with the spread of
-    the honest updates, so mix neighbours first where sites' data differ.
+    The start and scale come from the smallest ball around an update that holds over half of the weight, and therefore
+    an honest update. With s its radius, the iteration starts from the mean of the updates clipped to that ball, and
+    treats updates beyond 1e5 s as lying at that distance. If s = 0, the ball's centre is the median.
 
-    Scores are the distances from the median.
+    Byzantine sites must hold less than half of the weight. They can still cause a bounded shift that grows with the
+    spread of the honest updates, so use nearest-neighbour mixing on non-IID data.
 
-    Raises:
-        ConfigError: f or ``iterations`` is no whole number, or ``smoothing`` is not within 1e-12 and 1.
+    Attributes:
+        f: Number of Byzantine sites to tolerate. If None, any number of sites is accepted.
+        iterations: Number of Weiszfeld steps.
+        smoothing: ν / s, from 1e-12 to 1. It is relative, so that the result scales with the updates.
     """
 
     f: int | None = None
@@ -55,31 +53,23 @@ class GeometricMedian:
             raise ConfigError(f"smoothing is {self.smoothing!r}, expected a number from 1e-12 to 1")
 
     def require(self, n: int) -> None:
-        """n > 2f.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
+        """Raise ``TooFewUpdates`` unless n > 2f."""
         f = self.f or 0
-        require_updates(f"geometric-median with f = {f}", n, 2 * f + 1, "n > 2f")
+        require_sites("geometric-median", n, f, 2 * f + 1)
 
     def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """The updates' weights in the median.
-
-        Raises:
-            TooFewUpdates: n <= 2f.
-        """
+        """Compute the weights of the updates in the geometric median."""
         self.require(geometry.num_updates)
         squared_NN = geometry.squared_NN
-        centre, scale = _majority(squared_NN, shares_N)
+        centre, scale = _find_majority_ball(squared_NN, shares_N)
         from_centre_N = np.sqrt(squared_NN[centre])
         weights_N = np.zeros_like(shares_N)
         weights_N[centre] = 1
-        if scale == 0 or math.isinf(scale):  # infinite: no majority lies together, there is no median to look for
+        if scale == 0 or math.isinf(scale):  # infinite: no majority lies within a finite radius
             return decide_weighted_sum(weights_N, from_centre_N)
         points = clip_to_radius(squared_NN, centre, MAX_DISTANCE_RATIO * scale)
-        pulls_N = shares_N * np.minimum(1, scale / np.maximum(from_centre_N, scale))
-        weights_N = pulls_N + (1 - pulls_N.sum()) * weights_N
+        clipped_N = shares_N * np.minimum(1, scale / np.maximum(from_centre_N, scale))
+        weights_N = clipped_N + (1 - clipped_N.sum()) * weights_N
         for _ in range(self.iterations):
             distances_N = np.sqrt(points.squared_distances(weights_N))
             weights_N = weiszfeld_step(distances_N, shares_N, self.smoothing * scale)
@@ -91,15 +81,15 @@ class GeometricMedian:
 def weiszfeld_step(
     distances_P: npt.NDArray[np.float64], shares_P: npt.NDArray[np.float64], smoothing: float
 ) -> npt.NDArray[np.float64]:
-    """The next point's weights, from how far the points are from this one."""
-    pulls_P = shares_P / np.maximum(distances_P, smoothing)
-    return np.asarray(pulls_P / pulls_P.sum())
+    """Return the weights of the next iterate, given the points' distances from the current one."""
+    beta_P = shares_P / np.maximum(distances_P, smoothing)
+    return np.asarray(beta_P / beta_P.sum())
 
 
-def _majority(squared_NN: npt.NDArray[np.float64], shares_N: npt.NDArray[np.float64]) -> tuple[int, float]:
-    """The update with the shortest distance within which more than half of the shares lie, and that distance."""
+def _find_majority_ball(squared_NN: npt.NDArray[np.float64], shares_N: npt.NDArray[np.float64]) -> tuple[int, float]:
+    """Return the centre and radius of the smallest ball around an update that holds over half of the weight."""
     nearest_NN = np.argsort(squared_NN, axis=1, kind="stable")
-    # More than half by more than rounding, so that two halves tie whatever their sums round to.
+    # The margin keeps rounding from turning exactly half into a majority.
     enough_NN = np.cumsum(shares_N[nearest_NN], axis=1) > 0.5 + 1e-9
     farthest_N = np.take_along_axis(nearest_NN, enough_NN.argmax(axis=1)[:, None], axis=1)
     radii_N = np.sqrt(np.take_along_axis(squared_NN, farthest_N, axis=1)[:, 0])

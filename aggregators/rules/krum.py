@@ -1,4 +1,4 @@
-"""Krum and Multi-Krum: the updates whose neighbours are nearest.
+"""Krum and Multi-Krum: selection of the updates that are closest to their neighbours.
 
 Shape suffixes: N updates.
 """
@@ -14,22 +14,22 @@ import numpy.typing as npt
 from ...errors import TooFewExamples
 from ..decision import Decision, decide_mean, decide_weighted_sum
 from ..geometry import Geometry
-from ..protocols import Reference, require_count, require_updates
+from ..protocols import Reference, require_count, require_sites
 
 
 @dataclass(frozen=True, slots=True)
 class Krum:
-    """The update with the lowest score (Blanchard et al. 2017, "The Krum function").
+    """Krum (Blanchard et al. 2017). Requires n >= 2f + 3.
 
-    s(i) = Σ ‖x_i - x_j‖² over the n - f - 2 updates j ≠ i nearest to i; of equal scores, the lowest index.
+    Selects the update with the lowest score s(i) = Σ ‖x_i - x_j‖², summed over the n - f - 2 other updates nearest to
+    it. Ties go to the lowest index.
 
-    Condition: n >= 2f + 3. That is when the rule may be used, not how much it withstands: the
-    proof also wants the mean update to exceed √d times the spread of the honest ones times a
-    factor that grows with n. One update out of n is as noisy as one update, so Krum is not for
-    sites whose data differ; and n - f - 1 equal updates score 0 and win.
+    The bound alone does not guarantee robustness. The proof also needs the mean update's norm to exceed √d times the
+    honest standard deviation, times a factor that grows with n. Any n - f - 1 identical updates score 0 and win.
+    Selecting one update does not reduce variance, so Krum is unsuitable for non-IID data.
 
-    Raises:
-        ConfigError: f is no whole number from 0 on.
+    Attributes:
+        f: Number of Byzantine sites to tolerate.
     """
 
     f: int
@@ -40,19 +40,11 @@ class Krum:
         require_count("f", self.f)
 
     def require(self, n: int) -> None:
-        """n >= 2f + 3.
+        """Raise ``TooFewUpdates`` unless n >= 2f + 3."""
+        require_sites("krum", n, self.f, 2 * self.f + 3)
 
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"krum with f = {self.f}", n, 2 * self.f + 3, "n >= 2f + 3")
-
-    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (one is chosen)
-        """The one update with the lowest score.
-
-        Raises:
-            TooFewUpdates: there are fewer than 2f + 3.
-        """
+    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (unweighted)
+        """Select the update with the lowest score."""
         self.require(geometry.num_updates)
         scores_N = krum_scores(geometry.squared_NN, geometry.num_updates - self.f - 2)
         return decide_mean([int(np.argmin(scores_N))], scores_N)
@@ -60,16 +52,15 @@ class Krum:
 
 @dataclass(frozen=True, slots=True)
 class MultiKrum:
-    """The mean of the m updates with the lowest Krum scores, all from one scoring (Blanchard et al. 2017).
+    """Multi-Krum (Blanchard et al. 2017). Requires n >= 2f + 3 and n >= m + f + 2.
 
-    ``m`` None stands for n - f - 2, the most there can be. With shares, the chosen are
-    averaged by their shares; a liar among them who claims a great share then owns the result. One
-    that has no share gives up its place to the next of the n - f - 2.
+    Scores the updates once, as ``Krum`` does, and averages the best m by their input weights. An update of weight 0 is
+    replaced by the next of the best n - f - 2. With weighting by examples, a selected Byzantine site can dominate the
+    result by reporting a large count.
 
-    Condition: n >= 2f + 3 and 1 <= m <= n - f - 2.
-
-    Raises:
-        ConfigError: f or m is no whole number, or out of range.
+    Attributes:
+        f: Number of Byzantine sites to tolerate.
+        m: Number of updates to average. Defaults to the maximum, n - f - 2.
     """
 
     f: int
@@ -83,22 +74,16 @@ class MultiKrum:
             require_count("m", self.m, at_least=1)
 
     def require(self, n: int) -> None:
-        """n >= 2f + 3 and n >= m + f + 2.
-
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"multi-krum with f = {self.f}", n, 2 * self.f + 3, "n >= 2f + 3")
+        """Raise ``TooFewUpdates`` unless n >= 2f + 3 and n >= m + f + 2."""
+        require_sites("multi-krum", n, self.f, 2 * self.f + 3)
         if self.m is not None:
-            name = f"multi-krum with f = {self.f} and m = {self.m}"
-            require_updates(name, n, self.m + self.f + 2, "m <= n - f - 2")
+            require_sites(f"multi-krum with m = {self.m}", n, self.f, self.m + self.f + 2)
 
     def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """The m updates with the lowest scores, by their shares.
+        """Average the m updates with the lowest scores by their input weights.
 
         Raises:
-            TooFewUpdates: there are too few for f or m.
-            TooFewExamples: the n - f - 2 lowest have no share at all.
+            TooFewExamples: The best n - f - 2 updates all have weight 0.
         """
         n = geometry.num_updates
         self.require(n)
@@ -108,7 +93,7 @@ class MultiKrum:
         chosen = trusted[shares_N[trusted] > 0][: self.m]
         if not chosen.size:
             raise TooFewExamples(
-                f"the {neighbours} updates that multi-krum trusts most rest on no example at all",
+                f"the {neighbours} updates with the best multi-krum scores were trained on no examples",
                 hint="check that the sites' data loaders find their data",
             )
         weights_N = np.zeros(n)
@@ -117,8 +102,8 @@ class MultiKrum:
 
 
 def krum_scores(squared_NN: npt.NDArray[np.float64], neighbours: int) -> npt.NDArray[np.float64]:
-    """For each update the sum of its squared distances to the ``neighbours`` nearest others."""
+    """Return each update's sum of squared distances to its ``neighbours`` nearest other updates."""
     others_NN = squared_NN.copy()
-    np.fill_diagonal(others_NN, np.inf)  # by index: the nearest of a row need not be the row itself
+    np.fill_diagonal(others_NN, np.inf)  # exclude each update from its own neighbours, but not its duplicates
     others_NN.sort(axis=1)
     return np.asarray(others_NN[:, :neighbours].sum(axis=1))

@@ -13,26 +13,23 @@ import numpy.typing as npt
 
 from ..decision import Decision, decide_mean
 from ..geometry import Geometry
-from ..protocols import Reference, require_count, require_updates
+from ..protocols import Reference, require_count, require_sites
 
 
 @dataclass(frozen=True, slots=True)
 class MinimumDiameter:
-    """The mean of the n - f updates whose largest distance from each other is least (MDA: El Mhamdi et al. 2020).
+    """Minimum-diameter averaging (MDA: El Mhamdi et al. 2020). Requires n > 2f.
 
-    Exact: the diameter is found by bisection over the distances. That n - f updates lie within t
-    of each other is to say that f can be left out so that of every pair farther apart than t one
-    is gone: a vertex cover of at most f, found by branching. Of several such sets, the one that
-    comes first by index.
+    Averages the n - f updates with the smallest diameter. Ties go to the first subset by index. An update's score is
+    its largest distance to a selected one. A Byzantine update can lie anywhere within the honest diameter, so the rule
+    is weak if that is large.
 
-    Condition: n > 2f. At worst the time grows exponentially with f; a hundred updates with f = 45
-    have taken less than a tenth of a second whatever they were drawn from. A liar may sit anywhere
-    within the honest diameter, so that it is no help where that is large.
+    The search is exact. It bisects on the diameter t, and looks by branching for a vertex cover of at most f updates in
+    the graph of pairs farther apart than t. The worst case is exponential in f, but n = 100 with f = 45 took under 0.1
+    s on every distribution tested.
 
-    Scores are the largest distance to one of the chosen.
-
-    Raises:
-        ConfigError: f is no whole number from 0 on.
+    Attributes:
+        f: Number of Byzantine sites to tolerate.
     """
 
     f: int
@@ -43,19 +40,11 @@ class MinimumDiameter:
         require_count("f", self.f)
 
     def require(self, n: int) -> None:
-        """n > 2f.
+        """Raise ``TooFewUpdates`` unless n > 2f."""
+        require_sites("mda", n, self.f, 2 * self.f + 1)
 
-        Raises:
-            TooFewUpdates: it is not.
-        """
-        require_updates(f"mda with f = {self.f}", n, 2 * self.f + 1, "n > 2f")
-
-    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (not weighed)
-        """The n - f updates of least diameter.
-
-        Raises:
-            TooFewUpdates: n <= 2f.
-        """
+    def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:  # noqa: ARG002 (unweighted)
+        """Average the n - f updates with the smallest diameter."""
         self.require(geometry.num_updates)
         squared_NN = geometry.squared_NN
         chosen = find_min_diameter_subset(squared_NN, geometry.num_updates - self.f)
@@ -63,67 +52,67 @@ class MinimumDiameter:
 
 
 def find_min_diameter_subset(squared_NN: npt.NDArray[np.float64], count: int) -> list[int]:
-    """The ``count`` points of least diameter, ascending; of several such sets, the first by index."""
-    every = (1 << len(squared_NN)) - 1
+    """Return the sorted indices of the ``count`` points with the smallest diameter, the first such set on ties."""
+    all_points = (1 << len(squared_NN)) - 1
     thresholds = np.unique(squared_NN)
-    low, high, found = 0, len(thresholds) - 1, every  # no pair is farther apart than the largest distance
+    low, high, found = 0, len(thresholds) - 1, all_points  # no pair is farther apart than the largest distance
     while low < high:
         middle = (low + high) // 2
-        kept = _apart_from_none(every, _far(squared_NN, thresholds[middle]), count)
+        kept = _find_independent_set(all_points, _build_far_graph(squared_NN, thresholds[middle]), count)
         if kept is None:
             low = middle + 1
         else:
             high, found = middle, kept
-    return _first(every, _far(squared_NN, thresholds[high]), count, found)
+    return _find_first_set(all_points, _build_far_graph(squared_NN, thresholds[high]), count, found)
 
 
-def _far(squared_NN: npt.NDArray[np.float64], threshold: float) -> list[int]:
-    """For each point the set of those that are farther from it, as the bits of an integer."""
+def _build_far_graph(squared_NN: npt.NDArray[np.float64], threshold: float) -> list[int]:
+    """Return the graph of pairs farther apart than the threshold, as one adjacency bitset per point."""
     bits = np.packbits(squared_NN > threshold, axis=1, bitorder="little")
     return [int.from_bytes(row.tobytes(), "little") for row in bits]
 
 
-def _first(candidates: int, far: list[int], count: int, found: int) -> list[int]:
-    """The first ``count`` candidates by index of which no two are far; ``found`` are some, maybe not the first."""
+def _find_first_set(candidates: int, far: list[int], count: int, found: int) -> list[int]:
+    """Return the lexicographically first independent set of size ``count``, given any such set ``found``."""
     chosen: list[int] = []
     for index in range(len(far)):
         if len(chosen) == count:
             break
         if not candidates >> index & 1:
             continue
-        with_it = candidates & ~far[index]
-        kept = found if found >> index & 1 else _apart_from_none(with_it, far, count)
+        compatible = candidates & ~far[index]
+        kept = found if found >> index & 1 else _find_independent_set(compatible, far, count)
         if kept is None:
             candidates &= ~(1 << index)
         else:
-            candidates, found = with_it, kept
+            candidates, found = compatible, kept
             chosen.append(index)
     return chosen
 
 
-def _apart_from_none(candidates: int, far: list[int], count: int) -> int | None:
-    """At least ``count`` of the candidates of which no two are far, as bits; None if there are not so many.
+def _find_independent_set(candidates: int, far: list[int], count: int) -> int | None:
+    """Return a bitset of at least ``count`` candidates with no edge in ``far``, or None if there is none.
 
-    Depth first, with a stack of its own: Python's would be too short for a thousand updates.
+    The depth-first search uses an explicit stack, because a thousand updates would exceed Python's recursion limit.
     """
-    untried = [candidates]
-    while untried:
-        left = untried.pop()
+    stack = [candidates]
+    while stack:
+        left = stack.pop()
         spare = left.bit_count() - count
         if spare < 0:
             continue
-        # A point with one far point left may as well stay.
+        # Keeping a point of degree 1 is always optimal, so that case does not branch.
         degrees = [(far[index] & left).bit_count() if left >> index & 1 else 0 for index in range(len(far))]
         ranked = sorted(degrees, reverse=True)
         if ranked[0] == 0:
             return left
-        if 2 * sum(ranked[:spare]) < sum(ranked):  # whatever is left out, a far pair stays
+        if 2 * sum(ranked[:spare]) < sum(ranked):  # no removal of `spare` points covers every edge
             continue
         worst = degrees.index(ranked[0])
         if 1 in ranked:
-            untried.append(left & ~far[degrees.index(1)])
+            stack.append(left & ~far[degrees.index(1)])
             continue
         if ranked[0] > 2:
-            untried.append(left & ~far[worst])
-        untried.append(left & ~(1 << worst))
+            stack.append(left & ~far[worst])
+        stack.append(left & ~(1 << worst))
     return None

@@ -1,4 +1,4 @@
-"""The weighted mean of the updates.
+"""FedAvg: the weighted mean of the updates.
 
 Shape suffixes: N updates.
 """
@@ -17,9 +17,9 @@ from ..protocols import Reference, require_updates
 
 @dataclass(frozen=True, slots=True)
 class Mean:
-    """Δ = Σ p_k Δ_k (FedAvg: McMahan et al. 2017, algorithm 1, written for differences).
+    """Weighted mean Δ = Σ p_k Δ_k (FedAvg: McMahan et al. 2017, algorithm 1, applied to model differences).
 
-    It withstands no liar: one update moves it as far as it likes.
+    It has no options and is not robust: one Byzantine update can move it arbitrarily far.
     """
 
     weighable: ClassVar[bool] = True
@@ -27,13 +27,13 @@ class Mean:
 
     @property
     def f(self) -> int:
-        """0: it withstands no liar."""
+        """Number of Byzantine sites tolerated, always 0."""
         return 0
 
     def require(self, n: int) -> None:
-        """Raise TooFewUpdates unless there is an update to take the mean of."""
+        """Raise ``TooFewUpdates`` if there is no update."""
         require_updates("the mean", n, 1, "an update")
 
     def decide(self, shares_N: npt.NDArray[np.float64]) -> Decision:
-        """Each update weighs its share."""
+        """Use the input weights unchanged."""
         return Decision(WeightedSum(shares_N), tuple(np.flatnonzero(shares_N).tolist()))
