@@ -1,4 +1,4 @@
-"""Differential privacy and cryptography: pure, without input or output."""
+"""Differential privacy, secure aggregation and the cryptography behind them, without I/O."""
 
 from __future__ import annotations
 

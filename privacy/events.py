@@ -1,10 +1,9 @@
-"""What happened to somebody's data, as values. What it costs is worked out from them: see ``accounting``.
+"""Privacy events: descriptions of data releases, from which ``accounting`` computes ε.
 
-A release is counted against what it protects: in DP-SGD an example; with updates a site, whose whole update may be left
-out; in analytics a person, whose records may. Each kind of event says between which neighbours it is priced: "add or
-remove" is the protected one there or not there, "replace" is another in its place.
+The privacy unit is an example in DP-SGD, a site in client-level DP, and a person in federated analytics. Each event
+states its neighbouring relation: adding or removing one unit, or replacing it. Invalid fields raise ``ConfigError``.
 
-Events as they are kept on the disk.
+Class and field names are stored in hash-chained ledgers and must not change.
 """
 
 from __future__ import annotations
@@ -12,32 +11,29 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import asdict, dataclass, replace
-from typing import Any, ClassVar, Literal, assert_never
+from typing import Any, ClassVar, Literal, assert_never, get_args
 
 from ..errors import ConfigError, Corrupt
 
 Adjacency = Literal["add or remove", "replace"]
 
-MIN_DEVIATION = 0.5  # of one site's discrete Gaussian noise; below, the theorem says nothing
+MIN_DEVIATION = 0.5  # the discrete Gaussian theorem needs at least this σ per site
 
 
 @dataclass(frozen=True, slots=True)
 class NoiselessRelease:
-    """Something was released as it is. No ε holds from then on, between whichever neighbours."""
+    """Release without noise. It makes ε infinite under every neighbouring relation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SkellamSum:
-    """A sum of whole numbers was released with Skellam noise on every coordinate.
+    """Release of an integer sum with Skellam noise on every coordinate.
 
     Attributes:
-        l2_sensitivity: Δ₂, the largest L2 norm of what the protected one adds to the sum, in steps.
-        l1_sensitivity: Δ₁, its largest L1 norm.
-        variance: μ, of the noise in the sum that nobody knows, in squared steps.
-        releases: so many times.
-
-    Raises:
-        ConfigError: a field is not finite, negative, or leaves no noise at all.
+        l2_sensitivity: L2 sensitivity Δ₂ of the sum, in quantisation steps.
+        l1_sensitivity: L1 sensitivity Δ₁, at least Δ₂.
+        variance: Variance μ of the noise that is unknown to the adversary, in squared steps.
+        releases: Number of such releases.
     """
 
     adjacency: ClassVar[Adjacency] = "add or remove"
@@ -59,17 +55,14 @@ class SkellamSum:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiscreteGaussianSum:
-    """A sum of whole numbers was released, to which several sites had each added discrete Gaussian noise.
+    """Release of an integer sum to which several sites each added discrete Gaussian noise.
 
     Attributes:
-        l2_sensitivity: Δ₂, the largest L2 norm of what the protected one adds to the sum, in steps.
-        site_variance: σ², of one site's noise, in squared steps.
-        num_sites: so many sites' noise nobody knows.
-        num_coordinates: length of the sum.
-        releases: so many times.
-
-    Raises:
-        ConfigError: a field is not finite, negative, or below what the theorem holds for (σ < 1/2).
+        l2_sensitivity: L2 sensitivity Δ₂ of the sum, in quantisation steps.
+        site_variance: Variance σ² of one site's noise, in squared steps. At least 1/4.
+        num_sites: Number of sites whose noise is unknown to the adversary.
+        num_coordinates: Dimension of the sum.
+        releases: Number of such releases.
     """
 
     adjacency: ClassVar[Adjacency] = "add or remove"
@@ -91,14 +84,11 @@ class DiscreteGaussianSum:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gaussian:
-    """A vector was released with Gaussian noise on every coordinate, and all of the data were in it.
+    """Gaussian mechanism without subsampling.
 
     Attributes:
-        noise_multiplier: z, the noise's standard deviation over the largest L2 norm of what the protected one adds.
-        releases: so many times.
-
-    Raises:
-        ConfigError: a field is not finite, or not positive.
+        noise_multiplier: Standard deviation of the noise divided by the L2 sensitivity. Must be positive.
+        releases: Number of such releases.
     """
 
     adjacency: ClassVar[Adjacency] = "add or remove"
@@ -113,18 +103,14 @@ class Gaussian:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoissonSampledGaussian:
-    """Steps of DP-SGD: sums with Gaussian noise, into each of which everything came with one probability by itself.
+    """Steps of the Gaussian mechanism with Poisson sampling, as in DP-SGD.
 
-    Nobody but who draws may know what was drawn (Poisson sampling). Who shuffles instead, or takes batches of one size,
-    has not had this event.
+    The sample must stay secret. This event does not describe shuffled or fixed-size batches.
 
     Attributes:
-        noise_multiplier: z, the noise's standard deviation over the clip norm.
-        sampling_probability: q, with which each is drawn into a step; 1 is everything in every step.
-        steps: how many, those of empty batches included.
-
-    Raises:
-        ConfigError: a field is not finite, not positive, or a rate above 1.
+        noise_multiplier: Standard deviation of the noise divided by the clip norm. Must be positive.
+        sampling_probability: Probability in (0, 1] with which each unit independently joins a step.
+        steps: Number of steps, including those with an empty batch.
     """
 
     adjacency: ClassVar[Adjacency] = "add or remove"
@@ -144,17 +130,13 @@ class PoissonSampledGaussian:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FixedSizeGaussian:
-    """Sums with Gaussian noise over batches of one size, each drawn without replacement by who tells nobody.
+    """Steps of the Gaussian mechanism on secret fixed-size batches, each sampled without replacement.
 
     Attributes:
-        noise_multiplier: z, the noise's standard deviation over the largest L2 distance of what one and another in its
-            place add: twice the clip norm.
-        batch_size: how many are in a batch.
-        population: of how many.
-        steps: how many batches.
-
-    Raises:
-        ConfigError: a field is not finite, not positive, or a batch larger than the population.
+        noise_multiplier: Standard deviation of the noise divided by the replace-one sensitivity, twice the clip norm.
+        batch_size: Number of units per batch, at most ``population``.
+        population: Number of units to sample from.
+        steps: Number of batches.
     """
 
     adjacency: ClassVar[Adjacency] = "replace"
@@ -175,18 +157,15 @@ class FixedSizeGaussian:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MatrixGaussian:
-    """All releases of a run whose noise is correlated over the rounds: a tree, or another strategy matrix C.
+    """Matrix mechanism, such as tree aggregation, that covers all rounds of a run with correlated noise.
 
-    What is released is a function of Cx + z·noise, where x are the clipped sums of all rounds: one Gaussian mechanism,
-    whatever is chosen on the way from what was released before (Denisov et al. 2022, theorem 2.1).
+    The releases are a function of Cx + noise, for a strategy matrix C and the clipped sums x of all rounds. This is one
+    Gaussian mechanism, even if x is chosen adaptively (Denisov et al. 2022, theorem 2.1).
 
     Attributes:
-        noise_multiplier: z, the noise's standard deviation over the clip norm.
-        sensitivity: the largest L2 norm of what the protected one adds to Cx at clip norm 1, over every way in which it
-            may take part: of a tree over n rounds √(⌈log₂ n⌉ + 1) if once, more if more often.
-
-    Raises:
-        ConfigError: a field is not finite, or not positive.
+        noise_multiplier: Standard deviation of the noise divided by the clip norm.
+        sensitivity: L2 sensitivity of Cx at clip norm 1, over all allowed participation patterns. For a tree over n
+            rounds and a single participation, it is at most √(⌈log₂ n⌉ + 1).
     """
 
     adjacency: ClassVar[Adjacency] = "add or remove"
@@ -212,7 +191,7 @@ Event = (
 
 
 def self_compose(event: Event, times: int) -> Event:
-    """One event that costs what so many like this one do together."""
+    """Return a single event equivalent to ``times`` repetitions of this one."""
     match event:
         case NoiselessRelease():
             return event
@@ -233,39 +212,24 @@ def _require_noise(multiplier: float) -> None:
 
 def _require_sensitivity(name: str, value: float) -> None:
     if not (math.isfinite(value) and value >= 0):
-        raise ConfigError(f"{name} is {value}, expected a number from 0 on")
+        raise ConfigError(f"{name} is {value}, expected a non-negative number")
 
 
 def _require_count(name: str, value: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-        raise ConfigError(f"{name} is {value}, expected a whole number from 1 on")
+        raise ConfigError(f"{name} is {value}, expected an integer of at least 1")
 
 
-_KINDS: dict[str, type[Event]] = {
-    kind.__name__: kind
-    for kind in (
-        NoiselessRelease,
-        SkellamSum,
-        DiscreteGaussianSum,
-        Gaussian,
-        PoissonSampledGaussian,
-        FixedSizeGaussian,
-        MatrixGaussian,
-    )
-}
+_KINDS: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(Event)}
 
 
 def event_to_dict(event: Event) -> dict[str, Any]:
-    """An event as what JSON can hold."""
+    """Return an event's class name and fields as JSON values."""
     return {"event": type(event).__name__, **asdict(event)}
 
 
 def event_from_dict(found: dict[str, Any]) -> Event:
-    """What ``fields`` gave.
-
-    Raises:
-        Corrupt: no such event, as after a newer foedus.
-    """
+    """Restore an event from ``event_to_dict``, or raise ``Corrupt`` if its type is unknown."""
     kind = _KINDS.get(found.get("event", ""))
     if kind is None:
         raise Corrupt(f"the event {found.get('event')!r} is unknown", hint="a newer foedus wrote it: upgrade")
@@ -273,10 +237,10 @@ def event_from_dict(found: dict[str, Any]) -> Event:
 
 
 def event_to_json(event: Event) -> str:
-    """An event as JSON."""
+    """Serialise an event as JSON."""
     return json.dumps(event_to_dict(event))
 
 
 def event_from_json(text: str) -> Event:
-    """What ``written`` wrote."""
+    """Parse the output of ``event_to_json``."""
     return event_from_dict(json.loads(text))

@@ -1,4 +1,4 @@
-"""The privacy guarantee for a site's records, in the one wording that ledgers, runs and reports share."""
+"""Record-level privacy guarantee of a site, worded identically in ledgers, runs and reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Secrets that do not print, and one-time tokens of which only a hash is kept."""
+"""A wrapper that keeps secrets out of logs, and one-time tokens that are stored only as hashes."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ TOKEN_BYTES = 32
 
 
 class Secret:
-    """A value that must be revealed on purpose: it neither prints, nor pickles, nor hashes.
+    """Secret value that must be revealed explicitly. It cannot be printed, pickled or hashed.
 
-    Two secrets compare in constant time. ``bool(secret)`` says whether it is non-empty.
+    Comparison takes constant time. A secret is truthy unless it is empty.
     """
 
     __slots__ = ("_value",)
@@ -22,11 +22,11 @@ class Secret:
         self._value = value.encode() if isinstance(value, str) else bytes(value)
 
     def reveal(self) -> str:
-        """The secret as text."""
+        """Return the secret as text."""
         return self._value.decode()
 
     def reveal_bytes(self) -> bytes:
-        """The secret as bytes."""
+        """Return the secret as bytes."""
         return self._value
 
     def __eq__(self, other: object) -> bool:
@@ -50,15 +50,15 @@ class Secret:
 
 
 def new_token() -> Secret:
-    """256 bits from the operating system, as base64url text."""
+    """Generate a random 256-bit token as base64url text."""
     return Secret(secrets.token_urlsafe(TOKEN_BYTES))
 
 
 def token_hash(secret: Secret) -> str:
-    """What may be stored of a token: its hex SHA-256. Enough, since a token has full entropy."""
+    """Return a token's hex SHA-256 for storage. Tokens have full entropy, so a plain hash is enough."""
     return hashlib.sha256(secret.reveal_bytes()).hexdigest()
 
 
 def matches(secret: Secret, stored_hash: str) -> bool:
-    """Whether ``stored_hash`` is the hash of ``secret``, in constant time."""
+    """Return whether ``stored_hash`` is the hash of ``secret``, in constant time."""
     return hmac.compare_digest(token_hash(secret).encode(), stored_hash.encode())

@@ -1,1 +1,1 @@
-"""What events cost together: prices by privacy loss distributions or Rényi divergences, and plans made from them."""
+"""Privacy accounting: the PLD, PRV and RDP accountants, and noise calibration."""

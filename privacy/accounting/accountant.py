@@ -1,4 +1,4 @@
-"""What events cost together, with all that has to be said beside the number."""
+"""Composition of privacy events into an (ε, δ) guarantee, with its assumptions."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ from .renyi import epsilon as renyi_epsilon
 
 Accountant: TypeAlias = Literal["pld", "rdp", "prv"]
 
-MAX_FINE_EPSILON = 10.0  # an ε from which on its third decimal is not worth the time
-MAX_PLD_EPSILON = 200.0  # an ε from which on nobody needs it exactly, and loss distributions outgrow memory
+MAX_FINE_EPSILON = 10.0  # above this, the faster coarse PLD grid is precise enough
+MAX_PLD_EPSILON = 200.0  # above this, an exact ε is of no use and the distributions exhaust memory
 _NAMES = {"pld": "privacy loss distributions", "rdp": "Rényi divergences", "prv": "privacy loss random variables"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyLoss:
-    """An ε, and what it rests on.
+    """An (ε, δ) guarantee and the assumptions under which it holds.
 
     Attributes:
-        epsilon: for ``delta``; infinite if something was released as it is.
-        accountant: which has found it; "rdp" also where another was asked for and had no answer, and never lower.
-        adjacency: the neighbours between which it holds.
-        sampling: what must be so for it to hold.
+        epsilon: ε, which is infinite after a release without noise.
+        delta: δ at which ε is stated.
+        accountant: The accountant that was used. "rdp", an upper bound, replaces one that cannot handle the events.
+        adjacency: The neighbouring relation between datasets.
+        sampling: Description of the sampling assumption.
     """
 
     epsilon: float
@@ -46,56 +47,55 @@ class PrivacyLoss:
 
 
 def compute_privacy_loss(events: Iterable[Event], delta: float, accountant: Accountant = "pld") -> PrivacyLoss:
-    """What events cost together; in whichever order, and more with every event.
-
-    Rényi divergences answer where loss distributions cannot (sums of several sites' discrete noise, batches of one
-    size, no dp-accounting installed) or would say no more than that nothing is private.
-
-    Raises:
-        ConfigError: δ is not within 0 and 1, the events have different neighbours, or there is no such accountant.
-    """
+    """Compose privacy events like ``epsilon``, and return the guarantee with its assumptions."""
     _require_accountant(accountant)
-    counted = Counter(events)
-    # Equal ones together, in one order: the same to the last bit, whatever order they came in.
-    events = tuple(self_compose(event, counted[event]) for event in sorted(counted, key=repr))
-    adjacency, sampling = require_one_adjacency(events), _sampling(events)
+    counts = Counter(events)
+    # Merge equal events and sort them, so that the result is bit-identical for any input order.
+    events = tuple(self_compose(event, counts[event]) for event in sorted(counts, key=repr))
+    adjacency, sampling = require_one_adjacency(events), _describe_sampling(events)
     bound = renyi_epsilon(events, delta)
-    found = None
+    tight = None
     if has_loss_distributions(events) and bound <= MAX_PLD_EPSILON:
         if accountant == "prv":
-            found = prv_epsilon(events, delta)
+            tight = prv_epsilon(events, delta)
         elif accountant == "pld" and has_dp_accounting():
-            found = pld_epsilon(events, delta, FINE if bound <= MAX_FINE_EPSILON else COARSE)
+            tight = pld_epsilon(events, delta, FINE if bound <= MAX_FINE_EPSILON else COARSE)
     return PrivacyLoss(
-        epsilon=bound if found is None else found,
+        epsilon=bound if tight is None else tight,
         delta=delta,
-        accountant="rdp" if found is None else accountant,
+        accountant="rdp" if tight is None else accountant,
         adjacency=adjacency,
         sampling=sampling,
     )
 
 
 def epsilon(events: Iterable[Event], delta: float, accountant: Accountant = "pld") -> float:
-    """The ε of ``price``.
+    """Return the ε of the composition of privacy events.
+
+    Args:
+        events: The releases to compose, in any order, such as ``PoissonSampledGaussian`` for DP-SGD.
+        delta: Target δ, strictly between 0 and 1.
+        accountant: "pld" (dp-accounting), "prv" (Opacus) or "rdp" (built in; faster but looser). RDP is also the
+            fallback for discrete noise, fixed-size batches, a bound above 200, or "pld" without dp-accounting.
 
     Raises:
-        ConfigError: as ``price``.
+        ConfigError: δ is out of range, the events mix neighbouring relations, or the accountant is unavailable.
     """
     return compute_privacy_loss(events, delta, accountant).epsilon
 
 
-def _sampling(events: Sequence[Event]) -> str:
+def _describe_sampling(events: Sequence[Event]) -> str:
     if any(isinstance(event, PoissonSampledGaussian) and event.sampling_probability < 1 for event in events):
-        return "every step's sample is drawn by Poisson, and known to nobody else"
+        return "assumes secret Poisson sampling in every step"
     if any(isinstance(event, FixedSizeGaussian) for event in events):
-        return "every step's batch is drawn without replacement, and known to nobody else"
-    return "nothing rests on sampling"
+        return "assumes secret sampling without replacement in every step"
+    return "no amplification by sampling"
 
 
 def _require_accountant(accountant: str) -> None:
     if accountant == "gdp":
         raise ConfigError(
-            "accountant 'gdp' is not offered: the Gaussian approximation says less than what was spent",
+            "accountant 'gdp' is not supported, because its approximation can underestimate ε",
             hint="use pld, or rdp for a fast bound",
         )
     if accountant not in get_args(Accountant):

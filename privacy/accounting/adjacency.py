@@ -1,4 +1,4 @@
-"""Between which data sets an ε holds."""
+"""Check that composed privacy events share one neighbouring relation."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from ..events import Adjacency, Event, NoiselessRelease
 
 
 def require_one_adjacency(events: Iterable[Event]) -> Adjacency:
-    """The neighbours that all events are priced between; where nothing has any, "add or remove".
+    """Return the neighbouring relation of the events, or "add or remove" if none defines one.
 
     Raises:
-        ConfigError: there are two kinds of neighbours, whose prices mean different things and do not add up.
+        ConfigError: The events use different relations, so their guarantees do not compose.
     """
     kinds = sorted({event.adjacency for event in events if not isinstance(event, NoiselessRelease)})
     if len(kinds) > 1:
         raise ConfigError(
-            f"events between neighbours by {' and by '.join(repr(kind) for kind in kinds)} have no ε together",
-            hint="use one way of sampling for the same data: Poisson, or batches of one size",
+            f"cannot compose events with the neighbouring relations {' and '.join(map(repr, kinds))}",
+            hint="use either Poisson sampling or fixed-size batches for a dataset, not both",
         )
     return kinds[0] if kinds else "add or remove"

@@ -1,8 +1,7 @@
-"""Prices by privacy loss distributions (Koskela, Jälkö and Honkela 2020), as dp-accounting has them.
+"""Privacy loss distribution (PLD) accountant (Koskela, Jälkö and Honkela 2020), using dp-accounting.
 
-Its probabilities are rounded so that a price is never too low (Doroshenko et al. 2022, "connect the dots").
-
-The price of Gaussian mechanisms whose data were all in every release: exact, and in microseconds.
+The discretisation is pessimistic, so ε is never underestimated (Doroshenko et al. 2022, "connect the dots"). Gaussian
+mechanisms without subsampling use the analytic formula instead, which is exact and much faster.
 """
 
 from __future__ import annotations
@@ -12,21 +11,24 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 from functools import lru_cache, reduce
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from ..events import Event, Gaussian, MatrixGaussian, PoissonSampledGaussian
 
+Distribution: TypeAlias = Any  # dp_accounting is untyped
+
+FINE, COARSE = 3e-4, 1e-3  # discretisation intervals of the privacy loss
 BISECTION_STEPS = 60
 
 
 def gaussian_epsilon(shift: float, delta: float) -> float:
-    """The ε of one Gaussian mechanism, which is what any number of them come to (Balle and Wang 2018, theorem 8).
+    """Return the ε of a Gaussian mechanism, rounded up (Balle and Wang 2018, theorem 8).
 
-    Where δ(ε) = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ) is δ; never lower than that.
+    Solves δ = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ) by bisection.
 
     Args:
-        shift: μ, the sensitivity over the standard deviation; of several the root of the sum of squares.
-        delta: δ, within 0 and 1.
+        shift: μ, the sensitivity divided by the standard deviation. Under composition, μ² adds up.
+        delta: δ, strictly between 0 and 1.
     """
     low, high = 0.0, shift**2 / 2 + shift * math.sqrt(-2 * math.log(delta))
     if _delta(0.0, shift) <= delta:
@@ -38,50 +40,43 @@ def gaussian_epsilon(shift: float, delta: float) -> float:
 
 
 def _delta(epsilon: float, shift: float) -> float:
-    far = _below(-shift / 2 - epsilon / shift)
-    return _below(shift / 2 - epsilon / shift) - (math.exp(epsilon + math.log(far)) if far else 0.0)
+    tail = _normal_cdf(-shift / 2 - epsilon / shift)
+    return _normal_cdf(shift / 2 - epsilon / shift) - (math.exp(epsilon + math.log(tail)) if tail else 0.0)
 
 
-def _below(x: float) -> float:
-    """Φ(x)."""
+def _normal_cdf(x: float) -> float:
     return math.erfc(-x / math.sqrt(2)) / 2
 
 
-if TYPE_CHECKING:
-    Distribution: TypeAlias = Any  # dp_accounting has no types
-
-FINE, COARSE = 3e-4, 1e-3  # intervals of losses that are not told apart
-
-
 def has_loss_distributions(events: Iterable[Event]) -> bool:
-    """Whether all events are of those whose loss distribution the libraries know."""
+    """Return whether the PLD and PRV accountants support all these events."""
     return all(isinstance(event, (Gaussian, PoissonSampledGaussian, MatrixGaussian)) for event in events)
 
 
 def has_dp_accounting() -> bool:
-    """Whether dp-accounting is."""
+    """Return whether dp-accounting is installed."""
     return importlib.util.find_spec("dp_accounting") is not None
 
 
 def pld_epsilon(events: Iterable[Event], delta: float, interval: float) -> float:
-    """The ε of ``known`` events, for a δ within 0 and 1. Nothing happened: 0.
+    """Return the ε of events that satisfy ``has_loss_distributions``, or 0 if there are none.
 
-    Equal steps are counted, and each kind's distribution is remembered, so that another round costs one composition.
+    Equal steps are grouped and their distributions cached, so another round needs only one new composition.
     """
-    # In one order, whatever order they came in: rounding must not tell.
+    # Sort, so that rounding does not depend on the order of the events.
     steps = sorted(count_steps(events).items())
     if not steps:
         return 0.0
     if len(steps) == 1 and steps[0][0][1] == 1:
         return gaussian_epsilon(1 / steps[0][0][0], delta)
-    parts = [_of_one(z, q, interval) if count == 1 else _composed(z, q, count, interval) for (z, q), count in steps]
+    parts = [_step_pld(z, q, interval) if count == 1 else _compose(z, q, count, interval) for (z, q), count in steps]
     return float(reduce(lambda left, right: left.compose(right), parts).get_epsilon_for_delta(delta))
 
 
 def count_steps(events: Iterable[Event]) -> Counter[tuple[float, float]]:
-    """How many steps were taken of each noise multiplier and sampling probability, for ``known`` events.
+    """Count the steps for each (noise multiplier, sampling probability).
 
-    All of those without sampling are one Gaussian mechanism, exactly.
+    Events without subsampling compose exactly into a single Gaussian step.
     """
     shift_squared, steps = 0.0, Counter[tuple[float, float]]()
     for event in events:
@@ -100,12 +95,12 @@ def count_steps(events: Iterable[Event]) -> Counter[tuple[float, float]]:
 
 
 @lru_cache(maxsize=16)
-def _composed(noise_multiplier: float, sampling_probability: float, steps: int, interval: float) -> Distribution:
-    return _of_one(noise_multiplier, sampling_probability, interval).self_compose(steps)
+def _compose(noise_multiplier: float, sampling_probability: float, steps: int, interval: float) -> Distribution:
+    return _step_pld(noise_multiplier, sampling_probability, interval).self_compose(steps)
 
 
 @lru_cache(maxsize=16)
-def _of_one(noise_multiplier: float, sampling_probability: float, interval: float) -> Distribution:
+def _step_pld(noise_multiplier: float, sampling_probability: float, interval: float) -> Distribution:
     from dp_accounting.pld import privacy_loss_distribution
 
     return privacy_loss_distribution.from_gaussian_mechanism(

@@ -1,4 +1,4 @@
-"""Prices by privacy loss random variables (Gopi, Lee and Wutschitz 2021), as Opacus has them."""
+"""Privacy loss random variable (PRV) accountant (Gopi, Lee and Wutschitz 2021), using Opacus."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from ...errors import ConfigError
 from ..events import Event
 from .pld import count_steps
 
-ERROR = 0.01  # of ε, which is added to it
+ERROR = 0.01  # error bound, which Opacus adds to its estimate of ε
 
 
 def prv_epsilon(events: Iterable[Event], delta: float) -> float | None:
-    """The ε of ``losses.known`` events, at most 0.02 above the exact one; None where the numbers fail it.
+    """Return the ε of events that satisfy ``has_loss_distributions``, at most 0.02 above the exact value.
 
-    They do for tiny δ and large ε (microsoft/prv_accountant#17, meta-pytorch/opacus#601).
+    Returns None on numerical failure, as for tiny δ or large ε (microsoft/prv_accountant#17, meta-pytorch/opacus#601).
 
     Raises:
         ConfigError: Opacus is not installed.
@@ -31,8 +31,8 @@ def prv_epsilon(events: Iterable[Event], delta: float) -> float | None:
         return 0.0
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # what they are about ends as None
-            found = float(accountant.get_epsilon(delta, eps_error=ERROR))
+            warnings.simplefilter("ignore")  # numerical failures are reported as None
+            epsilon = float(accountant.get_epsilon(delta, eps_error=ERROR))
     except (ArithmeticError, RuntimeError, ValueError, MemoryError):
         return None
-    return found if found > 0 else None
+    return epsilon if epsilon > 0 else None

@@ -1,4 +1,4 @@
-"""What the rounds of a run have cost together, as it is recorded with each of them and shown."""
+"""Cumulative client-level privacy loss of a run, stored with each round."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from .accountant import compute_privacy_loss
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunAccount:
-    """What a run's models tell of any one site's part in them, up to a round.
+    """Client-level guarantee for the models of a run, up to and including one round.
 
     Attributes:
-        events: what this round has added.
-        epsilon: of all rounds so far, for ``delta``.
-        accountant, adjacency, sampling: as of a ``Price``.
-        target_epsilon: the budget, if there is one.
-        rounds_left: how many more of the plan's rounds it lasts.
+        events: The events of this round only.
+        epsilon: ε of all rounds so far, at ``delta``.
+        accountant, adjacency, sampling: See ``PrivacyLoss``.
+        target_epsilon: The run's privacy budget, if any.
+        rounds_left: Number of further planned rounds that fit the budget.
     """
 
     events: tuple[Event, ...]
@@ -41,37 +41,29 @@ class RunAccount:
         )
 
     def to_json(self) -> str:
-        """As JSON."""
+        """Serialise the account for storage."""
         return json.dumps(asdict(self) | {"events": [event_to_dict(event) for event in self.events]})
 
 
 def read_account(text: str) -> RunAccount:
-    """What ``Account.written`` wrote.
-
-    Raises:
-        Corrupt: it has an event of a newer foedus.
-    """
-    found = json.loads(text)
-    return RunAccount(**(found | {"events": tuple(event_from_dict(event) for event in found["events"])}))
+    """Parse the output of ``RunAccount.to_json``, or raise ``Corrupt`` if it has an unknown event."""
+    data = json.loads(text)
+    return RunAccount(**(data | {"events": tuple(event_from_dict(event) for event in data["events"])}))
 
 
 def compose_round(before: Iterable[RunAccount], events: tuple[Event, ...], delta: float) -> RunAccount:
-    """The account with the events of one more round in it.
-
-    Raises:
-        ConfigError: as ``price``.
-    """
-    found = compute_privacy_loss((*(event for account in before for event in account.events), *events), delta)
+    """Compose a round's events with those of all earlier rounds. Raises ``ConfigError`` as ``epsilon`` does."""
+    loss = compute_privacy_loss((*(event for account in before for event in account.events), *events), delta)
     return RunAccount(
         events=events,
-        epsilon=found.epsilon,
+        epsilon=loss.epsilon,
         delta=delta,
-        accountant=found.accountant,
-        adjacency=found.adjacency,
-        sampling=found.sampling,
+        accountant=loss.accountant,
+        adjacency=loss.adjacency,
+        sampling=loss.sampling,
     )
 
 
 def attach_budget(account: RunAccount, target_epsilon: float, rounds_left: int) -> RunAccount:
-    """The account with what is left of its budget."""
+    """Return a copy of the account with its budget and the number of rounds left."""
     return replace(account, target_epsilon=target_epsilon, rounds_left=rounds_left)

@@ -1,10 +1,9 @@
-"""The Rényi divergence of one step of DP-SGD (Mironov, Talwar and Zhang 2019). Shape suffixes: K terms, X points.
+"""RDP of the subsampled Gaussian mechanism, computed in log space to avoid overflow.
 
-The Rényi divergence of a step over a batch of one size (Wang, Balle and Kasiviswanathan 2019, theorem 9).
+Poisson sampling follows Mironov, Talwar and Zhang 2019. Sampling without replacement follows Wang, Balle and
+Kasiviswanathan 2019, theorem 9.
 
-Shape suffixes: K terms, X points.
-
-Sums and integrals of what no double holds, by its logarithm. Shape suffixes: K terms, X points.
+Shape suffixes: K terms of a sum, X integration points.
 """
 
 from __future__ import annotations
@@ -19,25 +18,27 @@ import numpy.typing as npt
 Floats = npt.NDArray[np.float64]
 
 LOG_TWO_PI = math.log(2 * math.pi)
+MIN_INTEGRABLE_NOISE = 0.05  # below this, the integration grid exhausts memory, and there is no useful privacy anyway
+MAX_MOMENTS = 256  # higher orders use only the bound that needs no moments
 
 
 def log_sum_exp(log_K: Floats) -> float:
-    """ln Σ e^x."""
-    most = float(np.max(log_K))
-    return most if math.isinf(most) else most + math.log(float(np.sum(np.exp(log_K - most))))
+    """Return ln Σ e^x."""
+    largest = float(np.max(log_K))
+    return largest if math.isinf(largest) else largest + math.log(float(np.sum(np.exp(log_K - largest))))
 
 
 def log_binomials(n: int) -> Floats:
-    """ln of n over k, for k from 0 to n."""
+    """Return ln C(n, k) for k from 0 to n."""
     log_factorial_K = np.concatenate(([0.0], np.cumsum(np.log(np.arange(1, n + 1, dtype=np.float64)))))
     return np.asarray(log_factorial_K[n] - log_factorial_K - log_factorial_K[::-1])
 
 
 def log_gaussian_mean(deviation: float, power: float, log_base: Callable[[Floats], Floats]) -> float:
-    """ln E[base(x)^power] for x ~ N(0, deviation²), where the base grows no faster than N(1, ·) from N(0, ·).
+    """Return ln E[base(x)^power] for x ~ N(0, σ²), where σ is ``deviation``, by the trapezoidal rule.
 
-    By trapezoids. The bases here are analytic but at a distance of π deviation² from the real line, so that steps of a
-    quarter of the deviation, and of its square, leave no error that a double holds.
+    The base must grow no faster than the likelihood ratio of N(1, σ²) to N(0, σ²). The bases used here are analytic
+    within πσ² of the real line, so a step of min(σ, σ²) / 4 is accurate to double precision.
     """
     step = min(deviation, deviation**2) / 4
     x_X = np.arange(-20 * deviation, power + 20 * deviation, step)
@@ -45,17 +46,14 @@ def log_gaussian_mean(deviation: float, power: float, log_base: Callable[[Floats
     return log_sum_exp(power * log_base(x_X) + log_density_X) + math.log(step)
 
 
-MIN_INTEGRABLE_NOISE = 0.05  # below, the integral needs more points than memory holds, and nothing is private anyway
-
-
 @lru_cache(maxsize=256)
 def sampled_divergence(
     noise_multiplier: float, sampling_probability: float, orders: tuple[float, ...]
 ) -> tuple[float, ...]:
-    """D_α of (1 - q) N(0, z²) + q N(1, z²) from N(0, z²), at each order above 1; the other way round it is no larger.
+    """Return the RDP of one Poisson-sampled Gaussian step at each order α > 1.
 
-    Whole orders by the sum over how often the example is drawn (section 3.3), others by the integral itself; where
-    there is hardly any noise, as if it were always drawn, which is no less.
+    This is D_α of (1 - q) N(0, z²) + q N(1, z²) from N(0, z²); the reverse direction is never larger. Integer orders
+    use the binomial sum (section 3.3), and others numerical integration. Very small z uses the upper bound for q = 1.
     """
     z, q = noise_multiplier, sampling_probability
     if q == 1 or z < MIN_INTEGRABLE_NOISE:
@@ -71,20 +69,17 @@ def sampled_divergence(
 
 
 def _log_moment(z: float, q: float, order: int) -> float:
-    """ln Σ_k C(α, k) (1 - q)^(α - k) q^k e^(k(k - 1)/2z²)."""
+    """Return ln Σ_k C(α, k) (1 - q)^(α - k) q^k e^(k(k - 1)/2z²)."""
     k_K = np.arange(order + 1, dtype=np.float64)
     log_drawn_K = (order - k_K) * math.log1p(-q) + k_K * math.log(q)
     return log_sum_exp(log_binomials(order) + log_drawn_K + k_K * (k_K - 1) / (2 * z * z))
 
 
-MAX_MOMENTS = 256  # above, only the bound that needs none
-
-
 def fixed_size_divergence(noise_multiplier: float, rate: float, order: int) -> float:
-    """A bound at a whole order α > 1, for batches with a share ``rate`` of the population, one example replaced.
+    """Return an RDP bound at an integer order α > 1 for fixed-size batches, under replace-one adjacency.
 
-    (α - 1) D_α ≤ ln(1 + Σ_{j ≥ 2} C(α, j) q^j min(4 √(χ_{2⌊j/2⌋} χ_{2⌈j/2⌉}), 2 e^((j - 1) D_j of the noise))),
-    χ_j being the j-th moment of the noise's likelihood ratio less 1.
+    (α - 1) D_α ≤ ln(1 + Σ_{j ≥ 2} C(α, j) q^j min(4 √(χ_{2⌊j/2⌋} χ_{2⌈j/2⌉}), 2 e^((j - 1) G_j))), where q is ``rate``,
+    G_j is the RDP of the plain Gaussian mechanism, and χ_j = E[(L - 1)^j] for its likelihood ratio L.
     """
     z = noise_multiplier
     if rate == 1:
@@ -100,7 +95,7 @@ def fixed_size_divergence(noise_multiplier: float, rate: float, order: int) -> f
 
 @lru_cache(maxsize=1024)
 def _log_chi(z: float, power: int) -> float:
-    """ln E[(N(1, z²)/N(0, z²) - 1)^power] for an even power, at N(0, z²)."""
+    """Return ln E[(N(1, z²)/N(0, z²) - 1)^power] for an even power, at N(0, z²)."""
 
     def log_distance(x_X: Floats) -> Floats:
         loss_X = (2 * x_X - 1) / (2 * z * z)

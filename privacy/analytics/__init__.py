@@ -1,4 +1,4 @@
-"""Questions to the records of many sites, answered from one secure sum of short vectors of whole numbers.
+"""Federated analytics: statistics over the records of many sites, computed by secure aggregation.
 
-Pure: a ``Query`` says how a site's records become counters, and how the sum of everybody's becomes the answer.
+A ``Query`` defines how each site encodes its records as integer counters, and how their sum is decoded.
 """

@@ -1,4 +1,4 @@
-"""An answer: estimates with the interval that each is good for."""
+"""Results of federated analytics queries, with error intervals."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ TWO_SIDED_95_PERCENT = 1.96
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """One number of an answer.
+    """Estimated value with its error interval.
 
     Attributes:
-        label: what it is of.
-        value: the number; None where it is withheld, as are the ends then.
-        low, high: the true answer about the clipped values lies between, for certain where there was no noise, and
-            with about 95 % where there was.
+        label: Name of the statistic, bin, category or quantile.
+        value: The estimate. It is None if suppressed, and so are ``low`` and ``high``.
+        low: Lower end of an interval that contains the true statistic of the clipped data: always without noise, and
+            with about 95% confidence with noise.
+        high: Upper end of that interval.
     """
 
     label: str
@@ -33,13 +34,14 @@ class Estimate:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What one question has come to.
+    """Result of one statistic of a query.
 
     Attributes:
-        kind, column: the question.
-        estimates: one, or one for each bin, category or share.
-        num_records: how many records it rests on; None where that is withheld.
-        unmatched: for ``top``, how many records matched no category; None if the answer does not record it.
+        kind: Kind of statistic, such as "mean".
+        column: Column that it describes.
+        estimates: A single estimate, or one per bin, category or quantile.
+        num_records: Number of records counted, or None if suppressed.
+        unmatched: For ``top``, the number of records that matched no category; None if not recorded.
     """
 
     kind: str
@@ -51,12 +53,13 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Answers:
-    """What a query has come to.
+    """Results of a query.
 
     Attributes:
-        answers: to its questions, in order.
-        num_sites: of how many sites.
-        epsilon, delta: what the answers together are to each person; None without noise, when no ε holds.
+        answers: One result per statistic, in the query's order.
+        num_sites: Number of sites that contributed.
+        epsilon: Per-person ε of all results together. None without noise, which gives no DP guarantee.
+        delta: δ at which ε is stated, or None without noise.
     """
 
     answers: tuple[Answer, ...]
@@ -65,22 +68,22 @@ class Answers:
     delta: float | None = None
 
     def to_json(self, *, with_unmatched: bool = True) -> str:
-        """Return the answers as JSON. Clients that predate the key ``unmatched`` need it left out."""
-        found = asdict(self)
-        for answer in found["answers"]:
+        """Return the answers as JSON. Clients that predate the key ``unmatched`` need it omitted."""
+        data = asdict(self)
+        for answer in data["answers"]:
             if answer["unmatched"] is None or not with_unmatched:
                 del answer["unmatched"]
-        return json.dumps(found, ensure_ascii=False)
+        return json.dumps(data, ensure_ascii=False)
 
     @staticmethod
     def from_json(text: str) -> Answers:
-        """What ``to_json`` wrote."""
-        found = json.loads(text)
-        for answer in found["answers"]:
+        """Parse the output of ``to_json``."""
+        data = json.loads(text)
+        for answer in data["answers"]:
             answer["estimates"] = tuple(Estimate(**one) for one in answer["estimates"])
             if answer.get("unmatched"):
                 answer["unmatched"] = Estimate(**answer["unmatched"])
-        return Answers(**(found | {"answers": tuple(Answer(**answer) for answer in found["answers"])}))
+        return Answers(**(data | {"answers": tuple(Answer(**answer) for answer in data["answers"])}))
 
 
 def estimate(
@@ -92,17 +95,17 @@ def estimate(
     least: float = -math.inf,
     most: float = math.inf,
 ) -> Estimate:
-    """A value that may be ``error`` off, and has noise of the given standard deviation; kept within least and most."""
-    reach = error + TWO_SIDED_95_PERCENT * deviation
-    low, middle, high = (min(max(number, least), most) for number in (value - reach, value, value + reach))
+    """Build an estimate from a rounding ``error`` and a noise ``deviation``, clamped to [least, most]."""
+    margin = error + TWO_SIDED_95_PERCENT * deviation
+    low, middle, high = (min(max(number, least), most) for number in (value - margin, value, value + margin))
     return Estimate(label, middle, low, high)
 
 
 def is_small_count(num_records: float, withhold_below: int) -> bool:
-    """Whether there are records, but fewer than may be shown. That there are none is no secret of anybody."""
+    """Return whether a count must be suppressed. A count of zero is not."""
     return 0 < num_records < withhold_below
 
 
 def suppress_estimate(label: str) -> Estimate:
-    """A number that rests on too few records to be shown."""
+    """Return the placeholder for a suppressed value."""
     return Estimate(label, None, None, None)

@@ -1,4 +1,4 @@
-"""Histograms and most frequent categories: one counter a bin, the last for everything else.
+"""Histograms and top-k categories: one counter per bin, and a last one for all other values.
 
 Shape suffixes: R records, K counters.
 """
@@ -19,7 +19,7 @@ OTHER = "other"
 
 
 def encode(question: Histogram | Top, values_R: npt.NDArray[np.float64] | Sequence[str]) -> Integers:
-    """How many records lie in each bin, int64; those in none are counted last."""
+    """Count the records in each bin. The last counter holds those that are in no bin."""
     if isinstance(question, Top):
         bins_R = match_categories(question.categories, values_R)
         return np.bincount(bins_R, minlength=len(question.categories) + 1).astype(np.int64)
@@ -31,7 +31,7 @@ def encode(question: Histogram | Top, values_R: npt.NDArray[np.float64] | Sequen
 
 
 def labels(question: Histogram | Top) -> tuple[str, ...]:
-    """What each counter is of."""
+    """Return the label of each counter."""
     if isinstance(question, Top):
         return (*question.categories, OTHER)
     edges = [
@@ -44,33 +44,33 @@ def labels(question: Histogram | Top) -> tuple[str, ...]:
 
 
 def num_records(counters_K: Integers) -> float:
-    """How many records were counted."""
+    """Return the number of records counted."""
     return float(counters_K.sum())
 
 
 def decode(question: Histogram | Top, counters_K: Integers, deviation: float, withhold_below: int) -> list[Estimate]:
-    """The bins in order, or the most frequent categories from the top.
+    """Return the histogram's bins in order, or the top k categories by descending count.
 
-    A bin with records, but fewer than ``withhold_below``, is not shown; nor are the next larger ones, until all that
-    are not shown hold as many together. Else the total would tell what is hidden.
+    Non-empty bins below ``withhold_below`` are suppressed. The next smallest bins are suppressed too, until the hidden
+    total reaches that threshold; otherwise it could be recovered by subtraction.
     """
     names, order = labels(question), np.argsort(-counters_K, kind="stable").tolist()
     if isinstance(question, Top):
-        order = [place for place in order if place < len(question.categories)][: question.k]
-    shown = [place for place in order if counters_K[place] >= max(withhold_below, 1)]
+        order = [index for index in order if index < len(question.categories)][: question.k]
+    shown = [index for index in order if counters_K[index] >= max(withhold_below, 1)]
     while shown and is_small_count(num_records(counters_K) - num_records(counters_K[shown]), withhold_below):
         shown.pop()
 
-    def bin_of(place: int) -> Estimate:
-        if place in hidden:
-            return suppress_estimate(names[place])
-        return estimate(names[place], float(counters_K[place]), deviation=deviation, least=0.0)
+    def decode_bin(index: int) -> Estimate:
+        if index in hidden:
+            return suppress_estimate(names[index])
+        return estimate(names[index], float(counters_K[index]), deviation=deviation, least=0.0)
 
     if isinstance(question, Top):
         hidden: set[int] = set()
-        return [bin_of(place) for place in shown]
+        return [decode_bin(index) for index in shown]
     hidden = set(np.flatnonzero(counters_K > 0).tolist()) - set(shown)
-    return [bin_of(place) for place in range(len(names))]
+    return [decode_bin(index) for index in range(len(names))]
 
 
 def decode_unmatched(

@@ -99,7 +99,7 @@ def parse_numbers(column_R: npt.NDArray[Any], name: str) -> npt.NDArray[np.float
             if re.search(r"\d,\d", shown):
                 fix = "read decimal commas with decimal=',' and thousands separators with thousands=','"
             raise ConfigError(
-                f"column {name!r} holds something that is no number",
+                f"column {name!r} has a value that is not a number",
                 hint=f"row {row + 1} (not counting the header) is {shown!r}: {fix}",
             ) from None
     return numbers_R

@@ -1,4 +1,4 @@
-"""From a site's records to counters, and from the sum of everybody's counters to the answer.
+"""Encoding of a site's records as counters, and decoding of the summed counters into results.
 
 Shape suffixes: R records, K counters.
 """
@@ -20,43 +20,35 @@ from .query import Count, Histogram, Mean, Part, Quantile, Query, Question, Sum,
 
 
 def encode(query: Query, records: Mapping[str, Values], people_R: Values | None = None) -> Integers:
-    """What this site adds to the sum: K counters, int64.
-
-    A record without a value (None, NaN, ``pandas.NA``, blank text) is left out.
+    """Encode a site's records as K int64 counters, skipping missing values (None, NaN, ``pandas.NA``, blanks).
 
     Args:
-        records: the columns that the query asks about, by name.
-        people_R: whose record each is; without, each is of another person.
+        records: The queried columns, by name.
+        people_R: Person ID of each record. By default, every record belongs to a different person.
 
     Raises:
-        ConfigError: a column is missing, holds text where numbers are asked for, or has not one value for each person;
-            a record is of nobody.
-        InvalidUpdate: there are more records than the query takes from a site.
+        ConfigError: A column is missing, non-numeric or of the wrong length, or a row has no person ID.
+        InvalidUpdate: The site has more than ``max_records_per_site`` records.
     """
     counters_K = np.zeros(query.shape.num_counters, np.int64)
     person_R = None if people_R is None else _index_people(to_array(people_R))
     for part in query.parts:
-        counters_K[part.start : part.stop] = part.stretch * _encoded(query, part.question, records, person_R)
+        counters_K[part.start : part.stop] = part.stretch * _encode_part(query, part.question, records, person_R)
     return counters_K
 
 
 def decode(query: Query, counters_K: Integers, *, deviation: float = 0.0) -> tuple[Answer, ...]:
-    """The answers from the sum of the counters, in the order of the questions.
-
-    Args:
-        counters_K: int64, the sum over the sites.
-        deviation: standard deviation of the noise in each counter; 0 without.
-    """
-    return tuple(_decoded(query, part, counters_K, deviation) for part in query.parts)
+    """Decode the summed counters into one result per statistic. ``deviation`` is the noise's σ per counter."""
+    return tuple(_decode_part(query, part, counters_K, deviation) for part in query.parts)
 
 
 def num_records(query: Query, counters_K: Integers) -> tuple[float, ...]:
-    """How many records were counted for each question; exactly, if there was no noise."""
-    return tuple(_num_records(part.question, _own(part, counters_K)) for part in query.parts)
+    """Return the number of records counted for each statistic, which is exact without noise."""
+    return tuple(_num_records(part.question, _extract_part(part, counters_K)) for part in query.parts)
 
 
 def read_column(question: Question, records: Mapping[str, Values]) -> npt.NDArray[Any]:
-    """Return a question's column, as float64 if the question is about numbers.
+    """Return a statistic's column, as float64 if the statistic is numeric.
 
     Raises:
         ConfigError: the column is missing, or holds text where numbers are needed.
@@ -65,18 +57,20 @@ def read_column(question: Question, records: Mapping[str, Values]) -> npt.NDArra
     return column_R if isinstance(question, Count | Top) else parse_numbers(column_R, question.column)
 
 
-def _encoded(query: Query, question: Question, records: Mapping[str, Values], person_R: Integers | None) -> Integers:
+def _encode_part(
+    query: Query, question: Question, records: Mapping[str, Values], person_R: Integers | None
+) -> Integers:
     column_R = read_column(question, records)
     if person_R is not None and len(person_R) != len(column_R):
-        raise ConfigError(f"column {question.column!r} has not one value for each value of the column of people")
+        raise ConfigError(f"column {question.column!r} and the person ID column differ in length")
     present_R = find_present(column_R)
     kept_R = column_R[present_R]
     if person_R is not None:
-        kept_R = kept_R[_first_of_each(person_R[present_R], query.records_per_person)]
+        kept_R = kept_R[_bound_contributions(person_R[present_R], query.records_per_person)]
     if len(kept_R) > query.max_records_per_site:
         raise InvalidUpdate(
-            f"query {query.name!r} takes at most {query.max_records_per_site} records of a site, this one has more",
-            hint="ask for a higher max_records_per_site",
+            f"query {query.name!r} allows at most {query.max_records_per_site} records per site; this site has more",
+            hint="raise max_records_per_site in the query",
         )
     match question:
         case Histogram() | Top():
@@ -89,29 +83,29 @@ def _encoded(query: Query, question: Question, records: Mapping[str, Values], pe
             assert_never(question)
 
 
-def _decoded(query: Query, part: Part, counters_K: Integers, deviation: float) -> Answer:
-    question, own_K, least = part.question, _own(part, counters_K), query.withhold_below
-    if part.stretch > 1:  # dividing rounds by half a record at most
+def _decode_part(query: Query, part: Part, counters_K: Integers, deviation: float) -> Answer:
+    question, part_K, threshold = part.question, _extract_part(part, counters_K), query.withhold_below
+    if part.stretch > 1:  # undoing the stretch adds a rounding error of up to 1/2
         deviation = math.hypot(deviation / part.stretch, math.sqrt(1 / 12))
     match question:
         case Histogram() | Top():
-            estimates = bins.decode(question, own_K, deviation, least)
+            estimates = bins.decode(question, part_K, deviation, threshold)
         case Quantile():
-            estimates = tree.decode(question, own_K, deviation, least)
+            estimates = tree.decode(question, part_K, deviation, threshold)
         case Count() | Sum() | Mean() | Variance():
-            estimates = moments.decode(question, own_K, deviation, least)
+            estimates = moments.decode(question, part_K, deviation, threshold)
         case _:
             assert_never(question)
-    num = _num_records(question, own_K)
-    shown = None if is_small_count(num, least) else max(num, 0.0)
-    unmatched = bins.decode_unmatched(own_K, estimates, deviation, least) if isinstance(question, Top) else None
+    num = _num_records(question, part_K)
+    shown = None if is_small_count(num, threshold) else max(num, 0.0)
+    unmatched = bins.decode_unmatched(part_K, estimates, deviation, threshold) if isinstance(question, Top) else None
     return Answer(question.kind, question.column, tuple(estimates), shown, unmatched)
 
 
-def _own(part: Part, counters_K: Integers) -> Integers:
-    """A question's counters, without the stretch."""
-    own_K = counters_K[part.start : part.stop]
-    return own_K if part.stretch == 1 else (own_K + part.stretch // 2) // part.stretch
+def _extract_part(part: Part, counters_K: Integers) -> Integers:
+    """Return one statistic's counters, divided by its stretch factor."""
+    part_K = counters_K[part.start : part.stop]
+    return part_K if part.stretch == 1 else (part_K + part.stretch // 2) // part.stretch
 
 
 def _num_records(question: Question, counters_K: Integers) -> float:
@@ -130,16 +124,16 @@ def _index_people(people_R: npt.NDArray[Any]) -> Integers:
     """Give each person a number. 7, 7.0 and " 7" are the same person."""
     if not (present_R := find_present(people_R)).all():
         raise ConfigError(
-            "a record is of nobody",
-            hint=f"row {present_R.argmin() + 1} names no person: name one for every record, or leave those out",
+            "a row has no person ID",
+            hint=f"row {present_R.argmin() + 1} is blank in the person ID column: fill it in, or drop such rows",
         )
     indices: dict[str, int] = {}
     names = (normalise(int(p) if isinstance(p, float) and p.is_integer() else p) for p in people_R.tolist())
     return np.array([indices.setdefault(name, len(indices)) for name in names], np.int64)
 
 
-def _first_of_each(person_R: Integers, at_most: int) -> npt.NDArray[np.intp]:
-    """Places of the first records of each person. Which these are hangs on no other person."""
+def _bound_contributions(person_R: Integers, at_most: int) -> npt.NDArray[np.intp]:
+    """Return the indices of each person's first ``at_most`` records, which do not depend on other people."""
     order = np.argsort(person_R, kind="stable")
     starts = np.searchsorted(person_R[order], person_R[order], side="left")
     return order[np.arange(len(order)) - starts < at_most]

@@ -1,4 +1,4 @@
-"""What a site demands of a query before it looks at a record."""
+"""Site policy for federated analytics queries, checked before any record is read."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from dataclasses import dataclass
 from ...errors import SiteVeto
 from .query import KINDS, Quantile, Query, Question, compute_shape
 
-MIN_QUERY_NOISE = 1.0  # with less, what is asked of exact answers would be got around
+MIN_QUERY_NOISE = 1.0  # otherwise negligible noise would bypass the limits on exact queries
+# The server parses this refusal, also from older sites, so its wording must not change.
 _COUNTER_LIMIT = re.compile(r"without noise there are \d+ counters of .*, this site expects at most (\d{1,9})$")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueryPolicy:
-    """A site's conditions for answering a query.
+    """Conditions under which a site answers a query.
 
     Attributes:
-        columns: what may be asked about; nothing, unless it is named here; None is every column.
-        kinds: which kinds of question are answered.
-        min_sites: fewest sites in an answer.
-        min_noise_multiplier: least noise, in units of what one person can add; 0 allows exact answers.
-        max_counters: without noise, so many counters of a question at most. A histogram fine enough shows single
-            people.
-        max_records_per_person: so many records of one person at most.
+        columns: Columns that may be queried, or None for all. By default no column is allowed.
+        kinds: Allowed kinds of statistic.
+        min_sites: Minimum number of sites in a result.
+        min_noise_multiplier: Minimum noise multiplier. 0 allows exact results.
+        max_counters: Maximum counters per statistic without noise, since fine histograms expose individuals.
+        max_records_per_person: Maximum number of records counted per person.
     """
 
     columns: frozenset[str] | None = frozenset()
@@ -35,57 +35,53 @@ class QueryPolicy:
     max_records_per_person: int = 1
 
     def require(self, query: Query) -> None:
-        """Check a query.
-
-        Raises:
-            SiteVeto: with the first condition that does not hold.
-        """
+        """Raise ``SiteVeto`` for the first condition that the query violates."""
         z = query.noise.multiplier if query.noise else 0.0
-        for holds, reason, mend in (
-            *(condition for question in query.questions for condition in self._of_question(question, z > 0)),
+        for holds, reason, hint in (
+            *(condition for question in query.questions for condition in self._check_statistic(question, z > 0)),
             (
                 query.min_sites >= self.min_sites,
-                f"an answer from {query.min_sites} sites would do, this site expects at least {self.min_sites}",
+                f"min_sites is {query.min_sites}, this site expects at least {self.min_sites}",
                 "raise min_sites",
             ),
             (
                 z >= self.min_noise_multiplier,
                 f"the noise multiplier is {z:g}, this site expects at least {self.min_noise_multiplier:g}",
-                "raise it under [noise]",
+                "raise noise.multiplier",
             ),
             (
                 query.noise is None or z >= MIN_QUERY_NOISE,
-                f"the noise multiplier {z:g} hides nobody, this site expects at least {MIN_QUERY_NOISE:g}, or none",
-                "raise it, or leave [noise] out and ask for an exact answer",
+                f"the noise multiplier {z:g} is too small, this site expects at least {MIN_QUERY_NOISE:g}, or none",
+                "raise noise.multiplier, or remove [noise] for an exact result",
             ),
             (
                 query.records_per_person <= self.max_records_per_person,
-                f"{query.records_per_person} records of one person are counted, this site expects at most "
+                f"records_per_person is {query.records_per_person}, this site expects at most "
                 f"{self.max_records_per_person}",
                 "lower records_per_person",
             ),
         ):
             if not holds:
-                raise SiteVeto(f"query {query.name!r}: {reason}", hint=mend)
+                raise SiteVeto(f"query {query.name!r}: {reason}", hint=hint)
 
-    def _of_question(self, question: Question, noisy: bool) -> tuple[tuple[bool, str, str], ...]:
+    def _check_statistic(self, question: Question, noisy: bool) -> tuple[tuple[bool, str, str], ...]:
         num_counters = compute_shape(question).num_counters
         return (
             (
                 self.columns is None or question.column in self.columns,
-                f"this site does not answer about the column {question.column!r}",
+                f"this site does not allow queries on the column {question.column!r}",
                 "ask the site to allow the column",
             ),
             (
                 question.kind in self.kinds,
-                f"this site does not answer questions of kind {question.kind!r}",
+                f"this site does not allow statistics of kind {question.kind!r}",
                 f"ask for one of {', '.join(sorted(self.kinds))}",
             ),
             (
                 noisy or num_counters <= self.max_counters,
                 f"without noise there are {num_counters} counters of {question.column!r}, this site expects at most "
                 f"{self.max_counters}",
-                "ask for fewer bins or a lower tree, or add [noise]",
+                "use fewer bins or a smaller quantile height, or add [noise]",
             ),
         )
 

@@ -1,4 +1,4 @@
-"""Report how well a site's records fit a question. The report is for the site's preview and is never sent.
+"""Report how well a site's records fit a statistic. The report is for the site's preview and is never sent.
 
 Shape suffixes: R records.
 """
@@ -20,7 +20,7 @@ MAX_EXAMPLES = 5
 
 @dataclass(frozen=True, slots=True)
 class ColumnQuality:
-    """The cells that a question does not count as they are.
+    """Counts of the cells that a statistic skips, clips or cannot match.
 
     Attributes:
         num_missing: cells without a value.
@@ -36,7 +36,7 @@ class ColumnQuality:
 
 
 def inspect_column(question: Question, records: Mapping[str, Values]) -> ColumnQuality:
-    """Count the missing, clipped and unmatched cells in all rows of a question's column."""
+    """Count the missing, clipped and unmatched cells in all rows of a statistic's column."""
     column_R = read_column(question, records)
     present_R = find_present(column_R)
     num_missing = int((~present_R).sum())

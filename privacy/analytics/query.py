@@ -1,4 +1,4 @@
-"""What is asked, as it stands in a query's file; and the shape of the counters that answer it."""
+"""Schema of a federated analytics query file, and the layout and sensitivity of its counters."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from ...core.configuration import Settings
 from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.planning.session import MIN_HONEST
 
-MAX_COUNTERS = 1 << 17  # of 64 bits: a mebibyte, which is what one message holds
+MAX_COUNTERS = 1 << 17  # 1 MiB of 64-bit counters, the limit of one message
 MAX_QUESTIONS = 1000
 MAX_ESTIMATES = 2000
-MAX_STEPS = 1 << 50  # in one counter of one site: a double holds it, and 2^13 sites' sum fits 64 bits
+MAX_STEPS = 1 << 50  # per counter and site: exact in float64, and a sum over 2^13 sites fits in 64 bits
 MAX_NOISY_STEPS = 1 << 13  # of a sum or mean by default; finer steps enlarge the noise table for little gain
 
 
@@ -33,13 +33,13 @@ Column = Annotated[str, Field(min_length=1, max_length=200)]
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What one record can add to the counters.
+    """Size of a counter vector and its sensitivity to one record.
 
     Attributes:
-        num_counters: how many there are.
-        largest: the most that it adds to one of them, in magnitude.
-        l1: the most that it adds to all together.
-        l2: the largest L2 norm of what it adds.
+        num_counters: Length of the vector.
+        largest: L∞ sensitivity.
+        l1: L1 sensitivity.
+        l2: L2 sensitivity.
     """
 
     num_counters: int
@@ -49,16 +49,26 @@ class Shape:
 
 
 class Count(Settings):
-    """How many records have a value in the column."""
+    """Number of records that have a value in a column.
+
+    Attributes:
+        kind: Selects this statistic.
+        column: Name of the column.
+    """
 
     kind: Literal["count"]
     column: Column
 
 
 class _Numbers(Settings):
-    """A column of numbers, clipped to low..high and counted in whole steps of 1/scale.
+    """Statistic of a numeric column, whose values are clipped and encoded in fixed point.
 
-    If ``scale`` is not given, the query chooses the finest that fits. Its JSON always holds the scale that is used.
+    Attributes:
+        column: Name of the column.
+        low: Lower clipping bound.
+        high: Upper clipping bound.
+        scale: Values are rounded to steps of 1/scale. If omitted, the query chooses the finest scale that fits. The
+            query's JSON always holds the scale in use.
     """
 
     column: Column
@@ -67,7 +77,7 @@ class _Numbers(Settings):
     scale: float = Field(default=1.0, gt=0)
 
     @model_validator(mode="after")
-    def _in_order(self) -> _Numbers:
+    def _check_range(self) -> _Numbers:
         if not self.low < self.high:
             raise ValueError(f"low {self.low:g} is not below high {self.high:g}")
         if "scale" not in self.model_fields_set:
@@ -75,21 +85,21 @@ class _Numbers(Settings):
         if self.scale * max(abs(self.low), abs(self.high)) > MAX_STEPS:
             raise ValueError(f"low and high are more than 2^50 steps of 1/{self.scale:g} from 0; lower the scale")
         if self.largest < 1:
-            raise ValueError(f"from low to high is less than one step of 1/{self.scale:g}; raise the scale")
+            raise ValueError(f"the range from low to high is less than one step of 1/{self.scale:g}; raise the scale")
         return self
 
     @property
     def centre(self) -> int:
-        """c: steps are counted from the middle of the range, so that no record adds more than it must."""
+        """Centre of the range, in steps. Values are encoded relative to it to minimise the sensitivity."""
         return (self._steps(self.low) + self._steps(self.high)) // 2
 
     @property
     def largest(self) -> int:
-        """X: the most steps that a value can be away from the middle."""
+        """Largest distance of a value from the centre, in steps."""
         return max(self.centre - self._steps(self.low), self._steps(self.high) - self.centre)
 
     def fit_scale(self, max_steps: int) -> Self:
-        """Return the question with at most ``max_steps`` steps on each side of the centre, unless it sets a scale."""
+        """Return a copy with at most ``max_steps`` steps on each side of the centre, unless it sets a scale."""
         if "scale" in self.model_fields_set:
             return self
         fitted = self.model_copy()
@@ -112,39 +122,64 @@ class _Numbers(Settings):
 
 
 class Sum(_Numbers):
-    """The sum of the values."""
+    """Sum of a column's clipped values.
+
+    Attributes:
+        kind: Selects this statistic.
+    """
 
     kind: Literal["sum"]
 
 
 class Mean(_Numbers):
-    """Their mean."""
+    """Mean of a column's clipped values.
+
+    Attributes:
+        kind: Selects this statistic.
+    """
 
     kind: Literal["mean"]
 
 
 class Variance(_Numbers):
-    """Their variance: the mean square of the distance from their mean."""
+    """Population variance of a column's clipped values.
+
+    Attributes:
+        kind: Selects this statistic.
+    """
 
     kind: Literal["variance"]
 
 
 class Histogram(Settings):
-    """How many values lie in each bin: from one edge to below the next; the last bin has both its edges."""
+    """Histogram of a numeric column. Values outside all bins are counted as "other".
+
+    Attributes:
+        kind: Selects this statistic.
+        column: Name of the column.
+        edges: Strictly increasing bin edges. Each bin includes its lower edge; the last also includes its upper edge.
+    """
 
     kind: Literal["histogram"]
     column: Column
     edges: tuple[float, ...] = Field(min_length=2, max_length=MAX_COUNTERS)
 
     @model_validator(mode="after")
-    def _ascending(self) -> Histogram:
+    def _check_edges(self) -> Histogram:
         if any(one >= other for one, other in pairwise(self.edges)):
-            raise ValueError("the edges do not ascend")
+            raise ValueError("edges must be strictly increasing")
         return self
 
 
 class Top(Settings):
-    """The most frequent of the categories named; what a record has beside them counts as other."""
+    """Most frequent categories of a column.
+
+    Attributes:
+        kind: Selects this statistic.
+        column: Name of the column.
+        categories: The categories to count, without duplicates. Any other value is counted as "other".
+        k: Maximum number of categories to report.
+    """
 
     kind: Literal["top"]
     column: Column
@@ -152,14 +187,24 @@ class Top(Settings):
     k: int = Field(default=10, ge=1)
 
     @model_validator(mode="after")
-    def _different(self) -> Top:
+    def _check_categories(self) -> Top:
         if len(set(self.categories)) != len(self.categories):
             raise ValueError("a category is named twice")
         return self
 
 
 class Quantile(Settings):
-    """Values below which the given shares of the records lie, from counts in a tree of halved intervals."""
+    """Quantiles of a numeric column, estimated from counts in a binary tree of intervals.
+
+    Attributes:
+        kind: Selects this statistic.
+        column: Name of the column.
+        low: Lower clipping bound.
+        high: Upper clipping bound.
+        at: Quantile levels, such as 0.5 for the median.
+        height: Tree height. The resolution is (high - low) / 2^height, using 2^(height + 1) - 1 counters. If omitted,
+            it is lowered as needed to meet the sites' ``max_counters``.
+    """
 
     kind: Literal["quantile"]
     column: Column
@@ -169,7 +214,7 @@ class Quantile(Settings):
     height: int = Field(default=10, ge=1, le=16)
 
     @model_validator(mode="after")
-    def _in_order(self) -> Quantile:
+    def _check_range(self) -> Quantile:
         if not self.low < self.high or not math.isfinite(self.high - self.low):
             raise ValueError(f"low {self.low:g} is not below high {self.high:g}")
         return self
@@ -185,11 +230,11 @@ Question = Annotated[
 
 
 class Noise(Settings):
-    """Noise in the sum, which makes the answer differentially private.
+    """Distributed DP noise, which the sites add to their counters.
 
     Attributes:
-        multiplier: the standard deviation, in units of the most that one person's records can add (L2 norm).
-        kind: its distribution.
+        multiplier: Standard deviation of the noise divided by the L2 sensitivity to one person's records.
+        kind: Noise distribution.
     """
 
     multiplier: float = Field(gt=0)
@@ -198,13 +243,13 @@ class Noise(Settings):
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One question of a query, and which of the query's counters are its own.
+    """One statistic of a query and its slice of the counter vector.
 
     Attributes:
-        question: what is asked.
-        start, stop: its counters, from where to before where.
-        stretch: by how much they are multiplied. With noise, which is the same on every counter, a record must be
-            able to add about as much to the counters of each question, or the noise would drown the smaller ones.
+        question: The statistic.
+        start, stop: Half-open range of its counters.
+        stretch: Factor applied to its counters. All counters get the same noise, so a statistic with low sensitivity is
+            scaled up to keep the noise from swamping it.
     """
 
     question: Question
@@ -214,21 +259,19 @@ class Part:
 
 
 class Query(Settings):
-    """Questions that are answered together, from one sum, and the conditions under which they are asked.
-
-    A file may say ``[question]`` where there is only one.
+    """Federated analytics query: statistics that are computed together in one secure aggregation.
 
     Attributes:
-        name: for people and logs.
-        questions: what is asked.
-        min_sites: fewest sites in the answer.
-        colluders: so many of the sites may be the server's; None is a fifth of those asked.
-        deadline_seconds: a site that does not answer a message for so long is left out.
-        withhold_below: what rests on fewer records is not shown. It is the reader that this hides them from: the
-            server has seen the sum.
-        records_per_person: so many records of one person are counted for each question, the first ones at each site.
-        max_records_per_site: a site with more does not answer.
-        noise: none, unless this is here.
+        name: Name shown in listings and logs.
+        questions: The statistics, one ``[[questions]]`` table each. A single one may be written as ``[question]``.
+        min_sites: Minimum number of sites in the result.
+        colluders: Number of sites that may collude with the server. Defaults to a fifth of the sites asked.
+        deadline_seconds: Time that a site has to answer each protocol message before it is dropped.
+        withhold_below: Results based on fewer records are suppressed. This hides them from the analyst but not from the
+            server, which sees the sum.
+        records_per_person: Number of records counted per person, statistic and site. The first ones are used.
+        max_records_per_site: Maximum number of records at one site. A site with more does not answer.
+        noise: Differential privacy noise. Without it, results are exact.
     """
 
     name: str = Field(min_length=1, max_length=100)
@@ -243,7 +286,7 @@ class Query(Settings):
 
     @model_validator(mode="before")
     @classmethod
-    def _only_question(cls, values: Any) -> Any:
+    def _accept_single_question(cls, values: Any) -> Any:
         if not isinstance(values, dict) or "question" not in values:
             return values
         if "questions" in values:
@@ -252,20 +295,20 @@ class Query(Settings):
         return others | {"questions": given if isinstance(given, list) else (given,)}
 
     @model_validator(mode="after")
-    def _fits(self) -> Query:
+    def _check_limits(self) -> Query:
         self._fit_scales()
         if (num := self.shape.num_counters) > MAX_COUNTERS:
             raise ValueError(
-                f"the answer is {num} counters, at most {MAX_COUNTERS} are summed at once; ask for fewer bins, a lower "
-                "tree, or in several queries"
+                f"the query needs {num} counters, at most {MAX_COUNTERS} are allowed; use fewer bins or a smaller "
+                "quantile height, or split the query"
             )
         if (num := sum(map(_num_estimates, self.questions))) > MAX_ESTIMATES:
-            raise ValueError(f"the answer has {num} numbers, at most {MAX_ESTIMATES} are given; ask for fewer bins")
+            raise ValueError(f"the result has {num} numbers, at most {MAX_ESTIMATES} are allowed; use fewer bins")
         if self.most_per_site > MAX_STEPS:
-            most = MAX_STEPS // self.shape.largest
+            max_records = MAX_STEPS // self.shape.largest
             raise ValueError(
                 f"{self.max_records_per_site} records of up to {self.shape.largest} steps each are more than 2^50 in a "
-                f"counter; lower the scale, or max_records_per_site to {most}"
+                f"counter; lower the scale, or max_records_per_site to {max_records}"
             )
         return self
 
@@ -281,7 +324,7 @@ class Query(Settings):
         if self.noise:
             # With stretching, a record adds at most `largest` to each counter that it touches.
             norm = self.records_per_person * math.sqrt(sum(map(_count_touched, self.questions)))
-            deviation = MAX_DEVIATION * math.sqrt(MIN_HONEST)  # so many sites at least share the noise
+            deviation = MAX_DEVIATION * math.sqrt(MIN_HONEST)  # at least this many sites add noise
             largest = int(min(largest, deviation / (self.noise.multiplier * norm) * (1 - 1e-9)))
             linear = min(largest, MAX_NOISY_STEPS)
         self.__dict__["questions"] = tuple(
@@ -293,7 +336,7 @@ class Query(Settings):
 
     @property
     def parts(self) -> tuple[Part, ...]:
-        """The questions with their counters, in order."""
+        """Statistics with their slices of the counter vector, in order."""
         shapes = [compute_shape(question) for question in self.questions]
         largest, stop, parts = max(shape.largest for shape in shapes), 0, []
         for question, shape in zip(self.questions, shapes, strict=True):
@@ -303,7 +346,7 @@ class Query(Settings):
 
     @property
     def shape(self) -> Shape:
-        """What one record can add, if it answers every question."""
+        """Size of the whole counter vector, and its sensitivity to a record that enters every statistic."""
         parts = [(compute_shape(part.question), part.stretch) for part in self.parts]
         return Shape(
             num_counters=sum(shape.num_counters for shape, _ in parts),
@@ -314,39 +357,39 @@ class Query(Settings):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The columns that are asked about, each once."""
+        """Queried columns, without duplicates."""
         return tuple(dict.fromkeys(question.column for question in self.questions))
 
     @property
     def most_per_site(self) -> int:
-        """The largest magnitude of a counter of one site."""
+        """Largest possible magnitude of one site's counter."""
         return self.shape.largest * self.max_records_per_site
 
     @property
     def l1_sensitivity(self) -> float:
-        """Δ₁: the most that one person's records at a site add to the sum."""
+        """L1 sensitivity Δ₁ of the sum to one person's records at one site."""
         return self.records_per_person * self.shape.l1
 
     @property
     def l2_sensitivity(self) -> float:
-        """Δ₂: its largest L2 norm."""
+        """L2 sensitivity Δ₂ of the sum to one person's records at one site."""
         return self.records_per_person * self.shape.l2
 
     @property
     def digest(self) -> bytes:
-        """SHA-256("fl-sa/v1/query" ‖ the query as JSON with every default): two queries alike have the same."""
+        """SHA-256 of "fl-sa/v1/query" and the query's JSON with all defaults, so equal queries have equal digests."""
         return hashlib.sha256(b"fl-sa/v1/query" + self.model_dump_json().encode()).digest()
 
 
 def compute_shape(question: Question) -> Shape:
-    """What one record can add to a question's counters."""
+    """Return the number of counters of a statistic and their sensitivity to one record."""
     match question:
         case Count():
             return Shape(1, 1, 1.0, 1.0)
         case Variance():
-            return _alike(3, question.largest**2)
+            return _uniform_shape(3, question.largest**2)
         case Sum() | Mean():
-            return _alike(2, question.largest)
+            return _uniform_shape(2, question.largest)
         case Histogram():
             return Shape(len(question.edges), 1, 1.0, 1.0)
         case Top():
@@ -375,6 +418,6 @@ def _num_estimates(question: Question) -> int:
             return 1
 
 
-def _alike(num_counters: int, largest: int) -> Shape:
-    """Counters of which a record can add as much to each, so that the same noise is right for all."""
+def _uniform_shape(num_counters: int, largest: int) -> Shape:
+    """Return the shape of counters that all have the sensitivity ``largest``."""
     return Shape(num_counters, largest, float(num_counters * largest), math.sqrt(num_counters) * largest)

@@ -1,4 +1,4 @@
-"""A query as a secure sum: its session, what a site checks of it, what it costs, and when it must not be answered."""
+"""Secure aggregation sessions for queries: parameters, site-side checks, privacy loss and decoding."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from .counters import decode
 from .differencing import Cohort, find_differencing_risk
 from .query import Query
 
-DELTA = 1e-6  # with which an answer's ε is stated
+DELTA = 1e-6  # δ at which a result's ε is stated
 _KINDS = {"skellam": Noise.SKELLAM, "discrete-gaussian": Noise.DISCRETE_GAUSSIAN}
 
 
 def session_fields(query: Query) -> dict[str, Any]:
-    """The fields of a ``SessionDescriptor`` that follow from a query.
+    """Return the ``SessionDescriptor`` fields that a query determines.
 
-    The query's digest stands where layout, model and configuration do. The noise, a multiple of what one person can
-    add, is put in units of what one site can.
+    The query's digest serves as the layout, model and configuration digests. The noise multiplier is converted from the
+    per-person sensitivity to the session's per-site bound.
     """
     z = query.noise.multiplier * query.l2_sensitivity / query.most_per_site if query.noise else 0.0
     return {
@@ -50,7 +50,7 @@ def session_fields(query: Query) -> dict[str, Any]:
 
 
 def describe_local_query(query: Query) -> LocalContext:
-    """What a site that was given a query knows of its session by itself."""
+    """Return the session values that a site derives from the query itself, to check the server's offer."""
     digest = query.digest
     return LocalContext(
         num_coordinates=query.shape.num_counters, layout_digest=digest, model_digest=digest, config_digest=digest
@@ -58,43 +58,40 @@ def describe_local_query(query: Query) -> LocalContext:
 
 
 def require_session(query: Query, session: SessionDescriptor) -> None:
-    """Check that a session is the query's: the server may choose who is asked, not what is done with the answers.
+    """Check that a session matches the query. The server may choose the cohort but not the computation.
 
     Raises:
-        SecureSumFailed: "policy", with the field that differs.
+        SecureSumFailed: With code "policy", naming the field that differs.
     """
     for name, expected in session_fields(query).items():
-        if (found := getattr(session, name)) != expected:
-            shown = (found.hex()[:12], expected.hex()[:12]) if isinstance(expected, bytes) else (found, expected)
+        if (value := getattr(session, name)) != expected:
+            shown = (value.hex()[:12], expected.hex()[:12]) if isinstance(expected, bytes) else (value, expected)
             raise abort(AbortCode.POLICY, f"{name} is {shown[0]}, query {query.name!r} needs {shown[1]}")
     if session.needed_survivors < query.min_sites:
-        reason = f"a sum of {session.needed_survivors} sites would do, query {query.name!r} needs {query.min_sites}"
+        reason = f"the session accepts {session.needed_survivors} sites, query {query.name!r} needs {query.min_sites}"
         raise abort(AbortCode.POLICY, reason)
 
 
 def build_query_event(query: Query, session: SessionDescriptor) -> Event:
-    """What opening the sum is to each person, whose records at a site might not be there.
-
-    Whoever is at two sites, is counted twice.
-    """
+    """Return the privacy event for adding or removing one person at one site. A person at two counts twice."""
     return make_sum_event(session, l2=query.l2_sensitivity, l1=query.l1_sensitivity)
 
 
 def decode_answers(query: Query, session: SessionDescriptor, opened: UnmaskedSum) -> Answers:
-    """What the sum says, and what having said it is to each person."""
+    """Decode the unmasked sum, and attach the per-person ε if the query has noise."""
     num_sites = len(opened.survivors)
     if query.noise is None:
         return Answers(decode(query, opened.sum_D), num_sites)
     deviation = math.sqrt(site_variance(session) * num_sites)
-    found = decode(query, opened.sum_D, deviation=deviation)
-    return Answers(found, num_sites, epsilon([build_query_event(query, session)], DELTA), DELTA)
+    value = decode(query, opened.sum_D, deviation=deviation)
+    return Answers(value, num_sites, epsilon([build_query_event(query, session)], DELTA), DELTA)
 
 
 def guard_against_differencing(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:
-    """A site's step, unless it acknowledges a sum that must not follow those answered: then the end of its session.
+    """Pass a site's protocol step through, or abort the session if its sum would enable a differencing attack.
 
-    Pass every step of ``secagg.site.receive`` through it before the state is stored. Whose sum it is, a site learns
-    only then, since sites drop out. With enough noise the same may be asked of anybody.
+    Apply this to every step of the site's state machine before storing the state, because the final cohort is known
+    only when the site acknowledges the survivors. Queries with noise are exempt.
     """
     state = step.state
     if state.stage is not Stage.ACKED or not _is_exact_query(state.descriptor):
@@ -107,7 +104,7 @@ def guard_against_differencing(step: Step, answered: Collection[Cohort], fewest:
 
 
 def find_exposed_cohort(state: SiteState) -> Cohort | None:
-    """The cohort to remember with this state, once it has acknowledged a sum without noise: it may be opened."""
+    """Return the cohort to record once the site has acknowledged an exact sum, which may then be unmasked."""
     exact = _is_exact_query(state.descriptor)
     return frozenset(state.survivors) if exact and state.stage in (Stage.ACKED, Stage.REVEALED) else None
 

@@ -1,6 +1,6 @@
-"""Quantiles from a dyadic tree: counts of an interval, its halves, their halves, down to 2^h leaves.
+"""Quantiles from a dyadic tree of counts, which halves the value range down to 2^h leaves.
 
-With noise, the records up to a leaf are the sum of at most h counters instead of up to 2^h.
+A prefix count then sums at most h noisy counters instead of up to 2^h.
 
 Shape suffixes: R records, K counters, level by level from the root.
 """
@@ -17,7 +17,7 @@ from .query import Quantile
 
 
 def encode(question: Quantile, values_R: npt.NDArray[np.float64]) -> Integers:
-    """The counters of a site's records, clipped to the range, int64."""
+    """Clip a site's values to the range, and return the count at every node."""
     leaves = 2**question.height
     clipped_R = np.clip(values_R, question.low, question.high)
     position_R = np.floor((clipped_R - question.low) / (question.high - question.low) * leaves)
@@ -31,33 +31,33 @@ def encode(question: Quantile, values_R: npt.NDArray[np.float64]) -> Integers:
 
 
 def num_records(counters_K: Integers) -> float:
-    """How many records were counted."""
+    """Return the number of records counted."""
     return float(counters_K[0])
 
 
 def decode(question: Quantile, counters_K: Integers, deviation: float, withhold_below: int) -> list[Estimate]:
-    """The middle of the leaf in which the share of the records is reached, and its ends.
+    """Estimate each quantile q as the midpoint of the leaf that holds the ⌈qn⌉-th smallest value.
 
-    Without noise the quantile (the ⌈qn⌉-th smallest value) lies in that leaf, half a leaf from the answer at most.
-    A quantile with fewer than ``withhold_below`` records on either side is as good as one record: it is not shown.
+    Without noise, the error is at most half a leaf. A quantile with fewer than ``withhold_below`` records on one side
+    could identify a record, and is suppressed.
     """
     num, width = num_records(counters_K), (question.high - question.low) / 2**question.height
-    reach = TWO_SIDED_95_PERCENT * deviation * math.sqrt(question.height + 1)
-    found = []
-    for share in question.at:
-        label = f"quantile {share:g}"
-        if min(share, 1 - share) * num < max(withhold_below, 1):
-            found.append(suppress_estimate(label))
+    margin = TWO_SIDED_95_PERCENT * deviation * math.sqrt(question.height + 1)
+    estimates = []
+    for level in question.at:
+        label = f"quantile {level:g}"
+        if min(level, 1 - level) * num < max(withhold_below, 1):
+            estimates.append(suppress_estimate(label))
             continue
-        rank = round(share * num, 6)  # 0.07 * 100 is slightly above 7 in floating point
-        first, leaf, last = (_leaf(question.height, counters_K, rank + off) for off in (-reach, 0.0, reach))
+        rank = round(level * num, 6)  # 0.07 * 100 is slightly above 7 in floating point
+        first, leaf, last = (_find_leaf(question.height, counters_K, rank + off) for off in (-margin, 0.0, margin))
         low, high = question.low + first * width, question.low + (last + 1) * width
-        found.append(Estimate(label, question.low + (leaf + 0.5) * width, low, high))
-    return found
+        estimates.append(Estimate(label, question.low + (leaf + 0.5) * width, low, high))
+    return estimates
 
 
-def _leaf(height: int, counters_K: Integers, rank: float) -> int:
-    """The first leaf up to which so many records lie."""
+def _find_leaf(height: int, counters_K: Integers, rank: float) -> int:
+    """Return the first leaf at which the cumulative count reaches ``rank``."""
     node, first = 0, (1 << height) - 1
     for _ in range(height):
         left = 2 * node + 1

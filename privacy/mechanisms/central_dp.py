@@ -1,7 +1,4 @@
-"""What a plan's noise at the server comes to: how much, in which rounds, and the events that the account is of.
-
-Whether noise at the server can keep what a plan promises each site: asked of the plan before anything begins.
-"""
+"""Central (client-level) DP, where the server adds the noise: calibration, privacy events and plan checks."""
 
 from __future__ import annotations
 
@@ -20,11 +17,12 @@ from .tree import noise_increment, prefix_nodes, sensitivity
 
 
 def calibrate_plan(plan: Plan) -> Plan:
-    """The plan, with the noise multiplier that its target needs where it names none. Seconds if sites are sampled.
+    """Return the plan with a noise multiplier, derived from ``target_epsilon`` if the plan sets none.
+
+    Calibration takes seconds if sites are sampled.
 
     Raises:
-        ConfigError: no noise meets the target, the noise named is too little for a single round, or the sites are too
-            few for adaptive clipping.
+        ConfigError: The target is unreachable or allows no round, or the cohort is too small for adaptive clipping.
     """
     privacy = plan.site_privacy
     if privacy is None:
@@ -41,25 +39,25 @@ def calibrate_plan(plan: Plan) -> Plan:
         sum_multiplier(get_noise_multiplier(privacy), expected_sites(plan))
     if target is not None and rounds_within_budget(plan) == 0:
         spent = epsilon(build_round_events(plan, 1), delta)
-        what = "the run" if privacy.mechanism == "tree" else "one round"
+        scope = "the run" if privacy.mechanism == "tree" else "one round"
         raise ConfigError(
-            f"privacy.target_epsilon is {target:g}, and {what} "
+            f"privacy.target_epsilon is {target:g}, and {scope} "
             f"with noise_multiplier {get_noise_multiplier(privacy):g} costs "
             f"{spent:.4g}",
-            hint="leave noise_multiplier out: the server takes as much noise as all rounds need",
+            hint="remove noise_multiplier, so that the server calibrates it for all rounds",
         )
     return plan
 
 
 def get_noise_multiplier(privacy: SitePrivacy) -> float:
-    """The noise multiplier of a plan that was submitted."""
+    """Return the noise multiplier of a calibrated plan."""
     if privacy.noise_multiplier is None:
-        raise ConfigError("the plan's noise was never worked out from its target_epsilon")
+        raise ConfigError("the plan's noise_multiplier has not been calibrated from its target_epsilon")
     return privacy.noise_multiplier
 
 
 def sampling_probability(plan: Plan) -> float:
-    """With which each site is drawn into a round; 1 where the account counts on nothing."""
+    """Return each site's probability of joining a round, or 1 without amplification by sampling."""
     privacy = plan.site_privacy
     if privacy is None or privacy.population is None:
         return 1.0
@@ -67,16 +65,16 @@ def sampling_probability(plan: Plan) -> float:
 
 
 def expected_sites(plan: Plan) -> int:
-    """What each round's sum is divided by: public, unlike the number of sites that have answered."""
+    """Return the divisor of each round's sum. Unlike the number of responding sites, it is public."""
     if plan.cohort.count is None:
-        raise ConfigError("the sum is divided by cohort.count, and the plan has none")
+        raise ConfigError("central DP divides the sum by cohort.count, which the plan does not set")
     return plan.cohort.count
 
 
 def deviation_of_mean(plan: Plan, clip_norm: float, num_coordinates: int) -> float:
-    """The standard deviation of the noise in each coordinate of a sum over ``expected_sites``."""
+    """Return the standard deviation of the noise on each coordinate of the mean."""
     privacy, expected = plan.site_privacy, expected_sites(plan)
-    assert privacy is not None  # noqa: S101  (who asks has seen to it)
+    assert privacy is not None  # noqa: S101  (checked by the caller)
     noise_multiplier = get_noise_multiplier(privacy)
     if privacy.clipping == "adaptive":
         noise_multiplier = sum_multiplier(noise_multiplier, expected)
@@ -84,17 +82,17 @@ def deviation_of_mean(plan: Plan, clip_norm: float, num_coordinates: int) -> flo
 
 
 def noise_in_round(privacy: SitePrivacy, round: int) -> Mapping[int, int]:
-    """Which rounds' noise is in this one's sum: 1 is added, -1 taken away."""
+    """Return the rounds whose noise enters this round's sum, each with its sign, 1 or -1."""
     return noise_increment(round) if privacy.mechanism == "tree" else {round: 1}
 
 
 def noise_needed_after(privacy: SitePrivacy, round: int) -> frozenset[int]:
-    """The rounds whose noise is needed again in a later one."""
+    """Return the rounds whose noise secrets must be kept for later rounds."""
     return prefix_nodes(round) if privacy.mechanism == "tree" else frozenset()
 
 
 def count_rest_rounds(plan: Plan) -> int:
-    """In how many rounds after one that it was in a site is in none."""
+    """Return the number of rounds that a site must skip after taking part, under tree aggregation."""
     privacy = plan.site_privacy
     if privacy is None or privacy.mechanism != "tree":
         return 0
@@ -102,21 +100,21 @@ def count_rest_rounds(plan: Plan) -> int:
 
 
 def build_round_events(plan: Plan, round: int) -> tuple[Event, ...]:
-    """What a round adds to the account: a tree's first round all that the run will have cost, its others nothing."""
+    """Return a round's privacy events. Tree aggregation charges the whole run to round 1."""
     privacy = plan.site_privacy
     if privacy is None:
         return ()
     noise = get_noise_multiplier(privacy)
     if privacy.mechanism == "tree":
-        whole = MatrixGaussian(noise_multiplier=noise, sensitivity=_sensitivity(privacy, plan.rounds))
-        return (whole,) if round == 1 else ()
+        event = MatrixGaussian(noise_multiplier=noise, sensitivity=_sensitivity(privacy, plan.rounds))
+        return (event,) if round == 1 else ()
     if privacy.population is None:
         return (Gaussian(noise_multiplier=noise),)
     return (PoissonSampledGaussian(noise_multiplier=noise, sampling_probability=sampling_probability(plan), steps=1),)
 
 
 def rounds_within_budget(plan: Plan) -> int:
-    """How many of the plan's rounds its ``target_epsilon`` lasts: all of them where it has none."""
+    """Return how many of the plan's rounds fit its ``target_epsilon``, or all if it has none."""
     privacy = plan.site_privacy
     if privacy is None or privacy.target_epsilon is None:
         return plan.rounds
@@ -139,62 +137,56 @@ def _sensitivity(privacy: SitePrivacy, rounds: int) -> float:
 
 
 def validate_central_dp(plan: Plan) -> None:
-    """Refuse a plan under which one site's part in a sum is not bounded, or its noise not what was promised.
-
-    Raises:
-        ConfigError: with the first such thing, and what to do about it.
-    """
-    privacy, wanted, cohort = plan.site_privacy, plan.aggregator, plan.cohort
+    """Raise ``ConfigError`` for the first plan setting that would invalidate the central DP guarantee."""
+    privacy, rule, cohort = plan.site_privacy, plan.aggregator, plan.cohort
     if privacy is None:
         return
-    refused = (
+    checks = (
         (
             cohort.count is None,
-            "noise for a mean over however many sites there are would shrink with them: give cohort.count, which the "
-            "sum is divided by",
+            "set cohort.count: the sum must be divided by a fixed number, or the noise would depend on who responds",
         ),
         (
-            wanted.weighting == "examples",
-            "a site that weighs more than others would stand out from noise made for equal ones, by as much as it "
-            "says of itself: leave aggregator.weighting out",
+            rule.weighting == "examples",
+            "remove aggregator.weighting: the noise is calibrated for equal weights, and would not hide a site that "
+            "reports more examples",
         ),
         (
-            wanted.name != "mean" or bool(wanted.pre),
-            f"aggregator {wanted.name!r}{' with pre' if wanted.pre else ''} compares updates, so that one site changes "
-            "what the others weigh, by more than any noise here is made for: take mean, without pre",
+            rule.name != "mean" or bool(rule.pre),
+            f"aggregator {rule.name!r}{' with pre' if rule.pre else ''} compares updates, so one site can change "
+            "the result by more than the noise hides: use mean, without pre",
         ),
         (
-            wanted.clip_norm is not None or wanted.reject_norm is not None,
-            "privacy.clip_norm bounds every update: leave aggregator.clip_norm and reject_norm out",
+            rule.clip_norm is not None or rule.reject_norm is not None,
+            "privacy.clip_norm already bounds every update: remove aggregator.clip_norm and reject_norm",
         ),
-        *_under_protection(plan, privacy),
-        (cohort.late != "drop", "a late update is of a round whose sum was released: set cohort.late to drop"),
+        *_check_secagg(plan, privacy),
+        (cohort.late != "drop", "a late update belongs to a sum that was already released: set cohort.late to drop"),
         (
             privacy.population is not None and cohort.count is not None and cohort.count > privacy.population,
             f"cohort.count is {cohort.count}, above privacy.population {privacy.population}",
         ),
         (
             privacy.population is not None and (cohort.quorum is not None or cohort.over_selection > 0),
-            "each site is drawn by itself, and a round takes as many as there are, even none: leave cohort.quorum and "
-            "over_selection out",
+            "Poisson sampling gives a cohort of any size, even 0: remove cohort.quorum and over_selection",
         ),
     )
-    for wrong, reason in refused:
-        if wrong:
-            raise ConfigError(f"privacy for each site: {reason}")
+    for violated, reason in checks:
+        if violated:
+            raise ConfigError(f"central DP: {reason}")
 
 
-def _under_protection(plan: Plan, privacy: SitePrivacy) -> tuple[tuple[bool, str], ...]:
+def _check_secagg(plan: Plan, privacy: SitePrivacy) -> tuple[tuple[bool, str], ...]:
     if plan.protection == "none":
         return ()
     return (
         (
             plan.protection != "masks",
-            f"protection {plan.protection!r} shows the server more than one sum, and this noise is for one: take masks",
+            f"protection {plan.protection!r} reveals more than the one sum that the noise covers: use masks",
         ),
         (
             plan.secure.noise != "none",
-            "noise is added by the sites or by the server: leave secure.noise or [privacy] out",
+            "either the sites or the server may add noise, not both: remove secure.noise or [privacy]",
         ),
         (
             plan.secure.clip_norm != privacy.clip_norm,
@@ -202,21 +194,17 @@ def _under_protection(plan: Plan, privacy: SitePrivacy) -> tuple[tuple[bool, str
         ),
         (
             privacy.clipping == "adaptive" or privacy.population is not None or privacy.mechanism == "tree",
-            "under masks the clip norm is fixed, the cohort has its size, and a round may come to nothing: leave "
-            "clipping, population and mechanism out",
+            "masks need a fixed clip norm and cohort size, and their rounds can abort: remove privacy.clipping, "
+            "population and mechanism",
         ),
     )
 
 
 def validate_central_dp_model(plan: Plan, layout: Layout) -> None:
-    """Refuse a model of which something would be released without noise.
-
-    Raises:
-        ConfigError: it has buffers or counters that are to be averaged.
-    """
+    """Raise ``ConfigError`` if the model has buffers or counters that would be aggregated without noise."""
     others = layout.num_buffers + layout.num_counters
     if plan.site_privacy is not None and others and plan.aggregator.buffers != "local":
         raise ConfigError(
-            f"privacy for each site: the model has {others} values in buffers and counters, which get no noise",
+            f"central DP: the model has {others} values in buffers and counters, which get no noise",
             hint='set aggregator.buffers to "local", so that each site keeps its own',
         )

@@ -1,6 +1,6 @@
-"""A mean of clipped updates with noise: what each update weighs, what is added, and how the bound moves.
+"""DP-FedAvg mean: clipping weights, Gaussian noise and the adaptive clip norm.
 
-Shape suffixes: N updates, C some coordinates of their mean, one after the other.
+Shape suffixes: N updates, C consecutive coordinates of their mean.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from ...plan import SitePrivacy
 from .adaptive_clipping import adapt_clip_norm, count_deviation
 from .gaussian import Doubles, add_noise, from_grid, to_grid
 
-UPDATE, COUNT = "update", "updates within the bound"  # each has a stream of noise of its own
+UPDATE, COUNT = "update", "updates within the bound"  # key derivation labels of two independent noise streams
 
 
 @dataclass(frozen=True, slots=True)
 class MeanNoise:
-    """Noise for a mean, the same again for the same coordinates.
+    """Reproducible Gaussian noise for a mean, applied block by block.
 
     Attributes:
-        deviation: its standard deviation in each coordinate, or of several that are added that of each.
-        secrets: what it is made of, each with 1 if it is added and -1 if it is taken away.
+        deviation: Standard deviation per coordinate of each noise vector.
+        secrets: Secret of each noise vector, with 1 to add it or -1 to subtract it.
     """
 
     deviation: float
     secrets: tuple[tuple[bytes, int], ...] = field(repr=False)
 
     def __call__(self, start: int, mean_C: npt.NDArray[np.float32]) -> npt.NDArray[np.float32]:
-        """The coordinates from ``start`` on, noised."""
+        """Return the block that begins at coordinate ``start``, with noise added."""
         steps_C = mean_C.astype(np.float64)
         to_grid(steps_C, self.deviation)
         for secret, sign in self.secrets:
@@ -40,15 +40,15 @@ class MeanNoise:
 
 
 def clipped_weights(norms_N: Doubles, clip_norm: float, expected: int) -> Doubles:
-    """What each update weighs in a sum divided by ``expected``: no update adds more than ``clip_norm`` / ``expected``.
+    """Return weights that clip each update to ``clip_norm`` and divide the sum by ``expected``.
 
-    One of norm 0 keeps its weight, and one whose norm is infinite has none.
+    An update of norm 0 keeps its full weight, and one of infinite norm gets weight 0.
     """
     return np.asarray(clip_norm / np.maximum(norms_N, clip_norm) / expected)
 
 
 def next_clip_norm(privacy: SitePrivacy, norms_N: Doubles, clip_norm: float, expected: int, secret: bytes) -> float:
-    """The next round's bound; how many norms were within this one's is noised."""
+    """Return the next round's clip norm. Adaptive clipping derives it from a noisy count of unclipped updates."""
     if privacy.clipping == "fixed":
         return clip_norm
     # every update adds ±1/2, so that the count's sensitivity is 1/2

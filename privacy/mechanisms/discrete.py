@@ -1,9 +1,8 @@
-"""Inverse tables of integer noise: from uniform 64-bit words to Skellam or discrete Gaussian values.
+"""Inverse-CDF sampling of Skellam and discrete Gaussian noise from uniform 64-bit words.
 
-The probabilities are worked out in 60-digit decimals and kept as 128-bit thresholds. A word decides by itself unless
-it is equal to the upper half of a threshold; then 64 further bits decide. So every P(X <= k) is right within 2^-127,
-at the price of one word a value. (With 64 bits alone, a million values of 10^5 kinds each could be off by a total
-variation of 10^-9, once for each site and release: not far enough below a usual δ.)
+Probabilities are computed with 60 decimal digits and stored as 128-bit thresholds, so every P(X <= k) is accurate to
+2^-127. A sample needs a second word only if the first equals the upper half of a threshold. With 64-bit thresholds,
+10^6 samples over 10^5 values could be off by 10^-9 in total variation per site and release, too close to a typical δ.
 
 Shape suffixes: B values drawn at once, T thresholds.
 """
@@ -24,7 +23,7 @@ from ...errors import ConfigError
 
 MIN_DEVIATION, MAX_DEVIATION = 0.125, 2.0**16
 _DIGITS = 60
-_TAIL_BITS = 160  # what lies beyond the first weight has less than 2^-160 of all
+_TAIL_BITS = 160  # the truncated tail has a probability below 2^-160
 _UNIT_BITS = 128
 
 Words = npt.NDArray[np.uint64]
@@ -32,10 +31,10 @@ Words = npt.NDArray[np.uint64]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class InverseTable:
-    """Thresholds t_i: the value is -T/2 plus the number of thresholds not above a uniform 128-bit number.
+    """Inverse CDF as T thresholds. A sample is -T/2 plus the number of thresholds <= a uniform 128-bit integer.
 
     Attributes:
-        high_T, low_T: uint64, the halves of the thresholds, ascending. The table is symmetric: t_i + t_(T-1-i) = 2^128.
+        high_T, low_T: Upper and lower halves of the ascending thresholds, which satisfy t_i + t_(T-1-i) = 2^128.
     """
 
     high_T: Words
@@ -43,15 +42,15 @@ class InverseTable:
 
     @property
     def largest(self) -> int:
-        """The largest magnitude of a value."""
+        """Largest magnitude of a sample."""
         return len(self.high_T) // 2
 
     def values(self, words_B: Words, tie_words: Callable[[int], Words]) -> npt.NDArray[np.int64]:
-        """One value for each uniform word, int64.
+        """Convert each uniform word to one sample.
 
         Args:
-            words_B: the upper halves of the uniform numbers.
-            tie_words: gives so many uniform words: the lower halves of those that the upper do not decide, in order.
+            words_B: Upper halves of the uniform 128-bit integers.
+            tie_words: Returns the given number of uniform words, used in order as lower halves to break ties.
         """
         index_B = np.searchsorted(self.high_T, words_B, side="right")
         tied = np.flatnonzero(self.high_T[index_B - 1] == words_B)
@@ -64,30 +63,30 @@ class InverseTable:
 
 @lru_cache(maxsize=4)
 def skellam_table(variance: Fraction) -> InverseTable:
-    """The difference of two Poisson values with mean ``variance``/2 each: P(k) = e^-v I_|k|(v).
+    """Build the table for P(k) = e^-v I_|k|(v), the difference of two Poisson variables with mean v/2.
 
     Raises:
         ConfigError: the standard deviation is below 1/8 or above 2^16.
     """
-    return _table(_skellam_weights, variance)
+    return _build_table(_skellam_weights, variance)
 
 
 @lru_cache(maxsize=4)
 def discrete_gaussian_table(variance: Fraction) -> InverseTable:
-    """P(k) in proportion to exp(-k² / 2v) (Canonne et al. 2020); ``variance`` is v, errors as in ``skellam_table``."""
-    return _table(_gaussian_weights, variance)
+    """Build the table for P(k) ∝ exp(-k² / 2v) (Canonne et al. 2020). Raises as ``skellam_table`` does."""
+    return _build_table(_gaussian_weights, variance)
 
 
-def _table(weights: Callable[[Decimal, int], Iterator[Decimal]], variance: Fraction) -> InverseTable:
+def _build_table(weights: Callable[[Decimal, int], Iterator[Decimal]], variance: Fraction) -> InverseTable:
     if not MIN_DEVIATION**2 <= variance <= MAX_DEVIATION**2:
         raise ConfigError(
-            f"the noise of one site has the variance {float(variance):.6g}, expected a standard deviation of "
+            f"the per-site noise has variance {float(variance):.6g}, expected a standard deviation of "
             f"{MIN_DEVIATION} to {MAX_DEVIATION:.0f} steps",
-            hint="change the scale: steps much finer than the noise gain nothing, much coarser ones hide it",
+            hint="lower the quantisation scale if the variance is too large, and raise it if it is too small",
         )
     with localcontext(prec=_DIGITS):
-        tail, tails = Decimal(0), []  # Σ of the weights from k on, for k from the farthest to 0
-        for weight in weights(Decimal(variance.numerator) / variance.denominator, _farthest(float(variance))):
+        tail, tails = Decimal(0), []  # tail sums of the weights, from the largest k down to 0
+        for weight in weights(Decimal(variance.numerator) / variance.denominator, _find_tail_cutoff(float(variance))):
             tail += weight
             tails.append(tail)
         to_units = 2**_UNIT_BITS / (tails[-1] + tails[-2])
@@ -97,8 +96,8 @@ def _table(weights: Callable[[Decimal, int], Iterator[Decimal]], variance: Fract
     return InverseTable(np.ascontiguousarray(halves[:, 1]), np.ascontiguousarray(halves[:, 0]))
 
 
-def _farthest(variance: float) -> int:
-    """A k with P(X >= k) < 2^-160, by Chernoff's bound for Skellam, whose tail is the heavier one."""
+def _find_tail_cutoff(variance: float) -> int:
+    """Return a k with P(X >= k) < 2^-160, from the Chernoff bound for Skellam, which has the heavier tail."""
 
     def exponent(k: int) -> float:
         return k * math.asinh(k / variance) - k * k / (math.hypot(k, variance) + variance)
@@ -110,10 +109,9 @@ def _farthest(variance: float) -> int:
 
 
 def _skellam_weights(variance: Decimal, farthest: int) -> Iterator[Decimal]:
-    """In proportion to I_k(v), from the farthest k to 0: I_(k-1) = I_(k+1) + 2k/v I_k (Miller's recurrence).
+    """Yield weights proportional to I_k(v) for k down to 0, by Miller's recurrence I_(k-1) = I_(k+1) + 2k/v I_k.
 
-    All terms are positive, so rounding does not grow. That the first term is not the true one adds to each P(k)
-    at most about P(farthest).
+    All terms are positive, so rounding errors do not grow. The inexact start adds at most about P(farthest) to a P(k).
     """
     before, weight = Decimal(0), Decimal(1)
     twice = 2 / variance
@@ -124,7 +122,7 @@ def _skellam_weights(variance: Decimal, farthest: int) -> Iterator[Decimal]:
 
 
 def _gaussian_weights(variance: Decimal, farthest: int) -> Iterator[Decimal]:
-    """exp((f² - k²) / 2v), from the farthest k = f to 0: each is the one before times exp((2k - 1) / 2v)."""
+    """Yield exp((f² - k²) / 2v) for k from f = ``farthest`` down to 0, using the ratio exp((2k - 1) / 2v)."""
     weight, ratio, step = Decimal(1), ((2 * farthest - 1) / (2 * variance)).exp(), (-1 / variance).exp()
     for _ in range(farthest):
         yield weight

@@ -1,6 +1,6 @@
-"""Gaussian noise on a grid, from a secret stream of which every part can be made again.
+"""Gaussian noise on a fixed grid, drawn from a seekable cryptographic stream.
 
-Shape suffix: C some coordinates of a sum, one after the other.
+Shape suffixes: C consecutive coordinates, P pairs of coordinates.
 """
 
 from __future__ import annotations
@@ -14,63 +14,62 @@ import numpy.typing as npt
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 GRID_STEPS = float(1 << 30)  # per standard deviation
-ROUNDING = 2.0**-10  # of the clip norm: what float32 norms, and sums of up to 8192, may add to the sensitivity
+ROUNDING = 2.0**-10  # relative sensitivity margin for float32 norms and sums of up to 8192 terms
 CHUNK = 1 << 16  # coordinates, so that a chunk's words stay in the cache
 
 Doubles = npt.NDArray[np.float64]
 
 
 def fresh_secret() -> bytes:
-    """The key of some noise, from the operating system."""
+    """Return a new noise key from the operating system's random generator."""
     return os.urandom(32)
 
 
 def to_grid(sums_C: Doubles, deviation: float) -> None:
-    """Sums become whole numbers of grid steps, in place, so that all sums give the same set of values.
+    """Convert sums in place to integer numbers of grid steps of size ``deviation / GRID_STEPS``.
 
-    Which of them float arithmetic leaves out would otherwise say something of the sum (Mironov 2012, "On significance
-    of the least significant bits for differential privacy"). A step is ``deviation`` / ``GRID_STEPS``.
+    All inputs then share one set of possible outputs. Otherwise the gaps between floating-point results would leak the
+    input (Mironov 2012, "On significance of the least significant bits for differential privacy").
     """
     np.divide(sums_C, deviation / GRID_STEPS, out=sums_C)
     np.rint(sums_C, out=sums_C)
 
 
 def from_grid(steps_C: Doubles, deviation: float) -> None:
-    """The reverse, after noise was added."""
+    """Convert grid steps back to the original units, in place."""
     np.multiply(steps_C, deviation / GRID_STEPS, out=steps_C)
 
 
 def add_noise(steps_C: Doubles, secret: bytes, name: str, *, start: int = 0, sign: int = 1) -> None:
-    """Add a Gaussian of ``GRID_STEPS`` steps, rounded to whole ones, to every coordinate, in place.
+    """Add rounded Gaussian noise with a standard deviation of ``GRID_STEPS`` to every coordinate, in place.
 
-    The same secret and name give each coordinate the same noise, whichever are asked for together: AES-256 in counter
-    mode, whose i-th block makes coordinates 2i and 2i + 1 (Box and Muller 1958). Tails end beyond 9.4 standard
-    deviations.
+    A coordinate's noise depends only on the secret, the name and its index: block i of AES-256-CTR gives coordinates 2i
+    and 2i + 1 (Box and Muller 1958). The tails are cut off beyond 9.4 standard deviations.
 
     Args:
-        steps_C: the coordinates from ``start`` on.
-        secret: of 32 bytes.
-        name: other names are other noise.
-        sign: 1, or -1 to take the noise away again.
+        steps_C: The coordinates from ``start`` on, in grid steps.
+        secret: A 32-byte key.
+        name: Stream label. Different labels give independent noise.
+        sign: 1 to add the noise, or -1 to subtract it.
     """
     key = hashlib.blake2b(name.encode(), key=secret, digest_size=32).digest()
     for first in range(0, len(steps_C), CHUNK):
         part_C = steps_C[first : first + CHUNK]
-        part_C += sign * np.rint(_normal(key, start + first, len(part_C)) * GRID_STEPS)
+        part_C += sign * np.rint(_sample_normal(key, start + first, len(part_C)) * GRID_STEPS)
 
 
 def deviation(noise_multiplier: float, clip_norm: float, num_coordinates: int) -> float:
-    """The standard deviation to add: σC, and what makes up for sums that were rounded.
+    """Return the standard deviation σC of the noise, enlarged to cover rounding.
 
-    Two neighbouring sums of float32 values, each rounded to the grid, lie at most C (1 + ``ROUNDING``) + √d * grid
-    apart, so the noise has σ times that: for a billion coordinates .01 % more.
+    After rounding to the grid, neighbouring float32 sums differ by at most C (1 + ``ROUNDING``) + √d grid steps. For a
+    billion coordinates, the grid term adds about 0.003% per unit of σ.
     """
     slack = ROUNDING + noise_multiplier * math.sqrt(num_coordinates) / GRID_STEPS
     return noise_multiplier * clip_norm * (1 + slack)
 
 
-def _normal(key: bytes, start: int, count: int) -> Doubles:
-    """Standard normal values of the coordinates from ``start`` on."""
+def _sample_normal(key: bytes, start: int, count: int) -> Doubles:
+    """Return standard normal samples for ``count`` coordinates from ``start`` on."""
     first, last = start // 2, (start + count + 1) // 2
     stream = Cipher(algorithms.AES256(key), modes.CTR(first.to_bytes(16, "big"))).encryptor()
     words_P2 = np.frombuffer(stream.update(bytes(16 * (last - first))), dtype="<u8").reshape(-1, 2)

@@ -1,9 +1,8 @@
-"""Noise that is correlated over the rounds of a run, for sites that cannot be sampled (Kairouz et al. 2021, DP-FTRL).
+"""Tree aggregation (DP-FTRL: Kairouz et al. 2021): correlated noise for runs that cannot sample sites.
 
-A node of the tree over the rounds covers round t and those before it, as many as the largest power of two that divides
-t; it has noise of its own. The sum of all rounds through t is a sum of popcount(t) nodes and has their noise, instead
-of t rounds': so the updates' sum is off by little, however long the run. What is combined in round t gets what its sum
-has more than the one before it.
+Node t has independent noise and covers the 2^l rounds that end at t, where 2^l is the largest power of two dividing t.
+The prefix sum up to round t therefore carries the noise of popcount(t) nodes instead of t rounds. Each round adds the
+difference between the noise of its prefix sum and that of the previous one.
 """
 
 from __future__ import annotations
@@ -13,32 +12,29 @@ from collections.abc import Mapping
 
 
 def noise_increment(round: int) -> Mapping[int, int]:
-    """Whose nodes' noise is in what is combined in a round, by the node's last round: 1 is added, -1 taken away.
-
-    Its own node comes, and takes the place of those that it covers.
-    """
+    """Return the sign of each node's noise in a round: 1 for its own node, and -1 for the nodes this replaces."""
     return {round: 1} | {round - (1 << level): -1 for level in range(_level(round))}
 
 
 def prefix_nodes(round: int) -> frozenset[int]:
-    """The nodes that make up all rounds through this one, by their last rounds: a later round may take them away."""
-    found = set()
+    """Return the nodes that together cover rounds 1 to ``round``. Later rounds may subtract their noise."""
+    nodes = set()
     while round:
-        found.add(round)
+        nodes.add(round)
         round &= round - 1
-    return frozenset(found)
+    return frozenset(nodes)
 
 
 def sensitivity(rounds: int, separation: int) -> float:
-    """The largest L2 norm of what one site adds to all nodes of a run, at clip norm 1.
+    """Return a bound on the L2 sensitivity of all nodes to one site, at clip norm 1.
 
-    It takes part in one of ``separation`` rounds in a row, so that of k = ⌈rounds / separation⌉ parts at most
-    ⌈2^l / separation⌉ lie in one node of 2^l rounds, and nodes of one length do not overlap: for each length
-    Σ c² ≤ k max c. Once in a run it is √(⌊log₂ rounds⌋ + 1), exactly.
+    A site takes part at most once in any ``separation`` consecutive rounds, so at most k = ⌈rounds / separation⌉ times,
+    and c ≤ ⌈2^l / separation⌉ times within a node of 2^l rounds. The nodes of a level are disjoint, so each level adds
+    Σ c² ≤ k max c. For a single participation the bound is tight: √(⌊log₂ rounds⌋ + 1).
     """
-    parts = -(-rounds // separation)
-    in_one_node = (min(parts, -(-(1 << level) // separation)) for level in range(rounds.bit_length()))
-    return math.sqrt(parts * sum(in_one_node))
+    participations = -(-rounds // separation)
+    in_one_node = (min(participations, -(-(1 << level) // separation)) for level in range(rounds.bit_length()))
+    return math.sqrt(participations * sum(in_one_node))
 
 
 def _level(round: int) -> int:

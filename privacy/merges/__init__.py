@@ -1,1 +1,1 @@
-"""Who merged what: entries that sites sign and countersign, and what can be found out from their ledgers."""
+"""Merge ledgers: signed records of the models that sites send and merge in a gossip run, and their audit."""

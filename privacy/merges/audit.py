@@ -1,10 +1,7 @@
-"""What several sites' merge ledgers of one run say of each other.
+"""Cross-checks between the merge ledgers of a run (see docs/design/merge-ledger.md).
 
-A site can write whatever it likes into its own ledger, and sign it. But what it has handed over, received and adopted
-stands in others' too, and these keep the seals with which its ledger ended when its models came: so nobody changes a
-story alone.
-
-What sites' merge ledgers of one run hold, their own and each other's.
+A site can sign anything in its own ledger. But its peers record the same transfers and keep its signed heads, so it
+cannot rewrite its history alone without a contradiction.
 """
 
 from __future__ import annotations
@@ -21,66 +18,66 @@ from .ledger import Finding, Ledger
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """Ledgers that their sites have signed, by site, and the seals that the server was told."""
+    """Verified ledgers by site, and in ``told`` the signed heads that sites reported to the server."""
 
     ledgers: Mapping[str, Ledger]
     told: tuple[Seal, ...] = ()
 
     def entries(self) -> Iterator[tuple[str, Entry]]:
-        """Every entry, with whose it is."""
+        """Iterate over all entries, each with its site."""
         return ((site, entry) for site, ledger in self.ledgers.items() for entry in ledger.entries)
 
     def receipts(self) -> Iterator[tuple[str, Receipt]]:
-        """What sites have countersigned."""
+        """Iterate over all receipts, each with the site that countersigned it."""
         return ((site, entry.deed.receipt) for site, entry in self.entries() if isinstance(entry.deed, AdoptAction))
 
     def merges(self) -> Iterator[tuple[str, MergeAction, tuple[MergeInput, ...]]]:
-        """Merges and what is known of their inputs, by who merged: as he says, and as he has told others."""
+        """Yield (merging site, merge, known inputs), both from that site's ledger and from its receipts."""
         for site, entry in self.entries():
             if isinstance(entry.deed, MergeAction):
                 yield site, entry.deed, entry.inputs
         yield from ((receipt.seal.site, receipt.merged, (receipt.input,)) for _, receipt in self.receipts())
 
     def seals(self) -> Iterator[tuple[str, Seal]]:
-        """Every seal of another site, with who holds it."""
+        """Yield every signed head that a peer or the server holds, with its holder."""
         yield from ((holder, head) for holder, entry in self.entries() for head in entry.heads)
         yield from ((holder, receipt.seal) for holder, receipt in self.receipts())
         yield from (("the server", seal) for seal in self.told)
 
     def count_witnessed(self, site: str) -> int:
-        """How many entries of a ledger can no longer be changed, since others hold a seal of them or of a later one."""
+        """Return how many of a site's entries are confirmed by a signed head that another party holds."""
         entries = self.ledgers[site].entries if site in self.ledgers else ()
         held = (seal for _, seal in self.seals() if seal.site == site and seal.number <= len(entries))
         return max((seal.number for seal in held if is_same_entry(seal, entries[seal.number - 1].seal)), default=0)
 
 
 def is_same_entry(seal: Seal, other: Seal) -> bool:
-    """Whether two seals are of the same entry, however they were signed."""
+    """Return whether two signed heads are equal apart from their signatures."""
     return replace(seal, signature="") == replace(other, signature="")
 
 
 def audit(
     ledgers: Iterable[Ledger], key_ids: Mapping[str, str] | None = None, told: Iterable[Seal] = ()
 ) -> tuple[Evidence, tuple[Finding, ...]]:
-    """The ledgers that can be believed to be their sites', and all that cannot be true together.
+    """Verify and cross-check merge ledgers. Return the authentic ones and all inconsistencies.
 
     Args:
-        ledgers: of one run; the more sites', the more is found.
-        key_ids: of each site on the operator's roster, in hex, where that is known.
-        told: seals that sites have sent to the server; it can make none, and no seal of other runs counts.
+        ledgers: Ledgers of one run. More ledgers reveal more faults.
+        key_ids: Hex key ID of each site on the roster, if known.
+        told: Signed heads that sites reported to the server. Forged heads and those of other runs are ignored.
     """
-    found: list[Finding] = []
-    believed: dict[str, Ledger] = {}
+    findings: list[Finding] = []
+    verified: dict[str, Ledger] = {}
     for ledger in sorted(ledgers, key=lambda ledger: -len(ledger.entries)):
-        longest = believed.get(ledger.site, ledger)
+        longest = verified.get(ledger.site, ledger)
         if fault := ledger.find_fault():
-            found.append(fault)
+            findings.append(fault)
         elif ledger.hashes != longest.hashes[: len(ledger.hashes)]:
-            found.append(Finding("two-histories", ledger.site, f"{ledger.site} has shown two different ledgers"))
+            findings.append(Finding("two-histories", ledger.site, f"{ledger.site} presented two different ledgers"))
         else:
-            believed[ledger.site] = longest
-    runs = {ledger.run for ledger in believed.values()}
-    evidence = Evidence(believed, tuple(seal for seal in told if seal.genuine and (seal.federation, seal.run) in runs))
+            verified[ledger.site] = longest
+    runs = {ledger.run for ledger in verified.values()}
+    evidence = Evidence(verified, tuple(seal for seal in told if seal.genuine and (seal.federation, seal.run) in runs))
     for check in (
         check_histories,
         partial(check_keys, key_ids=key_ids),
@@ -88,33 +85,35 @@ def audit(
         check_countersignatures,
         check_results,
     ):
-        found += check(evidence)
-    return evidence, tuple(found)
+        findings += check(evidence)
+    return evidence, tuple(findings)
 
 
 def check_histories(evidence: Evidence) -> Iterator[Finding]:
-    """Seals that do not fit the ledger they are of, or one another; the first of each site."""
+    """Report each site's first signed head that contradicts its ledger or another head."""
     seen: dict[tuple[str, str, int], tuple[str, Seal]] = {}
-    found: dict[str, Finding] = {}
+    findings: dict[str, Finding] = {}
     for holder, seal in sorted(evidence.seals(), key=lambda held: held[1].number):
         site, number = seal.site, seal.number
         other, first = seen.setdefault((site, seal.key, number), (holder, seal))
         ledger = evidence.ledgers.get(site)
         if ledger is None or ledger.entries[0].seal.key != seal.key:
             if not is_same_entry(seal, first):
-                text = f"{other} and {holder} hold different seals of {site}'s entry {number}: it keeps two ledgers"
-                found.setdefault(site, Finding("two-histories", site, text))
+                text = f"{other} and {holder} hold different signed heads for entry {number} of {site}'s ledger"
+                findings.setdefault(site, Finding("two-histories", site, text))
         elif number > len(ledger.entries):
-            text = f"{site}'s ledger ends with entry {len(ledger.entries)}, and {holder} holds a seal of entry {number}"
-            found.setdefault(site, Finding("cut-off", site, f"{text}: the end is missing"))
+            text = f"{site}'s ledger ends with entry {len(ledger.entries)}, but {holder} holds signed head {number}"
+            findings.setdefault(site, Finding("cut-off", site, f"{text}: the end is missing"))
         elif not is_same_entry(seal, ledger.entries[number - 1].seal):
-            text = f"entry {number} of {site}'s ledger is not the one of which {holder} holds a seal: it was rewritten"
-            found.setdefault(site, Finding("rewritten", site, text))
-    yield from found.values()
+            text = (
+                f"entry {number} of {site}'s ledger was rewritten: it contradicts the signed head that {holder} holds"
+            )
+            findings.setdefault(site, Finding("rewritten", site, text))
+    yield from findings.values()
 
 
 def check_keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterator[Finding]:
-    """Sites that sign with several keys, or with one that the roster does not list for them."""
+    """Report sites that sign with several keys, or with a key that the roster does not list for them."""
     used = defaultdict(set)
     for seal in (*(entry.seal for _, entry in evidence.entries()), *(seal for _, seal in evidence.seals())):
         used[seal.site].add(site_id(bytes.fromhex(seal.key)).hex())
@@ -129,44 +128,44 @@ def check_keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterato
 
 
 def check_inputs(evidence: Evidence) -> Iterator[Finding]:
-    """Models in merges that are not those that their sites have handed over."""
-    handed = defaultdict(set)
+    """Report merge inputs that differ from the models that their sites sent."""
+    sent = defaultdict(set)
     for site, entry in evidence.entries():
         if isinstance(entry.deed, SendAction):
             for receiver, digest in entry.deed.parcels:
-                handed[site, receiver, entry.deed.round, entry.deed.attempt].add(digest)
+                sent[site, receiver, entry.deed.round, entry.deed.attempt].add(digest)
     inputs = dict.fromkeys(
         (merger, merged.round, merged.attempt, one) for merger, merged, known in evidence.merges() for one in known
     )
     for merger, round, attempt, one in inputs:
-        digests = handed[one.site, merger, round, attempt]
+        digests = sent[one.site, merger, round, attempt]
         if one.site != merger and one.site in evidence.ledgers and one.sha256 not in digests:
-            what = f"another model of {one.site} than it" if digests else f"a model of {one.site} that it never"
-            yield Finding("swapped", merger, f"in round {round} {merger} merged {what} handed over")
+            what = f"a different model than {one.site}" if digests else f"a model of {one.site} that it never"
+            yield Finding("swapped", merger, f"in round {round} {merger} merged {what} sent")
 
 
 def check_countersignatures(evidence: Evidence) -> Iterator[Finding]:
-    """Sites that have handed their model to a leader, and neither adopted the result nor gone on to another leader."""
+    """Report sites that sent a model to a leader, but neither adopted the result nor began another attempt."""
     signed = {(site, receipt.seal) for site, receipt in evidence.receipts()}
     attempts: dict[tuple[str, int], int] = {}
     for site, entry in evidence.entries():
-        attempts[site, entry.deed.round] = entry.deed.attempt  # they only grow
+        attempts[site, entry.deed.round] = entry.deed.attempt  # attempts only increase, so the last is the highest
     for leader, entry in evidence.entries():
         if not isinstance(entry.deed, MergeAction) or entry.deed.kind != "leader":
             continue
         round, attempt = entry.deed.round, entry.deed.attempt
         for site in (one.site for one in entry.inputs if one.site in evidence.ledgers and one.site != leader):
             if (site, entry.seal) not in signed and attempts.get((site, round), 0) <= attempt:
-                text = f"{site} has not countersigned what {leader} made in round {round} of its model and others'"
-                yield Finding("not-countersigned", site, f"{text}: it was gone, or got something else")
+                text = f"{site} has not countersigned the merge that {leader} led in round {round}"
+                yield Finding("not-countersigned", site, f"{text}: it was offline or received a different result")
 
 
 def check_results(evidence: Evidence) -> Iterator[Finding]:
-    """Merges for all, of which not all have the same model."""
+    """Report global merges that have more than one result."""
     results: dict[tuple[int, int], str] = {}
     for leader, merged, _ in evidence.merges():
         if merged.kind == "leader":
             first = results.setdefault((merged.round, merged.attempt), merged.output)
             if first != merged.output:
-                text = f"of the merge that {leader} led in round {merged.round} there are two different results"
+                text = f"the merge that {leader} led in round {merged.round} has two different results"
                 yield Finding("two-results", leader, text)

@@ -1,4 +1,4 @@
-"""The entries of a merge ledger: what a site did with models, sealed with its signature."""
+"""Signed entries of a merge ledger. Field names and tags are hashed and signed, so they must not change."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Annotated, Any, Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -25,15 +25,15 @@ _SIGNED: Final = b"foedus/merges/1\0"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seal:
-    """What binds a site to an entry of its ledger and to all before it; good by itself, in anybody's hands.
+    """Signed ledger head, which commits a site to an entry and all earlier ones. Anyone can verify it.
 
     Attributes:
-        federation, run, site: whose ledger of which run.
-        key: the site's Ed25519 key, as on the roster.
-        number: the entry's in the ledger, from 1.
-        previous: the hash of the line before it, zeros before the first.
-        deed_sha256: of what was done, as ``canonical`` writes it.
-        signature: with the key, over all this.
+        federation, run, site: Identify the ledger.
+        key: The site's Ed25519 public key from the roster, in hex.
+        number: Position of the entry, from 1.
+        previous: Hash of the previous line, or zeros for the first entry.
+        deed_sha256: ``hash_action`` of the entry's action.
+        signature: Signature over all other fields.
     """
 
     federation: str
@@ -48,13 +48,13 @@ class Seal:
 
     @property
     def genuine(self) -> bool:
-        """Whether the key has signed it."""
-        return _genuine(self)
+        """True if the signature is valid for ``key``."""
+        return _has_valid_signature(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergeInput:
-    """A model that went into a merge: whose, the SHA-256 of the file that was sent, and what it weighed."""
+    """Input of a merge: the sending site, the SHA-256 of the file it sent, and its weight."""
 
     site: str
     sha256: Sha256
@@ -63,7 +63,7 @@ class MergeInput:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendAction:
-    """The site hands over its model, or what it makes of it for each: ``parcels`` are (receiver, SHA-256)."""
+    """Record that the site sent its model. ``parcels`` lists the receiver and SHA-256 of each message."""
 
     round: int
     attempt: int
@@ -73,13 +73,13 @@ class SendAction:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergeAction:
-    """The site has made a model of its own and others'.
+    """Record that the site merged models.
 
     Attributes:
-        kind: "gossip", for itself; "leader", for all whose models are in it; "cyclic", where it goes on with another's.
-        rule: by which it was merged, as a plan names it.
-        output: the SHA-256 under which the model is known.
-        num_inputs, inputs_root: the Merkle tree of the inputs, by site.
+        kind: "gossip" for a local mix, "leader" for a global merge, or "cyclic" for taking over another site's model.
+        rule: Name of the rule or mixing method, as in the plan.
+        output: SHA-256 of the merged model.
+        num_inputs, inputs_root: Size and root of the Merkle tree of the inputs, ordered by site.
     """
 
     round: int
@@ -94,13 +94,13 @@ class MergeAction:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Receipt:
-    """Proof by who merged that a site's model is in it, without a word of the others'.
+    """Proof that a merge includes a site's model, which does not list the other inputs.
 
     Attributes:
-        seal: of who merged.
-        input: the site's.
-        place: its place among the inputs, from 0.
-        beside: the hashes that lead from it to ``merged.inputs_root``.
+        seal: Signed head of the merging site.
+        input: The included model.
+        place: Its index among the inputs.
+        beside: Merkle inclusion proof, the sibling hashes up to ``merged.inputs_root``.
     """
 
     seal: Seal
@@ -111,11 +111,11 @@ class Receipt:
 
     @property
     def genuine(self) -> bool:
-        """Whether it proves what it says."""
+        """True if the inclusion proof and the signature are valid."""
         hashes = [bytes.fromhex(digest) for digest in self.beside]
-        found = root_from_proof(to_canonical_json(self.input), self.place, self.merged.num_inputs, hashes)
+        result = root_from_proof(to_canonical_json(self.input), self.place, self.merged.num_inputs, hashes)
         return (
-            found == bytes.fromhex(self.merged.inputs_root)
+            result == bytes.fromhex(self.merged.inputs_root)
             and self.seal.deed_sha256 == hash_action(self.merged)
             and self.seal.genuine
         )
@@ -123,19 +123,19 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdoptAction:
-    """The site has taken over what another made of its model and others': its countersignature."""
+    """Record that the site adopted a leader's merged model, which countersigns the receipt."""
 
     receipt: Receipt
     deed: Literal["adopted"] = "adopted"
 
     @property
     def round(self) -> int:
-        """In which it was merged."""
+        """Round of the merge."""
         return self.receipt.merged.round
 
     @property
     def attempt(self) -> int:
-        """In which it was merged."""
+        """Attempt number of the merge."""
         return self.receipt.merged.attempt
 
 
@@ -144,12 +144,12 @@ LedgerAction: TypeAlias = Annotated[SendAction | MergeAction | AdoptAction, Fiel
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """A line of the ledger.
+    """One line of a merge ledger.
 
     Attributes:
-        inputs: those of a merge, by site.
-        heads: the seals with which other sites' ledgers ended when their models came: who keeps them can tell if
-            these ledgers are rewritten or cut off later.
+        deed: The recorded action.
+        inputs: Inputs of a merge, ordered by site.
+        heads: Signed heads that arrived with the peers' models. They expose later rewriting or truncation.
     """
 
     seal: Seal
@@ -158,21 +158,21 @@ class Entry:
     heads: tuple[Seal, ...] = ()
 
     def receipt(self, site: str) -> Receipt:
-        """For a site whose model is among the inputs of this merge."""
+        """Build the receipt for a site whose model is an input of this merge."""
         assert isinstance(self.deed, MergeAction)  # noqa: S101  (nothing else has inputs)
-        place = [one.site for one in self.inputs].index(site)
-        beside = proof([_leaf(one) for one in self.inputs], place)
+        index = [one.site for one in self.inputs].index(site)
+        siblings = proof([_leaf(one) for one in self.inputs], index)
         return Receipt(
             seal=self.seal,
             merged=self.deed,
-            input=self.inputs[place],
-            place=place,
-            beside=tuple(digest.hex() for digest in beside),
+            input=self.inputs[index],
+            place=index,
+            beside=tuple(digest.hex() for digest in siblings),
         )
 
 
 def to_canonical_json(value: Seal | MergeInput | SendAction | MergeAction | AdoptAction | Receipt | Entry) -> bytes:
-    """The one way to write a value: JSON with sorted keys, without blanks or line breaks."""
+    """Serialise a value as JSON with sorted keys and no whitespace."""
     return json.dumps(value, default=_as_dict, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
@@ -181,72 +181,56 @@ def _as_dict(value: Any) -> dict[str, Any]:
 
 
 def hash_action(deed: SendAction | MergeAction | AdoptAction) -> str:
-    """By which a seal names a deed."""
+    """Return the hex SHA-256 by which a signed head refers to an action."""
     return hashlib.sha256(to_canonical_json(deed)).hexdigest()
 
 
 def inputs_root(inputs: Iterable[MergeInput]) -> str:
-    """The root of their Merkle tree, in hex."""
+    """Return the Merkle root of the inputs, in hex."""
     return root([_leaf(one) for one in inputs]).hex()
 
 
 @lru_cache(maxsize=1024)
 def _leaf(one: MergeInput) -> bytes:
-    return to_canonical_json(one)  # of as many receipts as there are inputs, each needs them all
+    return to_canonical_json(one)  # cached, because each of n receipts needs all n leaves
 
 
 def sign_seal(key: Ed25519PrivateKey, seal: Seal) -> Seal:
-    """The seal with its signature."""
+    """Return a signed copy of a ledger head."""
     return replace(seal, signature=key.sign(_signed_bytes(seal)).hex())
 
 
 def read_entry(text: bytes) -> Entry:
-    """A ledger's entry, from anybody; whether it is true is for others to check.
-
-    Raises:
-        Corrupt: it is none, or not written as ``canonical`` does.
-    """
-    found: Entry = _read(_ENTRY, text)
-    return found
+    """Parse an untrusted entry without verifying it. Raise ``Corrupt`` unless it is canonical JSON."""
+    return _read(_ENTRY, text)
 
 
 def read_seal(text: bytes) -> Seal:
-    """A seal, likewise.
-
-    Raises:
-        Corrupt: it is none.
-    """
-    found: Seal = _read(_SEAL, text)
-    return found
+    """Parse an untrusted signed head, like ``read_entry``."""
+    return _read(_SEAL, text)
 
 
 def read_receipt(text: bytes) -> Receipt:
-    """A receipt, likewise.
-
-    Raises:
-        Corrupt: it is none.
-    """
-    found: Receipt = _read(_RECEIPT, text)
-    return found
+    """Parse an untrusted receipt, like ``read_entry``."""
+    return _read(_RECEIPT, text)
 
 
+_Record = TypeVar("_Record", Entry, Seal, Receipt)
 _ENTRY, _SEAL, _RECEIPT = TypeAdapter(Entry), TypeAdapter(Seal), TypeAdapter(Receipt)
 
 
-def _read(kind: TypeAdapter[Any], text: bytes) -> Any:
+def _read(kind: TypeAdapter[_Record], text: bytes) -> _Record:
     try:
-        found = kind.validate_json(text)
-        if to_canonical_json(found) == text:
-            return found
+        result = kind.validate_json(text)
+        if to_canonical_json(result) == text:
+            return result
     except (ValidationError, ValueError):
         pass
-    raise Corrupt(
-        f"this is nothing that a merge ledger holds: {text[:80]!r}", hint="a newer foedus may have written it"
-    )
+    raise Corrupt(f"invalid merge ledger record: {text[:80]!r}", hint="a newer foedus may have written it")
 
 
-@lru_cache(1 << 14)  # many neighbours hold the same
-def _genuine(seal: Seal) -> bool:
+@lru_cache(1 << 14)  # many neighbours hold the same head
+def _has_valid_signature(seal: Seal) -> bool:
     try:
         public = Ed25519PublicKey.from_public_bytes(bytes.fromhex(seal.key))
         public.verify(bytes.fromhex(seal.signature), _signed_bytes(seal))

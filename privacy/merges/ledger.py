@@ -1,4 +1,4 @@
-"""A merge ledger as somebody shows it, and whether it is what its site has signed."""
+"""Verification of a single site's merge ledger."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Literal, TypeAlias
 from .entries import AdoptAction, Entry, MergeAction, hash_action, inputs_root
 
 Fault: TypeAlias = Literal[
-    "changed",  # a line of the file
+    "changed",  # the hash chain is broken
     "forged",  # an entry without its site's signature
     "rewritten",
     "cut-off",
     "two-histories",
     "wrong-key",
-    "swapped",  # a model that went into a merge
+    "swapped",  # a merge lists a different model than was sent
     "not-countersigned",
     "two-results",  # of one merge
 ]
@@ -22,11 +22,11 @@ Fault: TypeAlias = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that cannot be in an honest federation's ledgers.
+    """Inconsistency that cannot occur in the ledgers of honest sites.
 
     Attributes:
-        site: whose ledger or deed it is about.
-        text: one sentence for people.
+        site: The site concerned.
+        text: Human-readable description.
     """
 
     fault: Fault
@@ -36,12 +36,12 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Ledger:
-    """One site's ledger of one run.
+    """Merge ledger of one site in one run.
 
     Attributes:
-        entries: in their order; at least one.
-        hashes: of their lines, in hex.
-        whole: whether nothing comes after them that does not follow from them.
+        entries: At least one entry, in order.
+        hashes: Hex hash of each entry's line.
+        whole: False if the entries are followed by a line that breaks the hash chain.
     """
 
     entries: tuple[Entry, ...]
@@ -50,7 +50,7 @@ class Ledger:
 
     @property
     def site(self) -> str:
-        """Whose it is."""
+        """Site that owns the ledger."""
         return self.entries[0].seal.site
 
     @property
@@ -59,19 +59,19 @@ class Ledger:
         return self.entries[0].seal.federation, self.entries[0].seal.run
 
     def find_fault(self) -> Finding | None:
-        """Why it is not the ledger that its site has signed; None if it is."""
+        """Verify the signatures and the hash chain. Return the first fault, or None."""
         first = self.entries[0].seal
-        for place, entry in enumerate(self.entries):
+        for index, entry in enumerate(self.entries):
             expected = replace(
                 first,
-                number=place + 1,
-                previous=self.hashes[place - 1] if place else "0" * 64,
+                number=index + 1,
+                previous=self.hashes[index - 1] if index else "0" * 64,
                 deed_sha256=hash_action(entry.deed),
                 unix_seconds=entry.seal.unix_seconds,
                 signature=entry.seal.signature,
             )
-            if entry.seal != expected or not entry.seal.genuine or not _proves_itself(entry):
-                text = f"entry {place + 1} of {self.site}'s ledger is not as {self.site} has signed it"
+            if entry.seal != expected or not entry.seal.genuine or not _has_valid_evidence(entry):
+                text = f"entry {index + 1} of {self.site}'s ledger does not match its signature"
                 return Finding("forged", self.site, text)
         if not self.whole:
             text = f"line {len(self.entries) + 1} of {self.site}'s ledger was changed, or one before it is missing"
@@ -79,17 +79,17 @@ class Ledger:
         return None
 
 
-def _proves_itself(entry: Entry) -> bool:
-    """Whether what an entry holds of others is theirs, and belongs to it."""
-    deed, seal = entry.deed, entry.seal
-    held = entry.heads
-    if isinstance(deed, MergeAction) and (len(entry.inputs), inputs_root(entry.inputs)) != (
-        deed.num_inputs,
-        deed.inputs_root,
+def _has_valid_evidence(entry: Entry) -> bool:
+    """Return whether an entry's inputs, receipt and peer heads are authentic and belong to it."""
+    action, seal = entry.deed, entry.seal
+    heads = entry.heads
+    if isinstance(action, MergeAction) and (len(entry.inputs), inputs_root(entry.inputs)) != (
+        action.num_inputs,
+        action.inputs_root,
     ):
         return False
-    if isinstance(deed, AdoptAction):
-        held = (*held, deed.receipt.seal)
-        if deed.receipt.input.site != seal.site or not deed.receipt.genuine:
+    if isinstance(action, AdoptAction):
+        heads = (*heads, action.receipt.seal)
+        if action.receipt.input.site != seal.site or not action.receipt.genuine:
             return False
-    return all(one.genuine and (one.federation, one.run) == (seal.federation, seal.run) for one in held)
+    return all(one.genuine and (one.federation, one.run) == (seal.federation, seal.run) for one in heads)

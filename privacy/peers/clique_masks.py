@@ -1,10 +1,9 @@
-"""Masks among sites that send one another their models: everybody learns the mean of all, and nobody a model.
+"""Pairwise masking within a gossip clique, so that its sites learn only the mean of their models.
 
-Every two members agree on a mask, which one adds and the other subtracts; in the sum of all members' words nothing is
-left of them. Whoever has the words of all but one of the members and knows those members' models knows the last one's:
-so much must not be in one hand. The words say nothing to who lacks one of them.
+Each pair of members agrees on a mask that one adds and the other subtracts, so the masks cancel in the sum. An
+incomplete set of masked vectors reveals nothing. If all other members collude, they can recover the last one's model.
 
-Shape suffixes: D values of a model, W = D + 1 words.
+Shape suffixes: D model values, W = D + 1 integers of a masked vector.
 """
 
 from __future__ import annotations
@@ -26,50 +25,48 @@ from ..secrets import Secret
 from .envelopes import ExchangeId
 from .records import PeerRecord
 
-MIN_CLIQUE_SIZE = 3  # of two, each would learn the other's model
+MIN_CLIQUE_SIZE = 3  # with two, each would learn the other's model
 
 _LABEL: Final = b"foedus/peers/v1/clique\0"
-_SCALE, _LARGEST_NORM = 2.0**30, 2.0**20  # what a double holds whole; sums of 8192 such models fit
+_SCALE, _MAX_NORM = 2.0**30, 2.0**20  # exact in float64; a sum of 8192 models fits in 64 bits
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CliqueMasks:
-    """One site's masks in one exchange.
-
-    They hide one model and no second: who masks two under the same exchange gives away their difference.
+    """One site's masks for one exchange. Never mask two models with them, as that reveals their difference.
 
     Attributes:
-        members: the sites whose models are in the sum.
+        members: Sites whose models are in the sum.
     """
 
     members: frozenset[str]
-    _draw: Secret = field(repr=False)
+    _rounding_seed: Secret = field(repr=False)
     _plus: tuple[Secret, ...] = field(repr=False)
     _minus: tuple[Secret, ...] = field(repr=False)
 
     def mask(self, values_D: npt.NDArray[np.float32]) -> Words:
-        """The model as masked words, the same again of the same model.
+        """Quantise and mask a model. The same model always gives the same vector.
 
-        Each value is rounded at random to a multiple of 2^-30, without bias. The last word counts the model.
+        Values are rounded stochastically, without bias, to multiples of 2^-30. The last element counts the models.
 
         Raises:
-            InvalidUpdate: a value is not finite, or the model's norm is above 2^20; or this site is not in the sum, so
-                that there is no mask for it.
+            InvalidUpdate: A value is not finite, the norm exceeds 2^20, or this site is not a member.
         """
         if not self._plus and not self._minus:
-            raise InvalidUpdate("this site's model is not in the sum, and nothing would hide it")
+            raise InvalidUpdate("this site is not in the sum, so it has no mask for its model")
         norm = l2_norm(values_D)
-        if norm > _LARGEST_NORM:
-            raise InvalidUpdate(f"the model's norm is {norm:.3g}, more than masks can hide ({_LARGEST_NORM:.0f})")
-        words_W = quantise(values_D, scale=_SCALE, clip_norm=_LARGEST_NORM, ring=Ring.W64, seed=self._draw, weight=1)
+        if norm > _MAX_NORM:
+            raise InvalidUpdate(f"the model's norm is {norm:.3g}, above the limit for masking ({_MAX_NORM:.0f})")
+        words_W = quantise(
+            values_D, scale=_SCALE, clip_norm=_MAX_NORM, ring=Ring.W64, seed=self._rounding_seed, weight=1
+        )
         apply_masks(words_W, add=self._plus, subtract=self._minus)
         return words_W
 
     def unmask_mean(self, rows: Iterable[Words]) -> npt.NDArray[np.float32] | None:
-        """The mean of the members' models, the same bytes for everybody; None if their masks do not cancel.
+        """Return the mean model, bit-identical at every site, or None if the masks do not cancel.
 
-        Args:
-            rows: the words of every member, one's own among them, all of one length, in any order.
+        ``rows`` holds every member's masked vector, including this site's, in any order and all of equal length.
         """
         first_W, *others = rows
         total_W = first_W.copy()
@@ -84,29 +81,29 @@ class CliqueMasks:
 def derive_clique_masks(
     exchange: ExchangeId, me: PeerRecord, private: Secret, members: Iterable[PeerRecord]
 ) -> CliqueMasks | None:
-    """What ``me`` needs to take part in the sum of an exchange, or to read it without being in it.
+    """Derive this site's masks for an exchange. A site that is not a member can only unmask the mean.
 
     Args:
-        exchange: which; another attempt has other masks.
-        me: this site's card.
-        private: the X25519 key whose public half is on it.
-        members: whose models are summed, by cards that have been held against the roster.
+        exchange: The exchange. Every attempt gets new masks.
+        me: This site's peer record.
+        private: X25519 private key for the exchange key in that record.
+        members: Records of the sites whose models are summed, already verified against the roster.
 
     Returns:
-        None where there are fewer than three members, or one of them under two names: nothing would hide them.
+        None if masking would be unsafe: there are fewer than three members, or two share a signing key.
 
     Raises:
-        SecureSumFailed: "bad-key": one's key is none.
+        SecureSumFailed: With code "bad-key", if a member's exchange key is invalid.
     """
-    cards = sorted(members, key=lambda card: card.id)
-    if len({card.id for card in cards}) < max(MIN_CLIQUE_SIZE, len(cards)):
+    peers = sorted(members, key=lambda peer: peer.id)
+    if len({peer.id for peer in peers}) < max(MIN_CLIQUE_SIZE, len(peers)):
         return None
-    session = hashlib.sha256(_LABEL + exchange.to_bytes() + encode_list(card.id + card.exchange_key for card in cards))
+    session = hashlib.sha256(_LABEL + exchange.to_bytes() + encode_list(peer.id + peer.exchange_key for peer in peers))
     sid, key = session.digest(), load_private_key(private)
-    others = [card for card in cards if card.id != me.id] if me in cards else []
-    seeds = {card.id: derive_pairwise_seed(sid, key, card.exchange_key, me.id, card.id) for card in others}
+    others = [peer for peer in peers if peer.id != me.id] if me in peers else []
+    seeds = {peer.id: derive_pairwise_seed(sid, key, peer.exchange_key, me.id, peer.id) for peer in others}
     return CliqueMasks(
-        frozenset(card.site for card in cards),
+        frozenset(peer.site for peer in peers),
         derive(sid, private, "rounding"),
         tuple(seed for other, seed in seeds.items() if me.id < other),
         tuple(seed for other, seed in seeds.items() if me.id > other),

@@ -1,8 +1,7 @@
-"""A file that one site sends another, sealed so that nobody on the way can read or change it, nor pass off another.
+"""End-to-end encryption and signing of the files that sites send to each other.
 
-A parcel is sealed to the receiver's exchange key with a key of its own (X25519 with a fresh one, HKDF, AES-256-GCM
-chunk by chunk), and its label is signed with the sender's key on the roster. Whoever carries it sees the label: who
-sends how much to whom in which exchange, and the digest of what is in it.
+Each message is encrypted to the receiver's exchange key (ephemeral X25519, HKDF, chunked AES-256-GCM), and its header
+is signed with the sender's roster key. A relay sees the header: sender, receiver, exchange, size and plaintext digest.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ _SEALED: Final = b"foedus/peers/v1/sealed\0"
 
 @dataclass(frozen=True, slots=True, order=True)
 class ExchangeId:
-    """One attempt of one round of one run, in which a site sends another one parcel at most."""
+    """Identifier of one attempt at a round. A site sends each peer at most one message in it."""
 
     run: str
     round: int
@@ -46,22 +45,22 @@ class ExchangeId:
         return f"run {self.run}, round {self.round}, attempt {self.attempt}"
 
     def to_bytes(self) -> bytes:
-        """run ‖ round 4 ‖ attempt 4."""
+        """Encode as run ‖ round (4 bytes) ‖ attempt (4)."""
         return encode_text(self.run) + encode_uint(self.round, 4) + encode_uint(self.attempt, 4)
 
 
 @dataclass(frozen=True, slots=True)
 class MessageHeader:
-    """What is written on a parcel.
+    """Signed, unencrypted header of a peer message.
 
     Attributes:
-        exchange: what it belongs to.
-        sender, receiver: the cards of both, and so their names, keys and incarnations.
-        sealing_key: the public half of the key that was made for this parcel, X25519, 32 bytes.
-        num_bytes: how long the file is.
-        sha256: of the file, 32 bytes.
-        sealed_sha256: of the file as it is sealed, 32 bytes.
-        signature: the sender's, over "foedus/peers/v1/parcel" ‖ 0 ‖ all of that.
+        exchange: The exchange that the message belongs to.
+        sender, receiver: Peer records, which bind the sites' names, keys and incarnations.
+        sealing_key: Ephemeral X25519 public key, 32 bytes.
+        num_bytes: Length of the plaintext.
+        sha256: Digest of the plaintext.
+        sealed_sha256: Digest of the ciphertext.
+        signature: The sender's signature over "foedus/peers/v1/parcel" ‖ 0 ‖ the fields above.
     """
 
     exchange: ExchangeId
@@ -75,40 +74,32 @@ class MessageHeader:
 
     @property
     def num_sealed_bytes(self) -> int:
-        """How long the sealed file is."""
+        """Length of the ciphertext."""
         return ciphertext_size(self.num_bytes)
 
     def require_signed(self) -> None:
-        """Check that the site of the sender's card has signed this.
-
-        Raises:
-            AccessDenied: it has not.
-        """
+        """Raise ``AccessDenied`` unless the header is signed with the key in the sender's record."""
         try:
             key = Ed25519PublicKey.from_public_bytes(self.sender.signing_key)
-            key.verify(self.signature, _SIGNED + self._fields())
+            key.verify(self.signature, _SIGNED + self._encode_fields())
         except (InvalidSignature, ValueError):
-            raise AccessDenied(f"a parcel in the name of {self.sender.site!r:.80} is not signed by it") from None
+            raise AccessDenied(f"a peer message from {self.sender.site!r:.80} is not signed by that site") from None
 
-    def _fields(self) -> bytes:
-        cards = self.sender.to_bytes() + self.receiver.to_bytes()
+    def _encode_fields(self) -> bytes:
+        records = self.sender.to_bytes() + self.receiver.to_bytes()
         sizes = self.sealing_key + encode_uint(self.num_bytes, 8)
-        return self.exchange.to_bytes() + cards + sizes + self.sha256 + self.sealed_sha256
+        return self.exchange.to_bytes() + records + sizes + self.sha256 + self.sealed_sha256
 
     def to_bytes(self) -> bytes:
-        """exchange ‖ both cards ‖ sealing key 32 ‖ size 8 ‖ both digests 32 each ‖ signature 64."""
-        return self._fields() + self.signature
+        """Encode as exchange ‖ both records ‖ ephemeral key (32 bytes) ‖ size (8) ‖ both digests ‖ signature (64)."""
+        return self._encode_fields() + self.signature
 
     @staticmethod
     def from_bytes(data: bytes) -> MessageHeader:
-        """Read what ``to_bytes`` wrote; no signature is checked yet.
-
-        Raises:
-            ProtocolError: it is no label.
-        """
+        """Parse a header without verifying any signature, or raise ``ProtocolError`` if it is malformed."""
         try:
-            reader = Reader(data, "a parcel's label")
-            label = MessageHeader(
+            reader = Reader(data, "a peer message header")
+            header = MessageHeader(
                 exchange=ExchangeId(reader.text(), reader.number(4), reader.number(4)),
                 sender=PeerRecord.read(reader),
                 receiver=PeerRecord.read(reader),
@@ -121,7 +112,7 @@ class MessageHeader:
             reader.end()
         except SecureSumFailed as error:
             raise ProtocolError(str(error)) from None
-        return label
+        return header
 
 
 def encrypt_file(
@@ -133,79 +124,71 @@ def encrypt_file(
     sender: PeerRecord,
     receiver: PeerRecord,
 ) -> MessageHeader:
-    """Seal a file for another site.
+    """Encrypt a file for another site, and return the unsigned header.
 
-    Args:
-        file: read from where it stands.
-        num_bytes: so much of it.
-        out: takes the sealed file, chunk by chunk.
-        exchange: what it belongs to.
-        sender, receiver: the cards of both.
-
-    Returns:
-        Its label, which is to be signed.
+    Reads ``num_bytes`` from the file's current position and passes each ciphertext chunk to ``out``.
 
     Raises:
-        CorruptTransfer: the file ends too early.
-        AccessDenied: the receiver's key is none.
+        CorruptTransfer: The file is too short.
+        AccessDenied: The receiver's exchange key is invalid.
     """
     private = generate_secret()
-    label = MessageHeader(exchange, sender, receiver, public_key(private), num_bytes, sha256=b"", sealed_sha256=b"")
-    content, whole = hashlib.sha256(), hashlib.sha256()
+    header = MessageHeader(exchange, sender, receiver, public_key(private), num_bytes, sha256=b"", sealed_sha256=b"")
+    plain_hash, cipher_hash = hashlib.sha256(), hashlib.sha256()
 
     def hashed_out(chunk: bytes) -> None:
-        whole.update(chunk)
+        cipher_hash.update(chunk)
         out(chunk)
 
-    sealer = StreamEncryptor(_envelope(label, private, receiver.exchange_key), hashed_out)
-    sealer.write(b"")  # of an empty file there is a chunk too
+    sealer = StreamEncryptor(_derive_envelope(header, private, receiver.exchange_key), hashed_out)
+    sealer.write(b"")  # an empty file also has one chunk
     left = num_bytes
     while left:
-        piece = file.read(min(left, CHUNK_BYTES))
-        if not piece:
+        data = file.read(min(left, CHUNK_BYTES))
+        if not data:
             raise CorruptTransfer(f"the file to be sent ends {left} bytes too early")
-        content.update(piece)
-        sealer.write(piece)
-        left -= len(piece)
-    return replace(label, sha256=content.digest(), sealed_sha256=whole.digest())
+        plain_hash.update(data)
+        sealer.write(data)
+        left -= len(data)
+    return replace(header, sha256=plain_hash.digest(), sealed_sha256=cipher_hash.digest())
 
 
 def decrypt_file(label: MessageHeader, file: BinaryIO, private: Secret, out: Callable[[bytes], object]) -> None:
-    """Open a sealed file, of which the label's signature has been checked.
+    """Decrypt a peer message.
 
     Args:
-        label: what is written on it.
-        file: read from where it stands.
-        private: the X25519 key whose public half is on the receiver's card.
-        out: takes the file as it was, chunk by chunk; what it has taken is good only once this returns.
+        label: The message header, whose signature the caller has verified.
+        file: The ciphertext, read from the current position.
+        private: X25519 private key for the receiver's exchange key.
+        out: Receives each plaintext chunk. The output must not be used until this function returns.
 
     Raises:
-        CorruptTransfer: it is not what the label says, or sealed for somebody else.
+        CorruptTransfer: The message does not match its header, or was encrypted for another site.
     """
-    content = hashlib.sha256()
-    opener = StreamDecryptor(_envelope(label, private, label.sealing_key), file.read)
-    for number_of_chunk in range(count_chunks(label.num_bytes)):
+    plain_hash = hashlib.sha256()
+    opener = StreamDecryptor(_derive_envelope(label, private, label.sealing_key), file.read)
+    for index in range(count_chunks(label.num_bytes)):
         chunk = opener.read_chunk()
         if chunk is None:
-            raise CorruptTransfer(f"chunk {number_of_chunk} of a parcel of {label.sender.site!r} does not open")
-        content.update(chunk.reveal_bytes())
+            raise CorruptTransfer(f"chunk {index} of a message from {label.sender.site!r} cannot be decrypted")
+        plain_hash.update(chunk.reveal_bytes())
         out(chunk.reveal_bytes())
-    if content.digest() != label.sha256:
-        raise CorruptTransfer(f"what {label.sender.site!r} has sent does not have the digest on its label")
+    if plain_hash.digest() != label.sha256:
+        raise CorruptTransfer(f"the message from {label.sender.site!r} does not have the digest in its header")
 
 
 def sign_header(key: Ed25519PrivateKey, label: MessageHeader) -> MessageHeader:
-    """The same label, signed with the sender's key."""
-    return replace(label, signature=key.sign(_SIGNED + label._fields()))
+    """Return a copy of the header, signed with the sender's key."""
+    return replace(label, signature=key.sign(_SIGNED + label._encode_fields()))
 
 
-def _envelope(label: MessageHeader, private: Secret, public: bytes) -> Envelope:
-    # Incarnations are bound by the signature alone, so that after a restart a parcel need not be sealed anew.
-    sender, receiver = label.sender.id, label.receiver.id
-    session = hashlib.sha256(_SEALED + label.exchange.to_bytes() + label.sealing_key).digest()
+def _derive_envelope(header: MessageHeader, private: Secret, public: bytes) -> Envelope:
+    # Only the signature binds the incarnations, so a message need not be encrypted again after a restart.
+    sender, receiver = header.sender.id, header.receiver.id
+    session = hashlib.sha256(_SEALED + header.exchange.to_bytes() + header.sealing_key).digest()
     try:
-        agreed = agree(load_private_key(private), public)
+        shared = agree(load_private_key(private), public)
     except SecureSumFailed as error:
-        raise AccessDenied(f"a parcel cannot be sealed: {error}") from None
-    key = derive(session, agreed, "parcel", sender, receiver)
-    return Envelope(key, session, "parcel", sender, receiver, label.num_bytes)
+        raise AccessDenied(f"key agreement for a peer message failed: {error}") from None
+    key = derive(session, shared, "parcel", sender, receiver)
+    return Envelope(key, session, "parcel", sender, receiver, header.num_bytes)

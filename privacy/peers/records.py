@@ -1,4 +1,4 @@
-"""A site's card for other sites: its name, where it can be dialled and its keys, signed by itself."""
+"""Signed peer records, by which sites learn each other's addresses and keys."""
 
 from __future__ import annotations
 
@@ -21,18 +21,17 @@ _LABEL: Final = b"foedus/peers/v1/card\0"
 
 @dataclass(frozen=True, slots=True)
 class PeerRecord:
-    """What other sites must know of a site to exchange models with it.
+    """A site's self-signed record of its name, address and public keys.
 
-    The server hands cards on. It can neither make nor change one: the signing key is on the roster, which the operator
-    has signed.
+    The server distributes records but cannot forge them, because the signing key is on the operator-signed roster.
 
     Attributes:
-        site: its name.
-        incarnation: grows whenever the site starts; what was signed under an earlier one counts no more.
-        address: ``host:port`` where it takes parcels; "" where it does not listen, and is reached through the relay.
-        signing_key: Ed25519, 32 bytes.
-        exchange_key: X25519, 32 bytes: what is for this site is sealed to it.
-        signature: Ed25519 over "foedus/peers/v1/card" ‖ 0 ‖ federation ‖ the fields above.
+        site: Name of the site.
+        incarnation: Increases at every start of the site, and invalidates what was signed under earlier values.
+        address: ``host:port`` for direct messages, or "" if the site is reachable only through the relay.
+        signing_key: Ed25519 public key, 32 bytes.
+        exchange_key: X25519 public key to which messages are encrypted, 32 bytes.
+        signature: Signature over "foedus/peers/v1/card" ‖ 0 ‖ federation ‖ the fields above.
     """
 
     site: str
@@ -44,46 +43,41 @@ class PeerRecord:
 
     @property
     def id(self) -> bytes:
-        """The site's id, as the roster has it."""
+        """Site ID, as listed on the roster."""
         return site_id(self.signing_key)
 
     def require_signed(self, federation: str) -> None:
-        """Check the card's signature, and that something can be sealed to it; whose key that is, the roster says.
+        """Verify the signature and the exchange key. The caller must check the signing key against the roster.
 
         Raises:
-            AccessDenied: it is wrong, or the exchange key is none: no masks can be made with that, so that a site could
-                keep all others of its group out of a round.
+            AccessDenied: Either is invalid. An invalid exchange key would prevent masking for the site's whole group.
         """
         try:
             Ed25519PublicKey.from_public_bytes(self.signing_key).verify(self.signature, self._signed_bytes(federation))
         except (InvalidSignature, ValueError):
-            raise AccessDenied(f"the card of {self.site!r:.80} is not signed with the key on it") from None
+            raise AccessDenied(f"the peer record of {self.site!r:.80} is not signed with its own key") from None
         try:
             agree(load_private_key(generate_secret()), self.exchange_key)
         except SecureSumFailed as error:
-            raise AccessDenied(f"the card of {self.site!r:.80} has no key to seal to: {error}") from None
+            raise AccessDenied(f"the peer record of {self.site!r:.80} has an invalid exchange key: {error}") from None
 
-    def _fields(self) -> bytes:
+    def _encode_fields(self) -> bytes:
         named = encode_text(self.site) + encode_uint(self.incarnation, 8) + encode_text(self.address)
         return named + self.signing_key + self.exchange_key
 
     def _signed_bytes(self, federation: str) -> bytes:
-        return _LABEL + encode_text(federation) + self._fields()
+        return _LABEL + encode_text(federation) + self._encode_fields()
 
     def to_bytes(self) -> bytes:
-        """site ‖ incarnation 8 ‖ address ‖ signing key 32 ‖ exchange key 32 ‖ signature 64; a text after its length."""
-        return self._fields() + self.signature
+        """Encode as site ‖ incarnation (8 bytes) ‖ address ‖ both keys ‖ signature (64). Text is length-prefixed."""
+        return self._encode_fields() + self.signature
 
     @staticmethod
     def read(reader: Reader) -> PeerRecord:
-        """Read one that others may follow.
-
-        Raises:
-            SecureSumFailed: "bad-message".
-        """
+        """Read one record from a longer message, or raise ``SecureSumFailed`` with code "bad-message"."""
         site = reader.text()
         if not is_name(site):
-            raise abort(AbortCode.BAD_MESSAGE, f"a card names the site {site!r:.80}, which is no site's name")
+            raise abort(AbortCode.BAD_MESSAGE, f"a peer record has the invalid site name {site!r:.80}")
         return PeerRecord(
             site=site,
             incarnation=reader.number(8),
@@ -96,20 +90,16 @@ class PeerRecord:
     @staticmethod
     @lru_cache(maxsize=1024)
     def from_bytes(data: bytes) -> PeerRecord:
-        """Read what ``to_bytes`` wrote; the signature is not checked yet. The same cards come in every round.
-
-        Raises:
-            ProtocolError: it is no card.
-        """
+        """Parse a record without verifying it, or raise ``ProtocolError``. Cached, as records recur every round."""
         try:
-            reader = Reader(data, "a site's card")
-            card = PeerRecord.read(reader)
+            reader = Reader(data, "a peer record")
+            record = PeerRecord.read(reader)
             reader.end()
         except SecureSumFailed as error:
             raise ProtocolError(str(error)) from None
-        return card
+        return record
 
 
 def sign_peer_record(key: Ed25519PrivateKey, federation: str, card: PeerRecord) -> PeerRecord:
-    """The same card, signed with the key whose public half is on it."""
+    """Return a copy of the record, signed with the private key for its ``signing_key``."""
     return replace(card, signature=key.sign(card._signed_bytes(federation)))

@@ -1,13 +1,11 @@
-"""The certificate of a caller who has none yet.
+"""Anonymous client certificates, for callers that have not enrolled yet.
 
-gRPC for Python can require a client certificate on a port or ask for none; it cannot make it
-optional. Enrolment must be reachable before the first certificate exists, on the one port there
-is, and without ever turning mutual TLS off. So there is a well-known authority whose private key
-follows from a public constant: anybody can issue from it, the server lists it among its roots, and
-a caller it certifies may call ``Enrolment.Join`` and nothing else.
+gRPC for Python cannot make client certificates optional, but enrolment must work on the server's only port without
+disabling mutual TLS. The server therefore also accepts a well-known certificate authority (CA) whose private key is
+derived from a public constant. Callers with its certificates may call only ``Enrolment.Join``.
 
-Its certificates therefore prove nothing, whatever identity they state. A caller is believed only
-if ``certificates.verify_issued`` holds for the federation's own authority.
+Anyone can issue these certificates, so they prove nothing. Trust an identity only if ``certificates.verify_issued``
+succeeds for the federation's own CA.
 """
 
 from __future__ import annotations
@@ -34,12 +32,12 @@ def _authority_key() -> ec.EllipticCurvePrivateKey:
 
 
 def anonymous_authority_pem() -> bytes:
-    """The authority's certificate: same key, subject and validity everywhere; only the signature varies."""
+    """Return the anonymous CA's certificate, which has the same key, subject and validity everywhere."""
     return self_sign(_authority_key(), _NAME, _START, _END)
 
 
 def anonymous_certificate(now: float) -> tuple[bytes, bytes]:
-    """A fresh key and a certificate for it, ``spiffe://anonymous/anonymous/anonymous``, good for a day."""
+    """Return a new key and a one-day certificate for ``spiffe://anonymous/anonymous/anonymous``."""
     key_pem = new_key_pem()
     identity = Identity(_NAME, "anonymous", _NAME)
     request = new_request(key_pem, _NAME)

@@ -1,8 +1,7 @@
-"""The federation's authority, certificate requests, and the identity in a certificate.
+"""X.509 certificates of a federation: its certificate authority (CA), requests, issuing and verification.
 
-Keys are EC P-256, signatures ECDSA with SHA-256, everything is PEM bytes, times are Unix seconds.
-The identity is the certificate's only URI, ``spiffe://FEDERATION/ROLE/NAME``; subject and common
-name carry no meaning.
+Keys are EC P-256, signatures are ECDSA with SHA-256, data is PEM bytes, and times are Unix seconds. The identity is the
+certificate's only URI, ``spiffe://FEDERATION/ROLE/NAME``; the subject and common name are ignored.
 """
 
 from __future__ import annotations
@@ -22,12 +21,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ...errors import ConfigError, EnrolmentError, PeerUntrusted
 from .identity import Identity
 
-# Every server certificate carries this DNS name and no other certificate does: clients ask for it
-# instead of the address they dialled, so that IP addresses, tunnels and NAT names all work while
-# the pinned authority does the authentication. ``protos/channel.py`` asks for the same name.
+# Only server certificates carry this DNS name. Clients verify it against the pinned CA instead of the address they
+# dialled, so IP addresses, tunnels and NAT all work. It must match the name in ``protos/channel.py``.
 SERVER_NAME: Final = "foedus.server"
 
-BACKDATE_SECONDS: Final = 300.0  # machines whose clocks run behind ours accept a fresh certificate
+BACKDATE_SECONDS: Final = 300.0  # tolerates peers whose clocks are behind
 MAX_PEM_BYTES: Final = 16 * 1024
 _USAGES = {
     "server": [ExtendedKeyUsageOID.SERVER_AUTH],
@@ -38,27 +36,24 @@ _USAGES = {
 
 
 def peer_name(site: str) -> str:
-    """The DNS name that a site's certificate carries and no other: sites ask for it when they dial each other.
-
-    No site's name makes it ``SERVER_NAME``, so that none can pose as the server.
-    """
+    """Return the DNS name that peers verify when they connect to a site. It can never equal ``SERVER_NAME``."""
     return f"{site}.site.foedus"
 
 
 def new_key_pem() -> bytes:
-    """A fresh P-256 private key, PKCS#8, unencrypted: store it readable by its owner alone."""
+    """Generate a P-256 private key as unencrypted PKCS#8. Store it with owner-only permissions."""
     return key_to_pem(ec.generate_private_key(ec.SECP256R1()))
 
 
 def key_to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """A private key as unencrypted PKCS#8."""
+    """Serialise a private key as unencrypted PKCS#8."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
 def new_authority(federation: str, now: float, lifetime_seconds: float) -> tuple[bytes, bytes]:
-    """The key and self-signed certificate of a new federation's authority.
+    """Create the private key and self-signed certificate of a federation's CA.
 
     Raises:
         ConfigError: the federation's name cannot be used.
@@ -69,7 +64,7 @@ def new_authority(federation: str, now: float, lifetime_seconds: float) -> tuple
 
 
 def self_sign(key: ec.EllipticCurvePrivateKey, federation: str, start: float, end: float) -> bytes:
-    """An authority's certificate: it may sign certificates that sign nothing themselves."""
+    """Create a self-signed CA certificate that can sign only leaf certificates."""
     name = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, federation),
@@ -87,31 +82,30 @@ def self_sign(key: ec.EllipticCurvePrivateKey, federation: str, start: float, en
 
 
 def new_request(key_pem: bytes, name: str) -> bytes:
-    """A certificate request that proves possession of the key. ``name`` is for human readers only."""
+    """Create a certificate request, which proves possession of the key. ``name`` is informational."""
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(_key(key_pem), hashes.SHA256())
+    request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(_load_key(key_pem), hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM)
 
 
 def request_key_sha256(csr_pem: bytes) -> str:
-    """The hex SHA-256 of the public key (DER) in a request: what an operator compares by telephone.
+    """Return the hex SHA-256 of a request's public key (DER), which the operator verifies out of band.
 
     Raises:
-        EnrolmentError: the request is malformed, too large, not signed by its own key, or its key
-            is not P-256.
+        EnrolmentError: The request is malformed, too large, not signed by its own key, or not for a P-256 key.
     """
-    return hashlib.sha256(_der(_request_key(csr_pem))).hexdigest()
+    return hashlib.sha256(_to_der(_load_request_key(csr_pem))).hexdigest()
 
 
 def key_sha256(key_pem: bytes) -> str:
-    """The same digest, on the side that holds the private key."""
-    return hashlib.sha256(_der(_key(key_pem).public_key())).hexdigest()
+    """Return the hex SHA-256 of the public key (DER) that belongs to a private key."""
+    return hashlib.sha256(_to_der(_load_key(key_pem).public_key())).hexdigest()
 
 
 def certificate_key_sha256(cert_pem: bytes) -> str:
-    """The same digest, of the key in a certificate; "" if it is not a P-256 key."""
-    public = _certificate(cert_pem).public_key()
-    return hashlib.sha256(_der(public)).hexdigest() if isinstance(public, ec.EllipticCurvePublicKey) else ""
+    """Return the hex SHA-256 of a certificate's public key (DER), or "" if it is not an elliptic-curve key."""
+    public = _load_certificate(cert_pem).public_key()
+    return hashlib.sha256(_to_der(public)).hexdigest() if isinstance(public, ec.EllipticCurvePublicKey) else ""
 
 
 def issue(
@@ -123,31 +117,30 @@ def issue(
     lifetime_seconds: float,
     hostnames: Iterable[str] = (),
 ) -> bytes:
-    """Certify the key in a request as ``identity``; nothing else in the request is believed.
+    """Issue a certificate that binds the request's key to ``identity``. The rest of the request is ignored.
 
-    A server's certificate serves (``serverAuth``) and names ``hostnames`` (DNS names or IP
-    addresses) and ``SERVER_NAME``. A site's serves other sites under its own ``peer_name``, and
-    calls (``clientAuth``); every other one only calls. It is backdated by ``BACKDATE_SECONDS`` and
-    never outlives the authority.
+    A server gets ``serverAuth`` for ``SERVER_NAME`` and ``hostnames`` (DNS names or IP addresses). Other roles get
+    ``clientAuth``, and a site also gets ``serverAuth`` for its ``peer_name``. The certificate is backdated by
+    ``BACKDATE_SECONDS`` and never outlives the CA.
 
     Raises:
-        EnrolmentError: as ``request_key_sha256``.
-        ConfigError: hostnames for something that is no server, or the authority has expired.
+        EnrolmentError: The request is invalid (see ``request_key_sha256``).
+        ConfigError: ``hostnames`` is given for another role than the server, or the CA has expired.
     """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     hostnames = list(hostnames)
     if identity.role == "server":
-        names += [_host(host) for host in dict.fromkeys([SERVER_NAME, *hostnames])]
+        names += [_parse_host(host) for host in dict.fromkeys([SERVER_NAME, *hostnames])]
     elif hostnames:
         raise ConfigError(f"a certificate for {identity.uri} cannot carry host names")
     elif identity.role == "site":
         names.append(x509.DNSName(peer_name(identity.name)))
-    public, authority = _request_key(csr_pem), _certificate(authority_cert)
+    public, authority = _load_request_key(csr_pem), _load_certificate(authority_cert)
     end = min(now + lifetime_seconds, authority.not_valid_after_utc.timestamp())
     if end <= now:
         raise ConfigError(
             f"the federation's authority expired on {authority.not_valid_after_utc:%Y-%m-%d}",
-            hint="make a new authority and let every site enrol again",
+            hint="create a new certificate authority and enrol every site again",
         )
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.name)])
     issuer_key = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
@@ -162,19 +155,17 @@ def issue(
             critical=False,
         )
     )
-    return builder.sign(_key(authority_key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    return builder.sign(_load_key(authority_key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def verify_issued(cert_pem: bytes, authority_cert_pem: bytes) -> bool:
-    """Whether the certificate's signature is by (one of) the given authorities.
+    """Return whether one of the given CAs signed the certificate. The TLS handshake checks its validity period.
 
-    The server trusts two roots, the federation's and the anonymous one (``privacy/pki/anonymous.py``)
-    whose key anybody can make. What an anonymous certificate *says* is therefore worthless, and a
-    caller is believed only if this holds for the federation's authority alone. Validity in time is
-    the TLS handshake's business.
+    The handshake also accepts the anonymous CA, whose key is public (see ``anonymous.py``). Trust a caller only if this
+    function succeeds for the federation's CA alone.
     """
     try:
-        certificate = _certificate(cert_pem)
+        certificate = _load_certificate(cert_pem)
     except ConfigError:
         return False
     for authority in x509.load_pem_x509_certificates(authority_cert_pem):
@@ -187,13 +178,13 @@ def verify_issued(cert_pem: bytes, authority_cert_pem: bytes) -> bool:
 
 
 def read_identity(cert_pem: bytes) -> Identity:
-    """The identity a certificate states; believe it only after ``verify_issued``.
+    """Return the identity that a certificate claims. Trust it only after ``verify_issued``.
 
     Raises:
-        PeerUntrusted: it does not state exactly one identity.
+        PeerUntrusted: The certificate does not contain exactly one identity.
     """
     try:
-        extensions = _certificate(cert_pem).extensions
+        extensions = _load_certificate(cert_pem).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
         return Identity.parse(uri)
@@ -202,36 +193,36 @@ def read_identity(cert_pem: bytes) -> Identity:
 
 
 def serves_peers(cert_pem: bytes) -> bool:
-    """Whether other sites accept a site's certificate when they dial it: an older one may only call."""
-    names = _certificate(cert_pem).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    """Return whether a site's certificate can accept peer connections. Older certificates are client-only."""
+    names = _load_certificate(cert_pem).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return peer_name(read_identity(cert_pem).name) in names.get_values_for_type(x509.DNSName)
 
 
 def expires(cert_pem: bytes) -> float:
-    """When the certificate ends."""
-    return _certificate(cert_pem).not_valid_after_utc.timestamp()
+    """Return the end of the certificate's validity period."""
+    return _load_certificate(cert_pem).not_valid_after_utc.timestamp()
 
 
 def starts(cert_pem: bytes) -> float:
-    """When the certificate begins."""
-    return _certificate(cert_pem).not_valid_before_utc.timestamp()
+    """Return the start of the certificate's validity period."""
+    return _load_certificate(cert_pem).not_valid_before_utc.timestamp()
 
 
 def renew_at(cert_pem: bytes) -> float:
-    """When two thirds of the time from its issue to its end are over."""
+    """Return the renewal time, two thirds of the way from issue to expiry."""
     issued = starts(cert_pem) + BACKDATE_SECONDS
     return issued + (expires(cert_pem) - issued) * 2 / 3
 
 
 def fingerprint(cert_pem: bytes) -> str:
-    """The hex SHA-256 of the certificate (DER)."""
-    return _certificate(cert_pem).fingerprint(hashes.SHA256()).hex()
+    """Return the hex SHA-256 of the certificate (DER)."""
+    return _load_certificate(cert_pem).fingerprint(hashes.SHA256()).hex()
 
 
 def certifies(cert_pem: bytes, key_pem: bytes) -> bool:
-    """Whether the certificate is for this private key."""
-    public = _certificate(cert_pem).public_key()
-    return isinstance(public, ec.EllipticCurvePublicKey) and _der(public) == _der(_key(key_pem).public_key())
+    """Return whether the certificate is for this private key."""
+    public = _load_certificate(cert_pem).public_key()
+    return isinstance(public, ec.EllipticCurvePublicKey) and _to_der(public) == _to_der(_load_key(key_pem).public_key())
 
 
 def _builder(
@@ -262,7 +253,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _host(host: str) -> x509.GeneralName:
+def _parse_host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -273,7 +264,7 @@ def _host(host: str) -> x509.GeneralName:
         raise ConfigError(f"{host!r:.80} is neither a host name nor an IP address") from None
 
 
-def _key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
+def _load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
@@ -283,14 +274,14 @@ def _key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _certificate(cert_pem: bytes) -> x509.Certificate:
+def _load_certificate(cert_pem: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(cert_pem)
     except ValueError:
         raise ConfigError("this is not a PEM certificate") from None
 
 
-def _request_key(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
+def _load_request_key(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
     if len(csr_pem) > MAX_PEM_BYTES:
         raise EnrolmentError(f"the certificate request has {len(csr_pem)} bytes, more than {MAX_PEM_BYTES}")
     try:
@@ -305,5 +296,5 @@ def _request_key(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
     return public
 
 
-def _der(public: ec.EllipticCurvePublicKey) -> bytes:
+def _to_der(public: ec.EllipticCurvePublicKey) -> bytes:
     return public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)

@@ -1,4 +1,4 @@
-"""Who is who in a federation."""
+"""Identities of the servers, sites and operators of a federation."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
 def is_name(text: str) -> bool:
-    """Whether a site, an operator or a federation may be called so; such a name is safe as a file's."""
+    """Return whether text is a valid site, operator or federation name. Valid names are safe as file names."""
     return _NAME.fullmatch(text) is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who holds a certificate.
+    """Identity of a certificate's holder.
 
     Raises:
         ConfigError: a part has characters outside ``[a-z0-9._-]``, or the role is unknown.
@@ -47,11 +47,7 @@ class Identity:
 
     @staticmethod
     def parse(uri: str) -> Identity:
-        """Read what ``uri`` wrote.
-
-        Raises:
-            ConfigError: it is not such a URI.
-        """
+        """Parse a SPIFFE URI, or raise ``ConfigError`` if it is not a valid identity."""
         parts = uri.removeprefix("spiffe://").split("/")
         if not uri.startswith("spiffe://") or len(parts) != 3:
             raise ConfigError(f"{uri!r:.120} is not an identity; expected spiffe://FEDERATION/ROLE/NAME")
