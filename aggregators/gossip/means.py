@@ -34,14 +34,14 @@ def mix_with_neighbours(
 
 def extract_models(received: Mapping[str, GossipMessage]) -> dict[str, Values]:
     """Return the full models by sender, skipping empty, compressed and masked messages."""
-    return {name: parcel.values_K for name, parcel in received.items() if parcel.whole}
+    return {name: message.values_K for name, message in received.items() if message.whole}
 
 
-def merge_models(parcels: Mapping[str, GossipMessage]) -> Values:
+def merge_models(messages: Mapping[str, GossipMessage]) -> Values:
     """Return the global mean Σ w_i x_i / Σ w_i that ends a run. At least one message must hold a full model."""
-    models = extract_models(parcels)
-    total = sum(Fraction(parcels[name].weight) for name in models)
-    return mean(models, {name: Fraction(parcels[name].weight) / total for name in models})
+    models = extract_models(messages)
+    total = sum(Fraction(messages[name].weight) for name in models)
+    return mean(models, {name: Fraction(messages[name].weight) / total for name in models})
 
 
 def initialise_from_peers(received: Mapping[str, GossipMessage]) -> GossipState:

@@ -18,10 +18,10 @@ from .ledger import Finding, Ledger
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """Verified ledgers by site, and in ``told`` the signed heads that sites reported to the server."""
+    """Verified ledgers by site, and in ``reported`` the signed heads that sites reported to the server."""
 
     ledgers: Mapping[str, Ledger]
-    told: tuple[Seal, ...] = ()
+    reported: tuple[Seal, ...] = ()
 
     def entries(self) -> Iterator[tuple[str, Entry]]:
         """Iterate over all entries, each with its site."""
@@ -42,7 +42,7 @@ class Evidence:
         """Yield every signed head that a peer or the server holds, with its holder."""
         yield from ((holder, head) for holder, entry in self.entries() for head in entry.heads)
         yield from ((holder, receipt.seal) for holder, receipt in self.receipts())
-        yield from (("the server", seal) for seal in self.told)
+        yield from (("the server", seal) for seal in self.reported)
 
     def count_witnessed(self, site: str) -> int:
         """Return how many of a site's entries are confirmed by a signed head that another party holds."""
@@ -57,14 +57,14 @@ def is_same_entry(seal: Seal, other: Seal) -> bool:
 
 
 def audit(
-    ledgers: Iterable[Ledger], key_ids: Mapping[str, str] | None = None, told: Iterable[Seal] = ()
+    ledgers: Iterable[Ledger], key_ids: Mapping[str, str] | None = None, reported: Iterable[Seal] = ()
 ) -> tuple[Evidence, tuple[Finding, ...]]:
     """Verify and cross-check merge ledgers. Return the authentic ones and all inconsistencies.
 
     Args:
         ledgers: Ledgers of one run. More ledgers reveal more faults.
         key_ids: Hex key ID of each site on the roster, if known.
-        told: Signed heads that sites reported to the server. Forged heads and those of other runs are ignored.
+        reported: Signed heads that sites reported to the server. Forged heads and those of other runs are ignored.
     """
     findings: list[Finding] = []
     verified: dict[str, Ledger] = {}
@@ -77,7 +77,9 @@ def audit(
         else:
             verified[ledger.site] = longest
     runs = {ledger.run for ledger in verified.values()}
-    evidence = Evidence(verified, tuple(seal for seal in told if seal.genuine and (seal.federation, seal.run) in runs))
+    evidence = Evidence(
+        verified, tuple(seal for seal in reported if seal.genuine and (seal.federation, seal.run) in runs)
+    )
     for check in (
         check_histories,
         partial(check_keys, key_ids=key_ids),

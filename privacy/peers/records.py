@@ -100,6 +100,6 @@ class PeerRecord:
         return record
 
 
-def sign_peer_record(key: Ed25519PrivateKey, federation: str, card: PeerRecord) -> PeerRecord:
+def sign_peer_record(key: Ed25519PrivateKey, federation: str, record: PeerRecord) -> PeerRecord:
     """Return a copy of the record, signed with the private key for its ``signing_key``."""
-    return replace(card, signature=key.sign(card._signed_bytes(federation)))
+    return replace(record, signature=key.sign(record._signed_bytes(federation)))

@@ -72,31 +72,31 @@ def test_shares_sum_to_one_and_follow_their_site(counts: list[int], weighting: s
 
 @pytest.mark.parametrize("name", ["mean", "median", "geometric-median"])
 @pytest.mark.parametrize("counts", [[0, 0, 0], [0]])
-def test_no_examples_at_all_have_no_aggregate(name: str, counts: list[int]) -> None:
-    with pytest.raises(TooFewExamples, match=f"{len(counts)} updates rest on no example"):
+def test_updates_without_examples_raise(name: str, counts: list[int]) -> None:
+    with pytest.raises(TooFewExamples, match=f"{len(counts)} updates were trained on no examples"):
         rule(name)(np.ones((len(counts), 2)), counts)
 
 
 @pytest.mark.parametrize("name", ["mean", "median"])
 @pytest.mark.parametrize("count", [-9, np.nan, np.inf])
 def test_impossible_counts_are_refused(name: str, count: float) -> None:
-    with pytest.raises(InvalidUpdate, match="update 1 claims to rest on"):
+    with pytest.raises(InvalidUpdate, match="update 1 reports"):
         rule(name)(np.ones((2, 4)), [5, count])
 
 
 def test_counts_must_match_the_updates() -> None:
-    with pytest.raises(InvalidUpdate, match="3 numbers of examples came with 2 updates"):
+    with pytest.raises(InvalidUpdate, match="got 3 example counts for 2 updates"):
         rule("mean")(np.ones((2, 4)), [1, 1, 1])
 
 
 def test_a_value_that_is_not_finite_is_refused_by_name() -> None:
     updates_ND = np.ones((3, 5))
     updates_ND[1, 4] = np.nan
-    with pytest.raises(InvalidUpdate, match="mean is to withstand 0; update 1: it holds a value that is not finite"):
+    with pytest.raises(InvalidUpdate, match="mean tolerates 0; update 1: the update has a value that is not finite"):
         rule("mean")(updates_ND)
 
 
-def test_finite_updates_may_add_up_to_what_is_not() -> None:
+def test_overflowing_aggregate_raises() -> None:
     @dataclass(frozen=True)
     class Total(Mean):
         """As another package might bring it."""
@@ -105,7 +105,7 @@ def test_finite_updates_may_add_up_to_what_is_not() -> None:
             return Decision(WeightedSum(np.ones(len(shares_N))), tuple(range(len(shares_N))))
 
     np.testing.assert_array_equal(Aggregator("total", Total())(np.ones((3, 2))).update_D, [3, 3])
-    with pytest.raises(InvalidUpdate, match="finite, but what they add up to is not"):
+    with pytest.raises(InvalidUpdate, match="finite, but their aggregate overflows"):
         Aggregator("total", Total())(np.full((2, 2), 3e38))
 
 
@@ -114,7 +114,7 @@ def test_bad_parameters_are_refused() -> None:
         rule("mean", max_examples=0)
     with pytest.raises(ConfigError, match="weighting is 'sites'"):
         rule("mean", weighting="sites")  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="krum cannot weigh updates by examples"):
+    with pytest.raises(ConfigError, match="krum cannot weight updates by examples"):
         rule("krum", f=1, weighting="examples")
     for name in ("clip_norm", "reject_norm"):
         with pytest.raises(ConfigError, match=f"{name} is -1.0, expected a positive number"):
@@ -127,13 +127,13 @@ def test_bad_parameters_are_refused() -> None:
 @pytest.mark.parametrize(
     ("name", "parameters", "message"),
     [
-        ("mean", {"max_examples": 1.5}, "max_examples is 1.5, expected a whole number"),
+        ("mean", {"max_examples": 1.5}, "max_examples is 1.5, expected an integer"),
         ("mean", {"clip_norm": "1"}, "clip_norm is '1', expected a positive number"),
         ("centered-clipping", {"clip": None}, "clip is None, expected a positive number"),
         ("dnc", {"f": 1, "c": "x"}, "c is 'x', expected a positive number"),
         ("geometric-median", {"smoothing": True}, "smoothing is True, expected a positive number"),
-        ("median", {"f": ""}, "f is '', expected a whole number"),
-        ("foolsgold", {"f": False}, "f is False, expected a whole number"),
+        ("median", {"f": ""}, "f is '', expected an integer"),
+        ("foolsgold", {"f": False}, "f is False, expected an integer"),
     ],
 )
 def test_parameters_of_another_type_are_refused(name: str, parameters: dict[str, object], message: str) -> None:
@@ -146,8 +146,8 @@ def test_numbers_of_numpy_and_one_mixing_by_its_name_are_understood() -> None:
 
 
 @pytest.mark.parametrize("counts", [["many"] * 3, [1j] * 3, [[1], [1, 2], [3]]])
-def test_counts_that_are_no_numbers_are_refused(counts: list[object]) -> None:
-    with pytest.raises(InvalidUpdate, match="the numbers of examples are no numbers"):
+def test_non_numeric_counts_are_rejected(counts: list[object]) -> None:
+    with pytest.raises(InvalidUpdate, match="the example counts are not numbers"):
         rule("mean")(np.ones((3, 2)), counts)  # type: ignore[arg-type]
 
 
@@ -169,8 +169,8 @@ def test_tensors_that_numpy_cannot_read_are_refused_with_the_mend(error: Excepti
 
 
 @pytest.mark.parametrize("name", ["mean", "median", "geometric-median", "fltrust", "foolsgold"])
-def test_mixing_by_neighbours_must_know_f(name: str) -> None:
-    with pytest.raises(ConfigError, match="nnm must know how many liars to expect"):
+def test_nnm_requires_f(name: str) -> None:
+    with pytest.raises(ConfigError, match="nnm needs f, the number of Byzantine sites"):
         rule(name, pre=["nnm"])
 
 
@@ -180,10 +180,10 @@ def test_the_rule_is_the_mean_unless_it_is_robust() -> None:
     assert rule("multi-krum", f=1).weighting == "uniform"
 
 
-def test_no_examples_among_what_is_left_have_no_aggregate() -> None:
+def test_valid_updates_without_examples_raise() -> None:
     updates_ND = np.array([[0.5], [0.25], [5.0], [6.0], [0.75]])
     for name in ("median", "geometric-median"):
-        with pytest.raises(TooFewExamples, match="the 3 updates that were not refused rest on no example"):
+        with pytest.raises(TooFewExamples, match="the 3 valid updates were trained on no examples"):
             rule(name, f=2, reject_norm=1.0)(updates_ND, [0, 0, 3, 3, 0])
 
 
@@ -205,34 +205,34 @@ def test_a_plan_may_let_counts_weigh() -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("poison", [np.nan, np.inf, -np.inf])
-def test_an_update_that_is_not_finite_is_as_if_it_had_never_come(name: str, poison: float) -> None:
+def test_non_finite_update_does_not_affect_result(name: str, poison: float) -> None:
     """f shrinks with it."""
     updates_ND = _honest(12)
     updates_ND[4, 7] = poison
     others = [k for k in range(12) if k != 4]
     result, without = _rule(name, 2)(updates_ND), _rule(name, 1)(updates_ND[others])
     np.testing.assert_array_equal(result.update_D, without.update_D)
-    assert result.refused == {4: "it holds a value that is not finite"}
+    assert result.refused == {4: "the update has a value that is not finite"}
     assert result.selected == tuple(others[k] for k in without.selected)
     assert 4 in result.rejected
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_more_worthless_updates_than_liars_expected_are_refused(name: str) -> None:
+def test_more_than_f_invalid_updates_raise(name: str) -> None:
     updates_ND = _honest(12)
     updates_ND[[1, 5, 8]] = np.nan
-    with pytest.raises(InvalidUpdate, match=r"3 of 12 updates are worthless.*withstand 2.*update 1: .*update 8: "):
+    with pytest.raises(InvalidUpdate, match=r"3 of 12 updates are invalid.*tolerates 2.*update 1: .*update 8: "):
         _rule(name, 2)(updates_ND)
 
 
 @pytest.mark.parametrize(("name", "most"), [("fltrust", 4), ("foolsgold", 4), ("median", 2), ("geometric-median", 2)])
-def test_without_f_as_many_may_be_worthless_as_the_theorem_allows(name: str, most: int) -> None:
+def test_unset_f_tolerates_invalid_updates_up_to_bound(name: str, most: int) -> None:
     updates_ND = _honest(5)
     reference_ND = updates_ND[-1:].copy() if name == "fltrust" else None
     updates_ND[:most, 1] = np.nan
     assert sorted(rule(name)(updates_ND, reference=reference_ND).refused) == list(range(most))
     updates_ND[most:, 1] = np.nan
-    with pytest.raises(InvalidUpdate, match=f"5 of 5 updates are worthless, {name} is to withstand {most}"):
+    with pytest.raises(InvalidUpdate, match=f"5 of 5 updates are invalid, but {name} tolerates {most}"):
         rule(name)(updates_ND, reference=reference_ND)
 
 
@@ -242,30 +242,34 @@ def test_the_median_of_others_is_left_when_one_site_sends_nan() -> None:
 
 
 def test_too_few_updates_name_what_is_needed() -> None:
-    with pytest.raises(TooFewUpdates, match=r"krum with f = 5 needs n >= 2f \+ 3: at least 13 updates, got 3"):
+    with pytest.raises(TooFewUpdates, match=r"krum needs 13 sites to tolerate 5 Byzantine, got 3"):
         rule("krum", f=5)(np.ones((3, 2)))
-    with pytest.raises(TooFewUpdates, match="at least 5 updates, got 3"):  # six sites make three buckets
+    with pytest.raises(
+        TooFewUpdates, match="needs 5 sites to tolerate 1 Byzantine, got 3 after bucketing 6"
+    ):  # six sites make three buckets
         rule("krum", f=1, pre=["bucketing"])(np.ones((6, 2)))
 
 
-def test_too_long_an_update_is_refused_and_a_long_one_is_scaled() -> None:
+def test_reject_norm_excludes_and_clip_norm_scales() -> None:
     updates_ND = np.array([[3.0, 4.0], [0.0, 1.0], [300.0, 400.0], [0.6, 0.8]])
     result = rule("median", clip_norm=1.0, reject_norm=100.0)(updates_ND)
     np.testing.assert_allclose(result.update_D, np.median([[0.6, 0.8], [0, 1], [0.6, 0.8]], axis=0), rtol=1e-6)
-    assert result.refused == {2: "its norm is 500, at most 100 is accepted"}
+    assert result.refused == {2: "its norm is 500, above reject_norm 100"}
     mean = rule("mean", clip_norm=1.0)(updates_ND[:2], [1, 3])
     np.testing.assert_allclose(mean.update_D, [0.15, 0.95], rtol=1e-6)
     np.testing.assert_allclose(mean.weights_N, [0.05, 0.75])
 
 
-def test_the_mean_goes_on_without_what_is_too_long() -> None:
+def test_mean_continues_without_oversized_updates() -> None:
     updates_ND = np.array([[1.0], [3.0], [1000.0], [np.inf]])
     result = rule("mean", reject_norm=10.0)(updates_ND[:3])
     np.testing.assert_array_equal(result.update_D, [2.0])
-    assert dict(result.refused) == {2: "its norm is 1e+03, at most 10 is accepted"}
-    with pytest.raises(TooFewUpdates, match="at least 1 updates, got 0"):
+    assert dict(result.refused) == {2: "its norm is 1e+03, above reject_norm 10"}
+    with pytest.raises(TooFewUpdates, match="at least 1 update, got 0"):
         rule("mean", reject_norm=0.5)(updates_ND[:3])
-    with pytest.raises(InvalidUpdate, match=r"1 of 4 updates are worthless.*update 3: it holds a value that is not"):
+    with pytest.raises(
+        InvalidUpdate, match=r"1 of 4 updates are invalid.*update 3: the update has a value that is not"
+    ):
         rule("mean", reject_norm=10.0)(updates_ND)
 
 
@@ -275,7 +279,7 @@ def test_an_infinity_is_refused_and_not_scaled(name: str, poison: float) -> None
     updates_ND = _honest(7)
     updates_ND[2, 3] = poison
     result = _rule(name, 1, clip_norm=1.0)(updates_ND)
-    assert dict(result.refused) == {2: "it holds a value that is not finite"}
+    assert dict(result.refused) == {2: "the update has a value that is not finite"}
     others = _rule(name, 0, clip_norm=1.0)(np.delete(updates_ND, 2, axis=0))
     np.testing.assert_allclose(result.update_D, others.update_D, rtol=1e-6)
 

@@ -50,11 +50,11 @@ def test_the_same_as_with_the_updates(name: str, parameters: dict) -> None:
         np.testing.assert_array_equal(unseen.scores_N, seen.scores_N)
 
 
-def test_what_was_found_worthless_before_lowers_f() -> None:
+def test_earlier_invalid_updates_reduce_f() -> None:
     rest_ND = updates()[:8]
     shown = decide_by_distances(rule("multi-krum", f=2), geometry(rest_ND), num_refused=1)
     assert shown.selected == decide_by_distances(rule("multi-krum", f=1), geometry(rest_ND)).selected
-    with pytest.raises(InvalidUpdate, match="3 of 11 updates are worthless"):
+    with pytest.raises(InvalidUpdate, match="3 of 11 updates are invalid"):
         decide_by_distances(rule("multi-krum", f=2), geometry(rest_ND), num_refused=3)
     with pytest.raises(TooFewUpdates):
         decide_by_distances(rule("multi-krum", f=3), geometry(rest_ND))

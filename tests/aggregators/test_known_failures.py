@@ -42,14 +42,14 @@ def test_absurd_counts() -> None:
     updates_ND = np.array([[0.0], [0.0], [100.0]])
     bounded = rule("mean", max_examples=100)(updates_ND, [100, 100, 10**12])
     np.testing.assert_allclose(bounded.update_D, [100 / 3])
-    with pytest.raises(InvalidUpdate, match="update 1 claims to rest on -9 examples"):
+    with pytest.raises(InvalidUpdate, match="update 1 reports -9 examples"):
         rule("mean")(updates_ND, [1, -9, 1])
     with pytest.raises(TooFewExamples):
         rule("mean")(updates_ND, [0, 0, 0])
 
 
 def test_nothing_is_broadcast() -> None:
-    with pytest.raises(InvalidUpdate, match="do not have one shape"):
+    with pytest.raises(InvalidUpdate, match="differ in shape"):
         rule("mean")([np.ones(2), np.ones(1), np.ones(2)])
 
 

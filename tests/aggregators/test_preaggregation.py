@@ -83,9 +83,9 @@ def test_mixing_equal_updates_and_one_alone() -> None:
 
 
 def test_conditions() -> None:
-    with pytest.raises(TooFewUpdates, match="nnm with f = 2 needs n > 2f: at least 5 updates, got 4"):
+    with pytest.raises(TooFewUpdates, match="nnm needs 5 sites to tolerate 2 Byzantine, got 4"):
         NearestNeighbourMixing(2).mix(4, geometry(np.ones((4, 1))), 0)
-    with pytest.raises(TooFewUpdates, match="bucketing needs an update: at least 1 updates, got 0"):
+    with pytest.raises(TooFewUpdates, match="bucketing needs an update: at least 1 update, got 0"):
         Bucketing().require(0)
     with pytest.raises(ConfigError, match="the size of a bucket is 0"):
         Bucketing(0)

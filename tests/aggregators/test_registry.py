@@ -65,7 +65,7 @@ def test_packages_may_bring_rules_but_not_replace_ours() -> None:
     np.testing.assert_array_equal(result.update_D, [2, 2, 2])
     assert (result.selected, result.rejected) == ((0,), (1,))
     assert isinstance(rule("mean").rule, Mean)
-    with pytest.raises(ConfigError, match="'nonsense' is a int, which is no rule"):
+    with pytest.raises(ConfigError, match="'nonsense' is a int, which is not a rule"):
         rule("nonsense")
     with pytest.raises(ConfigError, match="'absent' cannot be loaded: AttributeError"):
         rule("absent")

@@ -26,7 +26,7 @@ def policy(*, columns: Any = ("age",), outer: dict[str, Any] | None = None, **fi
 
 
 def test_by_default_no_question_is_answered():
-    with pytest.raises(SiteVeto, match="does not answer about the column 'age'"):
+    with pytest.raises(SiteVeto, match="does not allow queries on the column 'age'"):
         require_allowed(Policy(), query(), 100, NOON)
 
 
@@ -43,7 +43,7 @@ def test_columns_that_are_named_are(columns):
         (policy(min_sites=7), query(min_sites=6), "expects at least 7"),
         (policy(), query(min_sites=4), "expects at least 5"),
         (policy(min_noise_multiplier=2), query(noise={"multiplier": 1.5}), "expects at least 2"),
-        (policy(max_records_per_person=2), query(records_per_person=3), "3 records of one person"),
+        (policy(max_records_per_person=2), query(records_per_person=3), "records_per_person is 3"),
         (policy(outer={"hours": "20:00-06:00"}), query(), "it is 12:00 at the site"),
         (policy(outer={"smallest_cohort": 6}), query(), "has 5 sites.*smallest_cohort is 6"),
     ],

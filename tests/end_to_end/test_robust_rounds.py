@@ -140,7 +140,7 @@ async def test_an_update_that_is_too_long_is_refused_by_name_and_the_rule_expect
         np.testing.assert_allclose(trained(local, shown), ROWS_ND[:4].mean(axis=0), rtol=1e-6)  # f is 0 now
         assert left_out(shown) == ["eve"]
         assert "its norm is" in parts(shown)["eve"].reason
-        assert "at most 10" in parts(shown)["eve"].reason
+        assert "above reject_norm 10" in parts(shown)["eve"].reason
 
 
 async def test_a_claim_of_many_examples_weighs_nothing(tmp_path):
@@ -241,9 +241,9 @@ def journalled(local, name):
 @pytest.mark.parametrize(
     ("aggregator", "quorum", "message", "mend"),
     [
-        ({"name": "krum", "f": 1}, 4, "a round may close with 4 updates.*n >= 2f \\+ 3", "raise cohort.quorum"),
-        ({"name": "multi-krum", "f": 1, "m": 3}, 5, "m <= n - f - 2", "raise cohort.quorum"),
-        ({"name": "bulyan", "f": 1}, 5, "n >= 4f \\+ 3", "lower aggregator.f"),
+        ({"name": "krum", "f": 1}, 4, "a round may close with 4 updates.*needs 5 sites", "raise cohort.quorum"),
+        ({"name": "multi-krum", "f": 1, "m": 3}, 5, "multi-krum with m = 3 needs 6 sites", "raise cohort.quorum"),
+        ({"name": "bulyan", "f": 1}, 5, "bulyan needs 7 sites to tolerate 1 Byzantine", "lower aggregator.f"),
         ({"name": "multi-crum", "f": 1}, 5, "no aggregator 'multi-crum'", "did you mean multi-krum"),
         ({"name": "median", "clip": 1.0}, 5, "aggregator 'median'.*'clip'", "did you mean clip_norm?"),
         ({"name": "krum", "f": 1, "parameters": {"momentum": 0.5}}, 5, "aggregator 'krum'.*'momentum'", "known: f"),
@@ -252,8 +252,13 @@ def journalled(local, name):
         ({"name": "centered-clipping"}, 5, "aggregator 'centered-clipping'.*'clip'", "set clip"),
         ({"name": "fltrust"}, 5, "'fltrust' needs a reference site", "aggregator.reference names the trusted site"),
         ({"name": "median", "reference": "a"}, 5, "'median' does not use a reference site", "aggregator.reference"),
-        ({"name": "median", "weighting": "examples"}, 5, "cannot weigh updates by examples", "leave weighting out"),
-        ({"name": "krum", "f": 1, "pre": ["bucketing"]}, 5, "at least 5 updates, got 3", "raise cohort.quorum"),
+        ({"name": "median", "weighting": "examples"}, 5, "cannot weight updates by examples", "remove weighting"),
+        (
+            {"name": "krum", "f": 1, "pre": ["bucketing"]},
+            5,
+            "needs 5 sites .* got 3 after bucketing",
+            "raise cohort.quorum",
+        ),
     ],
 )
 async def test_a_plan_that_cannot_work_is_refused_when_it_is_submitted(tmp_path, aggregator, quorum, message, mend):
@@ -306,14 +311,14 @@ async def test_a_worthless_update_is_refused_and_the_rule_expects_one_liar_less(
 
 
 @pytest.mark.adversarial
-async def test_more_worthless_updates_than_the_rule_withstands_end_the_round(tmp_path):
+async def test_too_many_invalid_updates_fail_the_round(tmp_path):
     async with loopback(tmp_path) as local:
         sites = await raw_sites(local, *"abcde")
         run = await local.submit(robust_plan(quorum=3, name="median", f=1))
         await answered(sites, [*ROWS_ND[:3], NAN, NAN])
         shown = await local.ended(run)
         assert shown.state == "failed"
-        assert "2 of 5 updates are worthless, median is to withstand 1" in shown.reason
+        assert "2 of 5 updates are invalid, but median tolerates 1" in shown.reason
         assert shown.last_sha256 == shown.initial_sha256
         assert local.fed.registry.get_reputation("d").rounds_judged == 0  # nothing was committed
 

@@ -190,7 +190,7 @@ async def test_invalid_peer_messages_are_rejected(tmp_path):
                 (anna, parcel(exchange, anna, berlin, num_bytes=MAX_BYTES + 1), MessageTooLarge, "the limit is"),
                 (eve, honest, AccessDenied, "'eve' sent a message that names 'anna'"),
                 (anna, parcel(exchange, anna, eve), AccessDenied, "a message for 'eve' was delivered to 'berlin'"),
-                (anna, parcel(exchange, anna, berlin, key=eve.home.signer()), AccessDenied, "not signed by it"),
+                (anna, parcel(exchange, anna, berlin, key=eve.home.signer()), AccessDenied, "not signed by that site"),
                 (anna, parcel(exchange, anna, berlin, sender=before), StaleRound, "has restarted"),
                 (anna, parcel(replace(exchange, attempt=2), anna, berlin), NotFound, "has not started"),
             ]
@@ -248,7 +248,12 @@ async def test_the_relay_takes_from_members_and_gives_to_the_receiver_alone(tmp_
                     (anna, parcel(exchange, anna, eve), StaleRound, "anna and eve are not both in"),
                     (anna, parcel(outside, anna, berlin), StaleRound, "anna and berlin are not both in"),
                     (eve, parcel(exchange, anna, berlin), AccessDenied, "in its own name"),
-                    (anna, parcel(exchange, anna, berlin, key=eve.home.signer()), AccessDenied, "not signed by it"),
+                    (
+                        anna,
+                        parcel(exchange, anna, berlin, key=eve.home.signer()),
+                        AccessDenied,
+                        "not signed by that site",
+                    ),
                     (anna, parcel(exchange, anna, berlin, num_bytes=1 << 40), MessageTooLarge, "at most"),
                 ):
                     with pytest.raises(refusal, match=told):

@@ -88,8 +88,8 @@ def test_an_older_state_put_back_is_noticed() -> None:
     )
 
 
-def test_no_liar_makes_a_model_infinite() -> None:
-    """Each of its parcels is finite, and what they add up to is not."""
+def test_byzantine_neighbour_cannot_make_model_infinite() -> None:
+    """Each of its parcels is finite, and their aggregate overflows."""
     method, huge = Choco(0.5, 0.5), float(np.finfo(np.float32).max)
     state, both = GossipState(np.zeros(4, np.float32)), frozenset({("a", "eve"), ("eve", "a")})
     for chosen_D, exchanges in ((None, 0), (np.array([True, True, False, False]), 1)):

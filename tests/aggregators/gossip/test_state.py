@@ -41,7 +41,7 @@ def test_parcels_travel_as_arrays() -> None:
         {"chosen": np.array([0.5])},
     ],
 )
-def test_parcels_of_any_other_form_are_refused(wrong: dict[str, Any]) -> None:
+def test_malformed_messages_are_rejected(wrong: dict[str, Any]) -> None:
     arrays = GossipMessage(np.zeros(3, np.float32)).arrays() | wrong
-    with pytest.raises(InvalidUpdate, match="parcel"):
+    with pytest.raises(InvalidUpdate, match="peer message"):
         GossipMessage.from_arrays({key: value for key, value in arrays.items() if value is not None}, 3)

@@ -68,12 +68,12 @@ def test_as_many_equal_liars_as_expected_are_never_chosen_by_default() -> None:
 
 
 @pytest.mark.parametrize("selections", ["n-2f-2", "n-2f"])
-def test_equal_updates_and_the_fewest(selections: Any) -> None:
+def test_identical_updates_and_minimum_cohort(selections: Any) -> None:
     decision = Bulyan(1, selections).judge(geometry(np.ones((7, 2))), uniform(7))
     assert decision.selected == tuple(range(3 if selections == "n-2f-2" else 5))
     np.testing.assert_array_equal(combined(decision.combination, np.ones((7, 2))), [1, 1])
     Bulyan(0, selections).judge(geometry(np.eye(3)), uniform(3))
-    with pytest.raises(TooFewUpdates, match=r"bulyan with f = 1 needs n >= 4f \+ 3: at least 7 updates, got 6"):
+    with pytest.raises(TooFewUpdates, match=r"bulyan needs 7 sites to tolerate 1 Byzantine, got 6"):
         Bulyan(1, selections).judge(geometry(np.ones((6, 2))), uniform(6))
 
 
@@ -102,18 +102,16 @@ def test_one_coordinate_is_held_by_the_second_stage_and_by_nothing_else() -> Non
     assert combined(BulyanSelection(2).judge(seen, uniform(11)).combination, updates_ND)[7] > 15
 
 
-def test_a_second_stage_over_other_rows_keeps_all_but_twice_the_liars() -> None:
+def test_second_stage_discards_2f_values() -> None:
     rows_ND = np.array([[0.0], [1.0], [2.0], [4.0], [100.0]])
     assert combined(Bulyan(1).second_stage(range(5)), rows_ND) == (1 + 2 + 0) / 3
     assert combined(Bulyan(2).second_stage(range(5)), rows_ND) == 2
-    with pytest.raises(TooFewUpdates, match="the second stage of bulyan with f = 2 needs n > 2f: at least 5"):
+    with pytest.raises(TooFewUpdates, match="the second stage of bulyan needs 5 sites to tolerate 2 Byzantine"):
         Bulyan(2).second_stage(range(4))
 
 
 def test_the_selection_needs_as_many_updates() -> None:
-    with pytest.raises(
-        TooFewUpdates, match=r"bulyan-selection with f = 1 needs n >= 4f \+ 3: at least 7 updates, got 6"
-    ):
+    with pytest.raises(TooFewUpdates, match=r"bulyan-selection needs 7 sites to tolerate 1 Byzantine, got 6"):
         BulyanSelection(1).judge(geometry(np.ones((6, 2))), uniform(6))
     with pytest.raises(ConfigError, match="selections is 'n-f', expected 'n-2f-2' or 'n-2f'"):
         BulyanSelection(1, "n-f")  # type: ignore[arg-type]

@@ -86,5 +86,5 @@ def test_bad_parameters_are_refused() -> None:
             CenteredClipping(clip)
     with pytest.raises(ConfigError, match="iterations is 0"):
         CenteredClipping(1.0, 0)
-    with pytest.raises(TooFewUpdates, match="centered-clipping with f = 1 needs n > 2f: at least 3 updates, got 2"):
+    with pytest.raises(TooFewUpdates, match="centered-clipping needs 3 sites to tolerate 1 Byzantine, got 2"):
         CenteredClipping(1.0, f=1).judge(geometry(np.ones((2, 1))), uniform(2))

@@ -57,13 +57,13 @@ def test_one_of_four_is_trimmed_however_large_it_is() -> None:
 
 
 @pytest.mark.parametrize("make", [Median, TrimmedMean, MeanAroundMedian])
-def test_half_the_updates_are_too_many_liars(make: Any) -> None:
+def test_honest_majority_is_required(make: Any) -> None:
     make(2).require(5)
-    with pytest.raises(TooFewUpdates, match="f = 2 needs n > 2f: at least 5 updates, got 4"):
+    with pytest.raises(TooFewUpdates, match="needs 5 sites to tolerate 2 Byzantine, got 4"):
         make(2).decide(uniform(4))
-    with pytest.raises(TooFewUpdates, match="at least 1 updates, got 0"):
+    with pytest.raises(TooFewUpdates, match="needs 1 site to tolerate 0 Byzantine, got 0"):
         make(0).decide(np.empty(0))
-    with pytest.raises(ConfigError, match=r"f is 1\.5, expected a whole number"):
+    with pytest.raises(ConfigError, match=r"f is 1\.5, expected an integer"):
         make(1.5)
 
 

@@ -49,7 +49,7 @@ def test_an_infinite_distance_gives_an_update_away() -> None:
     assert np.isfinite(decision.scores_N).all()  # type: ignore[arg-type]
 
 
-def test_how_many_are_dropped() -> None:
+def test_number_of_dropped_updates() -> None:
     assert [DivideAndConquer(f, c=c).num_dropped for f, c in ((3, 1), (3, 0.5), (10, 1.1), (0, 1), (29, 0.01))] == [
         3,
         2,
@@ -58,9 +58,9 @@ def test_how_many_are_dropped() -> None:
         1,
     ]
     DivideAndConquer(2, c=2.4).require(6)
-    with pytest.raises(TooFewUpdates, match=r"dnc with f = 2 and c = 2\.5 needs n > c f: at least 6 updates, got 5"):
+    with pytest.raises(TooFewUpdates, match=r"dnc with c = 2\.5 needs 6 sites to tolerate 2 Byzantine, got 5"):
         DivideAndConquer(2, c=2.5).require(5)
-    with pytest.raises(TooFewUpdates, match="dnc with f = 2 needs n > 2f"):
+    with pytest.raises(TooFewUpdates, match="dnc needs 5 sites to tolerate 2 Byzantine"):
         DivideAndConquer(2).judge_samples([geometry(np.ones((4, 1)))], uniform(4))
 
 

@@ -51,9 +51,9 @@ def test_an_update_of_infinite_length_is_not_trusted() -> None:
     assert FLTrust().judge(Geometry(squared_PP, 1), uniform(2)).selected == (0,)
 
 
-def test_all_may_lie_but_one_and_the_reference_must_be_there() -> None:
+def test_requires_one_honest_site_and_a_reference() -> None:
     FLTrust(4).require(5)
-    with pytest.raises(TooFewUpdates, match="fltrust with f = 4 needs n > f: at least 5 updates, got 4"):
+    with pytest.raises(TooFewUpdates, match="fltrust needs 5 sites to tolerate 4 Byzantine, got 4"):
         FLTrust(4).require(4)
     with pytest.raises(InvalidUpdate, match="fltrust got 0 reference rows, expected the server's update"):
         FLTrust().judge(geometry(np.ones((3, 2))), uniform(3))

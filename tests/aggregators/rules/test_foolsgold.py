@@ -81,13 +81,13 @@ def test_sybils_whose_sums_grew_beyond_measure_gain_nothing() -> None:
     assert result.selected == (0, 1, 2, 3, 4)
 
 
-def test_sums_of_whole_updates_cannot_be_bounded_afterwards() -> None:
-    with pytest.raises(ConfigError, match="foolsgold judges by sums of whole updates") as caught:
+def test_clip_norm_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="foolsgold does not support clip_norm") as caught:
         rule("foolsgold", clip_norm=8.0)
-    assert caught.value.hint.startswith("take reject_norm")
+    assert caught.value.hint.startswith("use reject_norm")
 
 
-def test_all_may_lie_but_one() -> None:
+def test_requires_one_honest_site() -> None:
     FoolsGold(4).require(5)
-    with pytest.raises(TooFewUpdates, match="foolsgold with f = 4 needs n > f: at least 5 updates, got 4"):
+    with pytest.raises(TooFewUpdates, match="foolsgold needs 5 sites to tolerate 4 Byzantine, got 4"):
         FoolsGold(4).judge(geometry(np.ones((4, 2))), uniform(4))

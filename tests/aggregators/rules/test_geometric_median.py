@@ -125,5 +125,5 @@ def test_bad_parameters_are_refused() -> None:
             GeometricMedian(smoothing=smoothing)
     with pytest.raises(ConfigError, match="iterations is 0"):
         GeometricMedian(iterations=0)
-    with pytest.raises(TooFewUpdates, match="geometric-median with f = 2 needs n > 2f: at least 5 updates, got 4"):
+    with pytest.raises(TooFewUpdates, match="geometric-median needs 5 sites to tolerate 2 Byzantine, got 4"):
         GeometricMedian(2).judge(geometry(np.ones((4, 1))), uniform(4))

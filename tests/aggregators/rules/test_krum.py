@@ -82,9 +82,11 @@ def test_the_chosen_are_averaged_by_their_shares() -> None:
     np.testing.assert_array_equal(decision.weights_N, [0, 1, 0, 0, 0])  # type: ignore[arg-type]
 
 
-def test_chosen_updates_on_no_example_have_no_mean() -> None:
+def test_selected_updates_without_examples_raise() -> None:
     updates_ND = np.array([[0.0], [1], [2], [100], [3]])
-    with pytest.raises(TooFewExamples, match="the 2 updates that multi-krum trusts most rest on no example"):
+    with pytest.raises(
+        TooFewExamples, match="the 2 updates with the best multi-krum scores were trained on no examples"
+    ):
         MultiKrum(1, 2).judge(geometry(updates_ND), np.array([0, 0, 0, 1.0, 0]))
 
 
@@ -95,14 +97,14 @@ def test_a_liar_without_examples_does_not_take_the_only_place() -> None:
     assert decision.selected == (0,)
 
 
-def test_what_the_theorem_does_not_cover_is_refused() -> None:
-    with pytest.raises(TooFewUpdates, match=r"krum with f = 5 needs n >= 2f \+ 3: at least 13 updates, got 3"):
+def test_bounds_on_n_f_and_m_are_enforced() -> None:
+    with pytest.raises(TooFewUpdates, match=r"krum needs 13 sites to tolerate 5 Byzantine, got 3"):
         Krum(5).judge(geometry(np.ones((3, 1))), uniform(3))
-    with pytest.raises(TooFewUpdates, match="m <= n - f - 2: at least 8 updates, got 7"):
+    with pytest.raises(TooFewUpdates, match="with m = 4 needs 8 sites to tolerate 2 Byzantine, got 7"):
         MultiKrum(1, 5).require(7)
     MultiKrum(1, 5).require(8)
     Krum(0).require(3)
-    with pytest.raises(ConfigError, match="m is 0, expected a whole number from 1 on"):
+    with pytest.raises(ConfigError, match="m is 0, expected an integer of at least 1"):
         MultiKrum(1, 0)
     with pytest.raises(ConfigError, match="f is -1"):
         Krum(-1)

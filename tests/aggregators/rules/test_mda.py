@@ -79,5 +79,5 @@ def test_infinite_distances_equal_updates_and_one_alone() -> None:
     assert find_min_diameter_subset(squared_NN, 3) == [0, 1, 2]
     assert find_min_diameter_subset(np.zeros((5, 5)), 3) == [0, 1, 2]
     assert MinimumDiameter(0).judge(geometry(np.ones((1, 2))), uniform(1)).selected == (0,)
-    with pytest.raises(TooFewUpdates, match="mda with f = 2 needs n > 2f: at least 5 updates, got 4"):
+    with pytest.raises(TooFewUpdates, match="mda needs 5 sites to tolerate 2 Byzantine, got 4"):
         MinimumDiameter(2).judge(geometry(np.ones((4, 2))), uniform(4))

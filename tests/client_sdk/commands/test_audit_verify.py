@@ -121,7 +121,7 @@ def test_two_stories_for_two_neighbours_are_found_without_the_ledger_itself(tmp_
     assert faults(tmp_path, sites=sites) == [("two-histories", "berlin")]
     files = [str(tmp_path / place / "berlin" / "run") for place in "01"]
     said = CliRunner().invoke(root, ["audit", "verify", *files])
-    assert (said.exit_code, "berlin has shown two different ledgers" in said.output) == (1, True)
+    assert (said.exit_code, "berlin presented two different ledgers" in said.output) == (1, True)
 
 
 def test_a_model_that_was_swapped_on_the_way_into_a_merge_is_found(tmp_path):
@@ -132,7 +132,7 @@ def test_a_model_that_was_swapped_on_the_way_into_a_merge_is_found(tmp_path):
     ledgers["munich"].record_merge(2, "gossip", "average", inputs, digest("m"), {})
     texts = [found["text"] for found in verified(tmp_path)["findings"]]
     assert texts == [
-        "in round 2 munich merged another model of berlin than it handed over",
+        "in round 2 munich merged a different model than berlin sent",
         "in round 2 munich merged a model of cologne that it never handed over",
     ]
 

@@ -60,7 +60,7 @@ def test_what_was_spent_and_how_long_the_rest_lasts(home):
     first, _, guarantee, second, _ = said(home, "show").splitlines()
     assert first.startswith("old: training records: not protected")
     assert guarantee.startswith("patients: training records: not protected")  # exact metrics, and the split is unknown
-    assert f"neighbours: add or remove one; nothing rests on sampling; 8 allowed, which lasts {left} more" in second
+    assert f"neighbours: add or remove one; no amplification by sampling; 8 allowed, which lasts {left} more" in second
     assert "metrics sent 1 times, declared non-private" in second
 
     assert said(home, "export") == (home / "ledger" / "ledger").read_text().strip()

@@ -77,7 +77,7 @@ def test_what_has_left_without_noise_is_never_forgotten_but_for_metrics_that_are
 
 def test_events_between_other_neighbours_have_no_price_together(ledger):
     ledger.charge(use(), FREE)
-    with pytest.raises(ConfigError, match="no ε together"):
+    with pytest.raises(ConfigError, match="cannot compose events"):
         ledger.charge(use(2, FixedSizeGaussian(noise_multiplier=9.0, batch_size=1, population=9, steps=1)), FREE)
     assert len(charges(ledger)) == 1
 

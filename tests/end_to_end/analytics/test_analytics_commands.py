@@ -114,7 +114,7 @@ async def test_what_has_no_answer_says_why_and_exits_accordingly(tmp_path):
         async with serving(trial.local, *trial.homes):
             error = await shell.refused(5, "PolicyRefused", "analytics", "run", "ages.toml")
             assert (
-                "site-0: query 'How old?': this site does not answer about the column 'age' (SiteVeto)"
+                "site-0: query 'How old?': this site does not allow queries on the column 'age' (SiteVeto)"
                 in error["message"]
             )
         (one,) = await shell.json("analytics", "ls")
@@ -151,7 +151,7 @@ async def test_a_site_sees_what_it_would_count_and_what_would_leave(tmp_path):
         assert "ok   records: 3 columns: age, sex, patient" in out
         home.policy.write_text(home.policy.read_text().replace('"age", ', ""))
         error = await shell.refused(5, "SiteVeto", *words)
-        assert "does not answer about the column 'age'" in error["message"]
+        assert "does not allow queries on the column 'age'" in error["message"]
         assert not (tmp_path / "preview").exists()
         (home.path / "records.py").write_text("def records(**_):\n    raise OSError('no such clinic')\n")
         out, _ = await shell.run("site", "doctor", "--home", home.path, code=1)

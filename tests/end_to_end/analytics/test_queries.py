@@ -80,7 +80,7 @@ async def test_a_site_that_does_not_answer_is_left_out(tmp_path):
         refused = await trial.ask(asked(COUNT))
         assert refused.state == "failed"
         assert told(refused)["site-0"] == ("refused", "PolicyRefused")
-        assert "the 6 sites differ by 1 from 5 that were answered before" in refused.sites[0].reason
+        assert "these 6 sites differ by 1 from the 5 of an earlier query" in refused.sites[0].reason
         with pytest.raises(PolicyRefused, match="differ by 1"):
             read_answers(refused)
         # With noise the difference of two answers is nobody's.
@@ -100,7 +100,7 @@ async def test_who_was_asked_before_is_remembered_over_a_restart(tmp_path):
 
 
 @pytest.mark.slow
-async def test_those_who_differ_may_tell_the_server_what_they_sent(tmp_path):
+async def test_differencing_threshold_accounts_for_colluders(tmp_path):
     """Of three sites that are not in the second sum, one may be the server's: two are too few to hide in."""
     async with query_trial(tmp_path, 8) as trial:
         async with serving(trial.local, *trial.homes):
@@ -108,13 +108,13 @@ async def test_those_who_differ_may_tell_the_server_what_they_sent(tmp_path):
         async with serving(trial.local, *trial.homes[:5]):
             refused = await trial.ask(asked(COUNT))
         assert (
-            "the 5 sites differ by 3 from 8 that were answered before, expected at least 4" in refused.sites[0].reason
+            "these 5 sites differ by 3 from the 8 of an earlier query, expected at least 4" in refused.sites[0].reason
         )
 
 
 REFUSING = {
-    "no policy": ("", "does not answer about the column 'age'"),
-    "another column": ('\n[analytics]\ncolumns = ["sex"]\n', "does not answer about the column 'age'"),
+    "no policy": ("", "does not allow queries on the column 'age'"),
+    "another column": ('\n[analytics]\ncolumns = ["sex"]\n', "does not allow queries on the column 'age'"),
     "too few records": (f"{POLICY}min_records = 1000\n", "than its min_records 1000"),
     "too few sites": (f"{POLICY}min_sites = 6\n", "expects at least 6"),
     "another kind": (f'{POLICY}kinds = ["mean"]\n', "of kind 'count'"),
@@ -136,7 +136,7 @@ async def test_a_site_whose_policy_forbids_it_is_left_out(tmp_path, policy, word
 
 FAULTS = {
     "no column": ("return {'sex': sexes}", "ConfigError", "there is no column 'age'"),
-    "text": ("return {'age': ['Zarathustra'] * 30}", "ConfigError", "something that is no number"),
+    "text": ("return {'age': ['Zarathustra'] * 30}", "ConfigError", "a value that is not a number"),
     "an error": ("raise ValueError('Zarathustra is 40')", "TaskFailed", "failed with ValueError"),
     "on import": ("pass\nfloat('Zarathustra')", "ConfigError", "could not be imported"),
     "no header": ("return {'Zarathustra': ages}", "ConfigError", "there is no column 'age'"),
@@ -164,7 +164,7 @@ async def test_too_few_sites_that_would_answer_end_a_query_at_once(tmp_path):
         shown = await trial.ask(asked(MEAN))
     assert shown.state == "failed"
     assert "4 connected sites that the roster names would answer, expected at least 5; site-0 refused" in shown.reason
-    with pytest.raises(PolicyRefused, match="site-0: query 'q': this site does not answer"):
+    with pytest.raises(PolicyRefused, match="site-0: query 'q': this site does not allow"):
         read_answers(shown)
 
 
@@ -246,7 +246,7 @@ TOO_MANY = json.dumps({"name": "q", "questions": [TREE, TREE]})
     [
         ("{}", ConfigError, "name is missing"),
         ("x" * 300_000, MessageTooLarge, "at most 262144"),
-        (TOO_MANY, ConfigError, "at most 131072 are summed at once; ask for fewer bins"),
+        (TOO_MANY, ConfigError, "at most 131072 are allowed; use fewer bins"),
     ],
 )
 async def test_what_is_no_query_is_refused_when_it_is_submitted(tmp_path, text, error, words):

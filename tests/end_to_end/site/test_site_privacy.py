@@ -125,9 +125,9 @@ async def test_sites_of_a_tree_take_turns(tmp_path):
         np.testing.assert_allclose(local.model(shown.last_sha256).trainable_D, np.full(4, 4.0), atol=1e-3)
 
 
-async def test_what_cannot_keep_the_promise_is_refused_at_once(tmp_path):
+async def test_invalid_central_dp_plan_is_rejected_at_submission(tmp_path):
     async with loopback(tmp_path) as local:
-        with pytest.raises(ConfigError, match=r"give cohort\.count"):
+        with pytest.raises(ConfigError, match=r"set cohort\.count"):
             await typed(local.submit(plan(cohort={"minimum": 2}, **private())))
         with pytest.raises(ConfigError, match="buffers and counters, which get no noise"):
             await typed(local.submit(plan(privacy=private()["privacy"])))

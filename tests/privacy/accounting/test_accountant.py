@@ -144,15 +144,15 @@ def test_one_event_costs_what_so_many_like_it_do(event: Event, times: int) -> No
     assert epsilon([self_compose(event, times)], DELTA, "rdp") == pytest.approx(epsilon([event] * times, DELTA, "rdp"))
 
 
-def test_a_price_says_what_it_rests_on() -> None:
+def test_privacy_loss_states_its_assumptions() -> None:
     assert str(compute_privacy_loss([dp_sgd(1.0, 0.01, 1000)], DELTA)) == (
-        "ε = 1.828 at δ = 1e-05, by privacy loss distributions; neighbours: add or remove one; every step's sample is "
-        "drawn by Poisson, and known to nobody else"
+        "ε = 1.828 at δ = 1e-05, by privacy loss distributions; neighbours: add or remove one; assumes secret Poisson "
+        "sampling in every step"
     )
     skellam = SkellamSum(l2_sensitivity=8.0, l1_sensitivity=64.0, variance=900.0)
     mixed = compute_privacy_loss([skellam, dp_sgd(1.0, 0.01, 10)], DELTA)
     assert mixed.accountant == "rdp"
-    assert compute_privacy_loss([Gaussian(noise_multiplier=1.0)], DELTA).sampling == "nothing rests on sampling"
+    assert compute_privacy_loss([Gaussian(noise_multiplier=1.0)], DELTA).sampling == "no amplification by sampling"
     assert compute_privacy_loss([NoiselessRelease()], DELTA).epsilon == math.inf
 
 
@@ -162,11 +162,11 @@ def test_without_dp_accounting_the_bound_answers(monkeypatch: pytest.MonkeyPatch
     assert (found.accountant, round(found.epsilon, 3)) == ("rdp", 2.101)
 
 
-def test_what_has_no_price() -> None:
+def test_invalid_accounting_requests_raise() -> None:
     fixed = FixedSizeGaussian(noise_multiplier=1.0, batch_size=5, population=10, steps=1)
-    with pytest.raises(ConfigError, match="have no ε together"):
+    with pytest.raises(ConfigError, match="cannot compose events"):
         epsilon([fixed, Gaussian(noise_multiplier=1.0)], DELTA)
-    with pytest.raises(ConfigError, match="says less than what was spent"):
+    with pytest.raises(ConfigError, match="can underestimate ε"):
         epsilon([], DELTA, "gdp")  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="expected pld, prv or rdp"):
         epsilon([], DELTA, "moments")  # type: ignore[arg-type]

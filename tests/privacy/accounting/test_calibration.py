@@ -54,9 +54,9 @@ def test_noise_meets_the_target_and_not_much_less_would(
     assert spent(z) <= target < spent(0.998 * z)
 
 
-def test_what_was_spent_before_is_part_of_the_target() -> None:
+def test_earlier_events_count_towards_target() -> None:
     spent = (PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=0.05, steps=200),)
-    with pytest.raises(ConfigError, match=r"can be met by no noise: 4\.766 is spent"):
+    with pytest.raises(ConfigError, match=r"is unreachable: 4\.766 is already spent"):
         find_noise_multiplier(3.0, 1e-5, 0.05, 200, spent)
     with pytest.raises(ConfigError, match="expected a positive number"):
         find_noise_multiplier(0.0, 1e-5, 0.05, 200)

@@ -236,21 +236,21 @@ def test_a_quotient_of_noise_is_withheld() -> None:
     assert noisy(asked, counted(asked, [1.0, 2.0]), 50.0, 1).estimates[0].value is None
 
 
-def test_text_where_numbers_are_asked_for_is_not_repeated_in_the_refusal() -> None:
-    with pytest.raises(ConfigError, match="'age' holds something that is no number") as caught:
+def test_non_numeric_value_is_not_quoted_in_error() -> None:
+    with pytest.raises(ConfigError, match="'age' has a value that is not a number") as caught:
         counted(query("mean", low=0, high=10), [1.0, "confidential"])
     assert "confidential" not in str(caught.value)
-    with pytest.raises(ConfigError, match="not one value for each value of the column of people"):
+    with pytest.raises(ConfigError, match="and the person ID column differ in length"):
         counted(query("count"), [1, 2, 3], ["a", "b"])
     for people in (["a", None, "b"], [1.0, math.nan, 2.0], ["a", "", "b"]):
-        with pytest.raises(ConfigError, match="a record is of nobody"):
+        with pytest.raises(ConfigError, match="a row has no person ID"):
             counted(query("count"), [1, 2, 3], people)
 
 
 def test_a_site_with_too_many_records_does_not_answer() -> None:
     asked = query("count", max_records_per_site=3)
     assert counted(asked, [1, 2, 3]).tolist() == [3]
-    with pytest.raises(InvalidUpdate, match="at most 3 records of a site, this one has more"):
+    with pytest.raises(InvalidUpdate, match="at most 3 records per site; this site has more"):
         counted(asked, [1, 2, 3, 4])
 
 

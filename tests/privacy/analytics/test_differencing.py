@@ -36,12 +36,12 @@ def test_a_cohort_of_one_or_two_is_an_answer_about_them() -> None:
     assert find_differencing_risk(cohort(1, 2, 3), []) == ""
 
 
-def test_three_sums_of_which_no_two_are_near() -> None:
+def test_three_distant_cohorts_can_isolate_a_site() -> None:
     """{0..4, 10} + {5..9} - {0..9} is site 10 alone."""
     answered = [cohort(0, 1, 2, 3, 4, 10), cohort(5, 6, 7, 8, 9)]
     assert find_differencing_risk(answered[1], answered[:1]) == ""
     assert all(len(TEN ^ before) >= 3 for before in answered)
-    assert "together with 2 answers before" in find_differencing_risk(TEN, answered)
+    assert "with 2 earlier results" in find_differencing_risk(TEN, answered)
 
 
 def test_what_cancels_with_other_factors_than_one() -> None:

@@ -90,7 +90,7 @@ def test_sensitivities_in_steps(kind: str) -> None:
         (table(scale=1e20), "lower the scale"),
         (table(high=math.nan), "finite"),
         (table("variance", scale=1e4), "lower the scale"),
-        (table("histogram", edges=[0, 2, 1]), "do not ascend"),
+        (table("histogram", edges=[0, 2, 1]), "must be strictly increasing"),
         (table("histogram", edges=[0]), "at least 2"),
         (table("top", categories=["a", "a"]), "named twice"),
         (table("top", k=0), "greater than or equal to 1"),
@@ -105,7 +105,7 @@ def test_sensitivities_in_steps(kind: str) -> None:
         (table(questions=[]), "not both"),
         ({"name": "q", "questions": []}, "at least 1"),
         ({"name": "q"}, "questions is missing"),
-        ({"name": "q", "questions": 2 * [table("quantile", height=16)["question"]]}, "at most 131072 are summed"),
+        ({"name": "q", "questions": 2 * [table("quantile", height=16)["question"]]}, "at most 131072 are allowed"),
     ],
 )
 def test_what_cannot_be_asked(values: dict[str, Any], words: str) -> None:

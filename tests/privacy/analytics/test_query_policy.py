@@ -22,10 +22,10 @@ def query(noise: float = 0.0, records_per_person: int = 1, **question: Any) -> Q
     )
 
 
-def test_nothing_is_answered_about_a_column_that_is_not_named() -> None:
+def test_unlisted_column_is_refused() -> None:
     QueryPolicy(columns=frozenset({"age"})).require(query())
     for policy in (QueryPolicy(), QueryPolicy(columns=frozenset({"sex"}))):
-        with pytest.raises(SiteVeto, match="'q': this site does not answer about the column 'age'"):
+        with pytest.raises(SiteVeto, match="'q': this site does not allow queries on the column 'age'"):
             policy.require(query())
 
 
@@ -35,9 +35,9 @@ def test_nothing_is_answered_about_a_column_that_is_not_named() -> None:
         (query(), {"min_noise_multiplier": 1.0}, "multiplier is 0, this site expects at least 1"),
         (query(noise=0.5), {"min_noise_multiplier": 1.0}, "multiplier is 0.5"),
         (query(kind="quantile", low=0, high=1, height=6), {}, "127 counters of 'age', this site expects at most 64"),
-        (query(records_per_person=2), {}, "2 records of one person"),
-        (query(noise=0.9), {}, "the noise multiplier 0.9 hides nobody, this site expects at least 1, or none"),
-        (query(), {"min_sites": 6}, "from 5 sites would do, this site expects at least 6"),
+        (query(records_per_person=2), {}, "records_per_person is 2"),
+        (query(noise=0.9), {}, "the noise multiplier 0.9 is too small, this site expects at least 1, or none"),
+        (query(), {"min_sites": 6}, "min_sites is 5, this site expects at least 6"),
         (query(), {"kinds": frozenset({"mean"})}, "of kind 'count'"),
     ],
 )

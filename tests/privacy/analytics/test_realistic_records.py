@@ -148,7 +148,7 @@ def test_default_scales_follow_a_question_into_a_noisy_query():
 def test_only_the_hint_names_row_and_value(cell):
     with pytest.raises(ConfigError) as caught:
         encode(make_numeric_query(0, 5), {"x": ["1", "NA", cell]})
-    assert str(caught.value) == "column 'x' holds something that is no number"
+    assert str(caught.value) == "column 'x' has a value that is not a number"
     assert "row 3" in caught.value.hint
     assert str(cell) in caught.value.hint
 

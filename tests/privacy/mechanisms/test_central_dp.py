@@ -89,38 +89,40 @@ def test_a_site_rests_between_two_rounds_of_a_tree() -> None:
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"cohort": {"minimum": 5}}, "would shrink with them: give cohort.count"),
-        ({"aggregator": {"weighting": "examples"}}, "leave aggregator.weighting out"),
+        ({"cohort": {"minimum": 5}}, "set cohort.count: the sum must be divided by a fixed number"),
+        ({"aggregator": {"weighting": "examples"}}, "remove aggregator.weighting"),
         ({"aggregator": {"name": "multi-krum", "f": 1}}, "'multi-krum' compares updates"),
         ({"aggregator": {"pre": ["nnm"]}}, "'mean' with pre compares updates"),
-        ({"aggregator": {"clip_norm": 1.0}}, "leave aggregator.clip_norm"),
-        ({"protection": "groups"}, "more than one sum"),
+        ({"aggregator": {"clip_norm": 1.0}}, "remove aggregator.clip_norm"),
+        ({"protection": "groups"}, "more than the one sum"),
         ({"protection": "masks"}, "set secure.clip_norm to 1 too"),
         (
             {"protection": "masks", "secure": {"noise": "skellam", "noise_multiplier": 1.0}},
-            "by the sites or by the server",
+            "either the sites or the server",
         ),
         ({"cohort": {"count": 5, "late": "keep"}}, "set cohort.late to drop"),
     ],
 )
-def test_what_cannot_keep_the_promise_is_refused(changes: dict[str, Any], told: str) -> None:
+def test_invalid_central_dp_plan_is_rejected_at_submission(changes: dict[str, Any], told: str) -> None:
     validate_central_dp(plan())
     with pytest.raises(ConfigError, match=told):
         validate_central_dp(plan(**changes))
 
 
 @pytest.mark.parametrize("cohort", [{"count": 5, "quorum": 3}, {"count": 5, "over_selection": 0.5}, {"count": 11}])
-def test_sampling_takes_who_is_drawn(cohort: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"privacy for each site: (each site is drawn by itself|cohort.count is 11)"):
+def test_poisson_sampling_rejects_conflicting_cohort_settings(cohort: dict[str, Any]) -> None:
+    with pytest.raises(
+        ConfigError, match=r"central DP: (Poisson sampling gives a cohort of any size|cohort.count is 11)"
+    ):
         validate_central_dp(plan({"noise_multiplier": 1.0, "population": 10}, cohort=cohort))
 
 
 def test_a_target_that_cannot_be_met_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"target_epsilon is 1, and one round with noise_multiplier 1 costs 4\.377"):
         calibrate_plan(plan({"target_epsilon": 1.0, "noise_multiplier": 1.0}))
-    with pytest.raises(ConfigError, match="can be met by no noise"):
+    with pytest.raises(ConfigError, match="is unreachable"):
         calibrate_plan(plan({"target_epsilon": 1e-9, "delta": 1e-12}))
-    with pytest.raises(ConfigError, match="adaptive clipping with noise_multiplier 9 needs sums of more than 90"):
+    with pytest.raises(ConfigError, match="adaptive clipping with noise_multiplier 9 needs more than 90"):
         calibrate_plan(plan({"noise_multiplier": 9.0, "clipping": "adaptive"}))
 
 

@@ -56,9 +56,9 @@ def test_the_count_is_paid_for_once(vector: dict[str, float]) -> None:
     assert sum_multiplier(vector["z"], vector["cohort"]) == pytest.approx(vector["z_delta"], abs=1e-6)
 
 
-def test_too_few_sites_for_a_count_of_them() -> None:
+def test_adaptive_clipping_needs_enough_sites() -> None:
     refused = VECTORS["adaptive_clipping_refuse"]
-    with pytest.raises(ConfigError, match="needs sums of more than 10, this one is of 10"):
+    with pytest.raises(ConfigError, match="needs more than 10 examples or sites per step, got 10"):
         sum_multiplier(refused["z"], refused["cohort"])
 
 

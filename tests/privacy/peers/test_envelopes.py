@@ -55,9 +55,9 @@ def test_the_receiver_gets_the_same_bytes(size):
     assert content[:16] not in body or size < 16
 
 
-def test_another_site_cannot_open_it():
+def test_another_site_cannot_decrypt():
     label, body = send(b"a model")
-    with pytest.raises(CorruptTransfer, match="does not open"):
+    with pytest.raises(CorruptTransfer, match="cannot be decrypted"):
         take(label, body, EVE)
 
 
@@ -92,9 +92,9 @@ def test_chunks_cannot_be_dropped_or_moved():
     ],
     ids=["round", "attempt", "sender's incarnation", "receiver's incarnation", "receiver", "size"],
 )
-def test_nothing_on_the_label_can_be_changed(change):
+def test_signature_covers_every_header_field(change):
     label, body = send(b"a model")
-    with pytest.raises(AccessDenied, match="not signed by it"):
+    with pytest.raises(AccessDenied, match="not signed by that site"):
         take(replace(label, **change), body)
 
 
@@ -112,7 +112,7 @@ def test_after_a_restart_the_same_sealed_bytes_go_under_a_new_label():
     assert take(sign_header(ANNA.signer, replace(label, sender=again)), body) == b"a model"
 
 
-def test_a_card_says_what_its_site_has_signed_and_nothing_else():
+def test_signature_covers_every_peer_record_field():
     ANNA.card.require_signed("hearts")
     for card, federation in (
         (ANNA.card, "lungs"),
@@ -121,7 +121,7 @@ def test_a_card_says_what_its_site_has_signed_and_nothing_else():
         (replace(ANNA.card, site="berlin"), "hearts"),
         (replace(ANNA.card, signing_key=EVE.card.signing_key), "hearts"),
     ):
-        with pytest.raises(AccessDenied, match="not signed with the key on it"):
+        with pytest.raises(AccessDenied, match="not signed with its own key"):
             card.require_signed(federation)
 
 

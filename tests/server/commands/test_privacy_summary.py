@@ -17,12 +17,12 @@ def told(privacy: PrivacyPlan | None, *accounts: str) -> str:
     return describe_privacy(plan(rounds=3, privacy=privacy, evaluation={"every": 0}).model_dump(mode="json"), accounts)
 
 
-def test_the_latest_account_with_what_is_left_and_what_it_counts_on() -> None:
+def test_summary_shows_latest_account_budget_and_assumptions() -> None:
     first = compose_round([], (Gaussian(noise_multiplier=1.0),), 1e-5)
     second = attach_budget(compose_round([first], (Gaussian(noise_multiplier=1.0),), 1e-5), 8.0, 14)
     assert told(None, first.to_json(), second.to_json(), "") == (
         "ε = 6.573 of 8 at δ = 1e-05 for each site; the budget lasts 14 more rounds; neighbours: add or remove one "
-        "site's updates; nothing rests on sampling; this covers the models, not training metrics and example counts"
+        "site's updates; no amplification by sampling; this covers the models, not training metrics and example counts"
     )
 
 

@@ -91,14 +91,14 @@ def test_a_liar_in_one_coordinate_is_selected_and_spoils_one_group_alone() -> No
     assert selected_D[9] > honest_ND[:, 9].mean() + 1
 
 
-def test_who_has_lied_is_expected_in_no_group() -> None:
+def test_excluded_sites_reduce_f_for_groups() -> None:
     plan, judged = planned(), Candidates(MADE.ids[1:], geometry(np.eye(16)).squared_PP, {}, 0, (), None)  # type: ignore[arg-type]
     decision = evaluate_rule(plan, shared_in_groups(MADE), judged)
     assert make_group_combination(plan, judged, decision, 3).statistic.count == 1  # type: ignore[union-attr]
     refused = replace(judged, refused={MADE.ids[0]: "because"}, num_faulty=1)
     assert len(evaluate_rule(plan, shared_in_groups(MADE), refused).selected) == 14
     assert make_group_combination(plan, refused, decision, 3).statistic.count == 3  # type: ignore[union-attr]
-    with pytest.raises(InvalidUpdate, match="2 of 18 updates are worthless"):
+    with pytest.raises(InvalidUpdate, match="2 of 18 updates are invalid"):
         make_group_combination(plan, replace(judged, refused=dict.fromkeys(LIARS, ""), num_faulty=2), decision, 3)
 
 

@@ -198,7 +198,7 @@ def test_failed_round_keeps_previous_model(caplog: pytest.LogCaptureFixture) -> 
 
 
 def test_too_few_nodes_for_rule_fail_in_first_round() -> None:
-    with pytest.raises(ConfigError, match="samples 3 nodes, with min_train_nodes = 2: krum with f = 5 needs"):
+    with pytest.raises(ConfigError, match="samples 3 nodes, with min_train_nodes = 2: krum needs 13 sites"):
         start(FoedusStrategy(aggregator=rule("krum", f=5)), 3)
 
 
