@@ -1,7 +1,4 @@
-"""How a site trains on its own machines: the keys of ``site.toml``; needs no torch.
-
-Which of a site's layouts and settings DP-SGD goes with; needs no torch.
-"""
+"""Cluster settings of ``site.toml`` and their DP-SGD restrictions. Does not import torch."""
 
 from __future__ import annotations
 
@@ -20,10 +17,13 @@ MULTI_STAGE_SCHEDULES = frozenset({"interleaved-1f1b", "interleaved-zero-bubble"
 
 
 class ParallelLayout(Settings):
-    """Over how many processes one model is trained, along each axis.
+    """Parallelism degrees of a task: the ``layout`` key of ``[tasks.NAME]``. Training uses dp × tp × pp processes.
 
-    ``dp`` replicas train on different examples; with ``shard`` each holds a part of the weights and of the optimizer's
-    state (FSDP2), else all of it. ``tp`` processes share every layer, ``pp`` share the sequence of layers.
+    Attributes:
+        dp: Data-parallel degree: the number of replicas, each training on different examples.
+        tp: Tensor-parallel degree: the number of ranks that each layer is sharded across.
+        pp: Pipeline-parallel degree: the number of ranks that the sequence of blocks is split across.
+        shard: Shard weights, gradients and optimizer state across the replicas (FSDP2). Requires ``dp`` of 2 or more.
     """
 
     dp: PositiveInt = 1
@@ -33,13 +33,13 @@ class ParallelLayout(Settings):
 
     @property
     def num_ranks(self) -> int:
-        """How many processes that takes."""
+        """World size of the layout."""
         return self.dp * self.tp * self.pp
 
     @model_validator(mode="after")
-    def _shards_something(self) -> ParallelLayout:
+    def _check_shard(self) -> ParallelLayout:
         if self.shard and self.dp == 1:
-            raise ValueError("shard = true spreads the weights over dp processes: give dp 2 or more")
+            raise ValueError("shard = true needs dp of 2 or more, but dp is 1")
         return self
 
 
@@ -50,20 +50,21 @@ LayoutChoice = Annotated[
 
 
 class ObserveSettings(Settings):
-    """How training over several processes is watched: ``[cluster.observe]``.
+    """Monitoring of cluster training: the ``[cluster.observe]`` table.
 
     Attributes:
-        every_steps: how often ranks compare how they spend a step; rarer where that would cost more than the share
-            ``max_overhead`` of the time.
-        adapt: whether what is measured changes how the ranks divide the work. Steps keep their examples, but sums of
-            their gradients are rounded otherwise than without.
-        straggler_ratio: how much longer than the median a rank may take for its own work without an alert.
-        json_lines: a file for one JSON object a step.
-        prometheus: a file that ends with ``.prom``, in the folder that node_exporter's textfile collector reads.
-        tensorboard: a folder; needs tensorboard to be installed.
-        tell_server: whether the means over a round (rates, shares, the time of a step) go to the server with the
-            update's metrics; else only the loss, and how many steps and examples.
-        peak_flops: of one device, for the model FLOPs utilisation; None: as its maker says, where that is known.
+        every_steps: Minimum interval between profiled steps, in which ranks compare their compute and waiting times.
+        max_overhead: Maximum fraction of training time spent on profiling. The interval grows to stay below it.
+        adapt: Rebalance micro-batches and gradient synchronisation from the measurements. Each step keeps its examples,
+            but floating-point rounding can change.
+        straggler_ratio: Warn if a rank's compute time exceeds the median by this factor.
+        json_lines: File to which one JSON object per step is appended.
+        prometheus: A ``.prom`` file in the folder that node_exporter's textfile collector reads.
+        tensorboard: TensorBoard log folder. Requires the tensorboard package.
+        tell_server: Send throughput, step time and waiting fractions to the server with each update. Otherwise only the
+            loss and the step and example counts are sent.
+        peak_flops: Peak FLOP/s of one device, for model FLOPs utilisation (MFU). Known GPUs default to the vendor's
+            figure.
     """
 
     every_steps: PositiveInt = 50
@@ -78,26 +79,31 @@ class ObserveSettings(Settings):
 
 
 class ClusterSettings(Settings):
-    """What holds for every task that this site spreads over its machines.
+    """Settings for all tasks that have a layout: the ``[cluster]`` table.
 
     Attributes:
-        micro_batch_size: how many examples go through the model at once. A step's batch is cut into micro-batches of
-            so many, whatever the layout; each has its own random numbers and batch statistics. None: as many as one
-            rank's share of a step.
-        schedule: in which order pipeline stages work on their micro-batches.
-        precision: what the matrix products are computed in; weights, their optimizer and the update stay as built.
-        recompute: keep only the inputs of each block and compute the rest again in the backward pass.
-        compression: of gradients between replicas (not with ``shard``, where bf16 reduces in bfloat16).
-        checkpoint_seconds: how often a round's training is saved.
-        checkpoints: where to: a folder that all machines share, or a URL that fsspec knows; None: in the site's home.
-        keep_checkpoints: how many of them are kept.
-        machines: how many machines (agents) train together; ``min_machines`` suffice if some are lost.
-        processes_per_machine: None: as many as the layout needs on each.
-        address: ``host:port`` where the other machines reach this one's store; port 0 takes a free one.
-        max_restarts: how often lost ranks are started again in a round.
-        collective_timeout_seconds: a rank that waits longer for others is stuck; all are then dumped and restarted.
-        grace_seconds: from SIGTERM until a rank must have saved and gone.
-        observe: what is recorded of training.
+        micro_batch_size: Examples per forward pass, in any layout. Each micro-batch has its own seed and batch
+            statistics. Defaults to one replica's share of the batch, which a pipeline splits into two micro-batches per
+            stage.
+        schedule: Pipeline schedule, used when ``pp`` is above 1.
+        precision: Autocast dtype; "as-built" disables autocast. Weights, optimizer state and the update keep their
+            dtype.
+        recompute: Enable activation checkpointing: keep only each block's inputs and recompute the rest in the backward
+            pass.
+        compression: Gradient compression between replicas. "bf16" and "fp16" set the reduction dtype. "powersgd" cannot
+            be combined with ``shard``, ``tp``, ``pp`` or fp16 precision.
+        checkpoint_seconds: Interval between checkpoints within a round.
+        checkpoints: A folder shared by all machines, or an fsspec URL. Defaults to a folder in the site home.
+        keep_checkpoints: Number of checkpoints to retain.
+        machines: Number of machines, including the client's.
+        min_machines: Minimum number of machines with which training starts or continues.
+        processes_per_machine: Ranks per machine. Defaults to an even share of the layout.
+        address: ``host:port`` of the client's rendezvous store, to which other machines connect. Port 0 selects a free
+            port.
+        max_restarts: Maximum number of restarts after rank failures in one round.
+        collective_timeout_seconds: Timeout for collectives. When it expires, all ranks dump their stacks and restart.
+        grace_seconds: Time that ranks have to checkpoint and exit after SIGTERM.
+        observe: Monitoring settings.
     """
 
     micro_batch_size: PositiveInt | None = None
@@ -118,37 +124,37 @@ class ClusterSettings(Settings):
     observe: ObserveSettings = ObserveSettings()
 
     @model_validator(mode="after")
-    def _finite_memory(self) -> ClusterSettings:
+    def _check_compression(self) -> ClusterSettings:
         if self.compression == "powersgd" and self.precision == "fp16":
-            raise ValueError('powersgd remembers what overflows in float16 for ever: choose precision = "bf16"')
+            raise ValueError(
+                "powersgd cannot be used with float16, because its error feedback retains overflows: set "
+                'precision = "bf16"'
+            )
         return self
 
     @model_validator(mode="after")
-    def _enough_machines(self) -> ClusterSettings:
+    def _check_machines(self) -> ClusterSettings:
         if self.min_machines > self.machines:
             raise ValueError(f"min_machines is {self.min_machines}, more than the {self.machines} machines")
         return self
 
 
 def validate_dpsgd_layout(layout: ParallelLayout, settings: ClusterSettings) -> None:
-    """Refuse what DP-SGD cannot train in.
-
-    Raises:
-        ConfigError: the layout has pipeline stages, or the precision needs a loss scale.
-    """
+    """Raise ``ConfigError`` for pipeline parallelism or float16 precision, which DP-SGD does not support."""
     if layout.pp > 1:
         raise ConfigError(
-            f"DP-SGD cannot train in pp = {layout.pp} stages: no stage sees an example's whole gradient before the "
-            "next micro-batch comes",
-            hint="choose a layout of dp, shard and tp for this task",
+            f"DP-SGD does not support pipeline parallelism (pp = {layout.pp}), because no stage has an example's full"
+            " gradient to clip",
+            hint="set pp = 1 for this task and use dp, shard or tp instead",
         )
     if settings.precision == "fp16":
         raise ConfigError(
-            'DP-SGD has no loss scale, which precision = "fp16" needs', hint='set precision = "bf16" in [cluster]'
+            'DP-SGD does not support the loss scaling that precision = "fp16" needs',
+            hint='set precision = "bf16" in [cluster]',
         )
 
 
 def adapt_for_dpsgd(settings: ClusterSettings) -> ClusterSettings:
-    """The settings without what DP-SGD does not use: clipped sums travel as they are, and are dealt evenly."""
+    """Disable gradient compression and load balancing, which DP-SGD does not use."""
     observe = settings.observe.model_copy(update={"adapt": False})
     return settings.model_copy(update={"compression": "none", "observe": observe})

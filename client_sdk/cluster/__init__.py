@@ -1,1 +1,1 @@
-"""Training on a site's own cluster: one round's local training, spread over processes and machines."""
+"""Distributed training within one site: a round's local training runs on several processes and machines."""

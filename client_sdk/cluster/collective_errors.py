@@ -1,4 +1,4 @@
-"""Ranks that fail together: none goes on, and none waits for one that gave up."""
+"""Error propagation across ranks, so that no rank blocks in a collective that a failed rank never joins."""
 
 from __future__ import annotations
 
@@ -15,15 +15,11 @@ T = TypeVar("T")
 
 
 class JobCancelled(Exception):
-    """Raised on all ranks where work ends without a result, as some rank was asked to stop."""
+    """Raised on all ranks when one was asked to stop and the job ends without a result."""
 
 
 def check_cancelled(asked_to_stop: bool) -> None:
-    """Return on every rank if none was asked to stop. A collective, on the host.
-
-    Raises:
-        CalledOff: on every rank, if one was.
-    """
+    """Raise ``JobCancelled`` on every rank if any rank was asked to stop. Collective, on the CPU."""
     asked = torch.tensor(float(asked_to_stop))
     dist.all_reduce(asked)
     if asked:
@@ -31,46 +27,36 @@ def check_cancelled(asked_to_stop: bool) -> None:
 
 
 def raise_on_all_ranks(error: FoedusError | None, group: dist.ProcessGroup | None = None) -> None:
-    """Return on every rank if none brings an error, else raise the lowest rank's error on all of them.
-
-    A collective over ``group`` (all ranks by default).
-
-    Raises:
-        FoedusError: of the type and with the words that the rank gave.
-    """
+    """Raise the lowest failing rank's error on every rank of ``group``; return if none failed. Collective."""
     errors: list[FoedusError | None] = [None] * dist.get_world_size(group)
     dist.all_gather_object(errors, error, group=group)
-    for found in errors:
-        if found is not None:
-            raise found
+    for rank_error in errors:
+        if rank_error is not None:
+            raise rank_error
 
 
 def run_on_all_ranks(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
-    """Do something on every rank. A collective.
+    """Run ``action`` on every rank and return this rank's result. Collective.
 
     Raises:
-        FoedusError: on every rank: the lowest rank's, where it failed on any.
-        StoreError: likewise, for any other error, which says what it was met ``doing``.
+        FoedusError: On every rank, if any rank failed. Other exceptions become a ``StoreError`` prefixed with
+            ``doing``.
     """
     result: T | None = None
     error: FoedusError | None = None
     try:
         with storage_errors(doing):
             result = action()
-    except FoedusError as wrong:
-        error = wrong
-    except Exception as wrong:  # noqa: BLE001  (whatever a library raises; the other ranks are waiting)
-        error = StoreError(f"{doing}: {type(wrong).__name__}: {wrong}")
+    except FoedusError as exc:
+        error = exc
+    except Exception as exc:  # noqa: BLE001  (the other ranks are waiting, so report any error)
+        error = StoreError(f"{doing}: {type(exc).__name__}: {exc}")
     raise_on_all_ranks(error, group)
     return cast("T", result)
 
 
 def run_on_rank_0(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
-    """Do something on rank 0, and give what comes of it to every rank. A collective.
-
-    Raises:
-        FoedusError: as ``together``.
-    """
+    """Run ``action`` on rank 0 and broadcast its result. Collective; errors propagate as in ``run_on_all_ranks``."""
     first = dist.get_rank(group) == 0
     result = [run_on_all_ranks(action if first else lambda: cast("T", None), doing, group)]
     dist.broadcast_object_list(result, src=0, group=group)

@@ -1,8 +1,8 @@
-"""Which rank has which place in a layout: one device mesh with named axes, the fastest links innermost.
+"""Device mesh for a parallel layout.
 
-The axes from outermost to innermost: ``rep`` (replicas that hold all weights), ``shard`` (replicas that share them),
-``pp`` (pipeline stages), ``tp`` (parts of every layer). A layout's ``dp`` is ``rep`` or ``shard``, and the other is 1.
-Neighbours on ``tp`` have adjacent ranks, so that what talks most sits in one machine.
+From outermost to innermost, the axes are ``rep`` (replicated data parallelism), ``shard`` (FSDP2), ``pp`` (pipeline)
+and ``tp`` (tensor parallelism). A layout's ``dp`` maps to either ``rep`` or ``shard``, and the other has size 1.
+Tensor-parallel ranks are adjacent, which keeps the heaviest traffic within one machine.
 """
 
 from __future__ import annotations
@@ -21,45 +21,41 @@ AXES = ("rep", "shard", "pp", "tp")
 
 @dataclass(frozen=True, slots=True)
 class Mesh:
-    """A layout laid over the ranks of the default process group, seen from this rank."""
+    """A layout mapped onto the default process group, as seen by this rank."""
 
     layout: ParallelLayout
     devices: DeviceMesh
 
     def axis(self, name: str) -> DeviceMesh:
-        """The ranks that differ from this one on one axis only."""
+        """Return this rank's one-dimensional submesh along an axis."""
         return self.devices[name]
 
     def group(self, name: str) -> ProcessGroup:
-        """Their process group."""
+        """Return this rank's process group along an axis."""
         return self.devices.get_group(name)
 
     def rank(self, name: str) -> int:
-        """This rank's place on an axis, from 0."""
+        """Return this rank's coordinate on an axis."""
         return int(self.devices.get_local_rank(name))
 
     @property
     def dp_axis(self) -> str:
-        """The axis on which replicas differ."""
+        """Name of the data-parallel axis."""
         return "shard" if self.layout.shard else "rep"
 
     @property
     def dp_rank(self) -> int:
-        """Which replica this rank is part of."""
+        """Index of this rank's data-parallel replica."""
         return self.rank(self.dp_axis)
 
     @property
     def dp_group(self) -> ProcessGroup:
-        """This rank's counterparts in all replicas."""
+        """This rank's data-parallel process group."""
         return self.group(self.dp_axis)
 
 
 def make_mesh(layout: ParallelLayout, device_type: str) -> Mesh:
-    """Lay ``layout`` over the ranks of the default process group; every rank calls it.
-
-    Raises:
-        ConfigError: there are more or fewer ranks than the layout takes.
-    """
+    """Build the mesh for ``layout``. Collective. Raise ``ConfigError`` if the world size does not match."""
     if dist.get_world_size() != layout.num_ranks:
         raise ConfigError(
             f"dp {layout.dp} x tp {layout.tp} x pp {layout.pp} takes {layout.num_ranks} processes, "

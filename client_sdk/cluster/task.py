@@ -1,4 +1,4 @@
-"""A torch task that trains on a site's own cluster."""
+"""``ClusterTask``: a wrapper that runs a ``TorchTask`` on a site's cluster."""
 
 from __future__ import annotations
 
@@ -34,16 +34,15 @@ from .state.result_file import read_trained
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterTask:
-    """Fulfils ``PrivateTask``: a round's training and each evaluation is a job of as many processes as the layout says.
+    """A ``PrivateTask`` that runs each round's training and each evaluation as a multi-process job.
 
     Attributes:
-        task: what is trained; its code stays what it is for one process.
-        entry: where its code is, for the ranks.
-        code_sha256: of that code.
-        base_folder: the site's home, which the entry is relative to.
-        parallel: over how many processes; "auto": as the planner finds best, once it is known how to train.
-        settings: how they work.
-        folder: for jobs while they run, for what hung ranks were doing, and for the key that signs checkpoints.
+        task: The unmodified single-process task.
+        entry: The task's entry in ``site.toml``, from which ranks load it.
+        code_sha256: Digest of the task code.
+        base_folder: The site home, against which ``entry`` is resolved.
+        parallel: The layout, or "auto" to let the planner choose once the training settings are known.
+        folder: Location of job folders, stack dumps and the checkpoint signing key.
     """
 
     task: TorchTask
@@ -57,87 +56,78 @@ class ClusterTask:
     def __post_init__(self) -> None:
         if self.parallel != "auto" and self.task.train_function is not None and self.parallel.num_ranks > 1:
             raise ConfigError(
-                f"task {self.name!r} has a train_function, which knows nothing of other processes, "
-                f"so it cannot train in {self.parallel.num_ranks} of them",
+                f"task {self.name!r} has a train_function, which runs in one process, but its layout has "
+                f"{self.parallel.num_ranks} ranks",
                 hint="remove train_function, or the task's layout from site.toml",
             )
 
     @property
     def name(self) -> str:
-        """As ``Task.name``."""
         return self.task.name
 
     @property
     def train_data(self) -> Callable[[], Examples]:
-        """The task's own, for whoever counts its examples."""
+        """Training data of the wrapped task, exposed for counting examples."""
         return self.task.train_data
 
     def layout(self) -> Layout:
-        """As ``Task.layout``; in this process."""
+        """Return the model's tensor layout, without starting ranks."""
         return self.task.layout()
 
     def initial(self, seed: int) -> Model:
-        """As ``Task.initial``; in this process."""
+        """Build the initial model, without starting ranks."""
         return self.task.initial(seed)
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
-        """As ``Task.train``. What is called off is first saved, within the grace time; no process outlives the call.
+        """Train on the cluster. A cancelled job checkpoints within ``grace_seconds``, and no rank outlives the call.
 
         Raises:
-            TaskFailed: ranks were lost again and again.
-            FoedusError: as ``TorchTask.train``.
+            TaskFailed: If ranks failed repeatedly.
+            FoedusError: See ``TorchTask.train``.
         """
         if self.task.train_function is not None:
             return self.task.train(received, job)
-        return self._trained(received, job, None)
+        return self._run_training(received, job, None)
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
-        """As ``TorchTask.private_terms``.
-
-        Raises:
-            ConfigError: likewise; or DP-SGD cannot train in the layout.
-        """
+        """Return the job's DP-SGD parameters. Raise ``ConfigError`` if the task or layout does not support DP-SGD."""
         validate_dpsgd_layout(ParallelLayout() if self.parallel == "auto" else self.parallel, self.settings)
         return self.task.private_terms(job)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
-        """As ``TorchTask.train_privately``, and as ``train``.
-
-        Raises:
-            TaskFailed, FoedusError: as these.
-        """
-        return self._trained(received, job, self.private_terms(job))
+        """Train on the cluster with DP-SGD. See ``train`` and ``TorchTask.train_privately``."""
+        return self._run_training(received, job, self.private_terms(job))
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
-        """As ``TorchTask.evaluate_examples``; in this process."""
+        """Yield per-example metrics, without starting ranks."""
         return self.task.evaluate_examples(model)
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:
-        """As ``TorchTask.fingerprint_split``; in this process."""
+        """Delegate to ``TorchTask.fingerprint_split``, without starting ranks."""
         return self.task.fingerprint_split(check)
 
-    def _trained(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
-        """By DP-SGD, if there are ``terms``."""
+    def _run_training(self, received: Model, job: TrainingJob, dpsgd: DpSgdParameters | None) -> LocalResult:
+        """Run a training job, with DP-SGD if ``dpsgd`` is given."""
         received.layout.require(self.layout(), f"task {self.name!r}")
-        measured = 0  # blocks, which are progress too
+        probed = 0  # probed blocks also count as progress
 
-        def report_measuring(blocks: int) -> None:
-            nonlocal measured
-            measured = max(measured, blocks)
-            job.report(measured)
+        def report_probe(blocks: int) -> None:
+            nonlocal probed
+            probed = max(probed, blocks)
+            job.report(probed)
             if job.should_stop():
                 raise JobCancelled
 
         try:
-            parallel, settings = self._settled(job.training, report_measuring, private=terms is not None)
+            parallel, settings = self._resolve_layout(job.training, report_probe, private=dpsgd is not None)
         except JobCancelled:
             return LocalResult(model=received, num_examples=0, num_steps=0)
-        # The same micro-batches, and so the same numbers, also when fewer ranks are left.
+        # Fix the micro-batch size, so that the result does not change if the job continues with fewer ranks.
         size = micro_batch_size(settings, parallel, job.training.batch_size)
         settings = settings.model_copy(update={"micro_batch_size": size})
         checkpoints = self.settings.checkpoints or (str(job.checkpoints) if job.checkpoints else None)
         with job_folder(self.folder / "jobs") as folder:
-            asked = ClusterJob(
+            cluster_job = ClusterJob(
                 kind="train",
                 task=self.name,
                 code_sha256=self.code_sha256,
@@ -146,13 +136,13 @@ class ClusterTask:
                 settings=settings,
                 checkpoints=checkpoints,
                 training=job.training,
-                privacy=resolve_privacy(terms) if terms else None,
+                privacy=resolve_privacy(dpsgd) if dpsgd else None,
                 seed=job.seed,
                 run=job.run,
                 round=job.round,
                 site=job.site,
             )
-            result = self._launched(asked, folder, lambda steps: job.report(measured + steps), job.should_stop)
+            result = self._launch(cluster_job, folder, lambda steps: job.report(probed + steps), job.should_stop)
             if result is None or not result.num_steps:
                 return LocalResult(model=received, num_examples=0, num_steps=0)
             return LocalResult(
@@ -163,19 +153,11 @@ class ClusterTask:
             )
 
     def evaluate(self, model: Model) -> Measurement:
-        """As ``Task.evaluate``.
-
-        Raises:
-            TaskFailed, FoedusError: as ``train``.
-        """
+        """Evaluate on the cluster. Errors are the same as for ``train``."""
         return self.evaluate_interruptibly(model, no_check)
 
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
-        """As ``evaluate``; what ``check`` raises ends the ranks with their batch, at the latest after the grace time.
-
-        Raises:
-            TaskFailed, FoedusError: as ``train``.
-        """
+        """Evaluate on the cluster. If ``check`` raises, the ranks stop after their batch or after ``grace_seconds``."""
 
         def report(_steps: int) -> None:
             check()
@@ -183,11 +165,13 @@ class ClusterTask:
         if self.task.train_function is not None:
             return self.task.evaluate_interruptibly(model, check)
         model.layout.require(self.layout(), f"task {self.name!r}")
-        parallel, settings = self._settled(LocalTraining(steps=1, batch_size=self.task.evaluation_batch_size), report)
+        parallel, settings = self._resolve_layout(
+            LocalTraining(steps=1, batch_size=self.task.evaluation_batch_size), report
+        )
         if not parallel.shard:
             parallel = parallel.model_copy(update={"dp": 1})  # all ranks see the same batches, so one replica will do
         with job_folder(self.folder / "jobs") as folder:
-            asked = ClusterJob(
+            cluster_job = ClusterJob(
                 kind="evaluate",
                 task=self.name,
                 code_sha256=self.code_sha256,
@@ -195,21 +179,23 @@ class ClusterTask:
                 layout=parallel,
                 settings=settings,
             )
-            result = self._launched(asked, folder, report, never_stop)
+            result = self._launch(cluster_job, folder, report, never_stop)
         if result is None:
-            raise AssertionError("an evaluation that nobody stops ends with a result")
+            raise AssertionError("the evaluation job ended without a result although it was not stopped")
         return Measurement(num_examples=result.num_examples, metrics=result.metrics)
 
-    def _launched(
+    def _launch(
         self, job: ClusterJob, folder: JobFolder, report: Callable[[int], None], should_stop: Callable[[], bool]
     ) -> JobResult | None:
-        local = LocalJob(job=job, entry=self.entry, base_folder=self.base_folder, checkpoint_key=self._key())
+        local = LocalJob(
+            job=job, entry=self.entry, base_folder=self.base_folder, checkpoint_key=self._load_signing_key()
+        )
         return launch(local, folder, self.folder / "dumps", report=report, should_stop=should_stop)
 
-    def _settled(
+    def _resolve_layout(
         self, training: LocalTraining, report: Callable[[int], None], *, private: bool = False
     ) -> tuple[ParallelLayout, ClusterSettings]:
-        """The layout and its settings; the planner's, where it has the choice."""
+        """Return the layout and its settings, running the planner if the layout is "auto"."""
         settings = adapt_for_dpsgd(self.settings) if private else self.settings
         if self.parallel != "auto":
             return self.parallel, settings
@@ -228,8 +214,8 @@ class ClusterTask:
         )
         return chosen.layout, chosen.settings
 
-    def _key(self) -> str:
-        """What signs checkpoints, in hex; made once. It does not lie beside them."""
+    def _load_signing_key(self) -> str:
+        """Return the checkpoint signing key as hex, creating it on first use. It is not stored with the checkpoints."""
         path = private_folder(self.folder) / "checkpoints.key"
         with storage_errors(f"reading {path}"):
             if not path.exists():
@@ -240,10 +226,10 @@ class ClusterTask:
 def make_cluster_task(
     task: Task, entry: TaskEntry, code_sha256: str, base_folder: Path, settings: ClusterSettings
 ) -> ClusterTask:
-    """A task of ``site.toml`` that has a layout; what a scheduler says fills what ``settings`` leave open.
+    """Wrap a task that has a layout in ``site.toml``, filling unspecified settings from the scheduler.
 
     Raises:
-        ConfigError: it is no torch task, or brings its own loop.
+        ConfigError: If the task is not a ``TorchTask``, or combines a ``train_function`` with several ranks.
     """
     if not isinstance(task, TorchTask):
         raise ConfigError(

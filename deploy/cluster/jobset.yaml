@@ -1,6 +1,6 @@
-# A site on Kubernetes: the client in one pod, an agent in each of three more, eight GPUs each.
-# Needs JobSet (jobset.sigs.k8s.io), and Kueue for the queue of kueue.yaml, which admits all pods or none.
-# The client alone has the site's home (key, certificate, ledger, checkpoints); agents get site.toml and the tasks' code.
+# Run a site on Kubernetes: one client pod and three cluster agent pods, with eight GPUs each.
+# Requires JobSet (jobset.sigs.k8s.io) and the Kueue queue in kueue.yaml, which admits all pods or none.
+# Only the client mounts the site home (key, certificate, ledger). Agents need site.toml and the task code.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -25,7 +25,7 @@ spec:
           backoffLimit: 20
           podFailurePolicy:
             rules:
-              - action: Ignore # preempted or drained: it comes back and goes on
+              - action: Ignore # a preempted or drained pod restarts and resumes
                 onPodConditions: [{ type: DisruptionTarget, status: "True" }]
           template:
             metadata:
@@ -105,7 +105,7 @@ spec:
                 - { name: scratch, emptyDir: {} }
                 - { name: shared-memory, emptyDir: { medium: Memory, sizeLimit: 32Gi } }
 ---
-# The store and the ranks trust whoever reaches them: nobody but this site's own pods may.
+# The rendezvous store and the ranks are unauthenticated, so allow ingress only from this site's pods.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

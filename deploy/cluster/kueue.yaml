@@ -1,5 +1,5 @@
-# A queue for training beside other work: a quota of GPUs, all pods of a JobSet at once or none, and preemption by
-# priority. A preempted pod gets SIGTERM and terminationGracePeriodSeconds to save.
+# Kueue configuration for sharing a cluster with other workloads: a GPU quota, gang admission of each JobSet and
+# priority preemption. A preempted pod receives SIGTERM and has terminationGracePeriodSeconds to checkpoint.
 apiVersion: kueue.x-k8s.io/v1beta1
 kind: ResourceFlavor
 metadata:

@@ -1,8 +1,8 @@
 #!/bin/bash
-# A site's client on the first node and an agent on each of the others, until the job is cancelled:
+# Run the site client on the first node and a cluster agent on every other node until the job is cancelled:
 #   sbatch --export=ALL,SITE_HOME=/shared/foedus/st-anna deploy/cluster/site.sbatch
-# The nodes and GPUs below are a gang: Slurm starts all of them or none. Priorities and preemption are your partition's
-# (PreemptMode=REQUEUE); its GraceTime must be longer than grace_seconds in site.toml.
+# Slurm starts all nodes or none. Priority and preemption are configured on your partition (PreemptMode=REQUEUE).
+# Its GraceTime must exceed cluster.grace_seconds in site.toml.
 #SBATCH --job-name=foedus-site
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
@@ -10,11 +10,11 @@
 #SBATCH --cpus-per-gpu=8
 #SBATCH --exclusive
 #SBATCH --time=24:00:00
-# A lost node ends its agent; the others train on.
+# Keep training on the remaining nodes if one fails.
 #SBATCH --no-kill
 #SBATCH --requeue
 #SBATCH --open-mode=append
-# Two minutes before the time is up this script hears of it, saves and queues up again.
+# Checkpoint and requeue two minutes before the time limit.
 #SBATCH --signal=B:USR1@120
 
 set -euo pipefail
@@ -29,13 +29,13 @@ srun --kill-on-bad-exit=0 --no-kill bash -c '
     fi' &
 step=$!
 again=
-# srun passes the signal on; client and agents save and leave.
+# srun forwards the signal, and the client and agents checkpoint and exit.
 trap 'kill -TERM "$step"' TERM
 trap 'again=yes; kill -TERM "$step"' USR1
 
 status=0
 wait "$step" || status=$?
-if kill -0 "$step" 2>/dev/null; then # it was the signal that ended the first wait
+if kill -0 "$step" 2>/dev/null; then # a signal interrupted the first wait
     status=0
     wait "$step" || status=$?
 fi

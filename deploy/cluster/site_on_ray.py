@@ -1,9 +1,9 @@
-"""A site on a Ray cluster: its client in one bundle of a placement group, an agent in each of the others.
+"""Run a site on Ray: the client in one bundle of a placement group, and a cluster agent in each of the others.
 
     ray job submit --working-dir . -- python deploy/cluster/site_on_ray.py --home /shared/foedus/st-anna --machines 2
 
-The placement group is a gang: Ray reserves all bundles, on different machines, or waits. Both commands run as processes
-of their own, so that a client's end is not Ray's; SIGTERM to this script is passed on, and both save and leave.
+Ray gang-schedules the bundles on different machines. The client and agents run as subprocesses, so their exit does not
+kill a Ray worker. This script forwards SIGTERM to them, which makes them checkpoint and exit.
 """
 
 from __future__ import annotations
@@ -24,65 +24,65 @@ PORT = 29400
 
 @ray.remote(max_concurrency=2)
 class Machine:
-    """One bundle's process."""
+    """Ray actor that runs one foedus process in its bundle."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
 
     def address(self) -> str:
-        """This machine's, for the others."""
+        """Return this machine's IP address."""
         return str(ray.util.get_node_ip_address())
 
-    def run(self, command: list[str], place: dict[str, str]) -> int:
-        """Run a command to its end; its exit status."""
-        self._process = subprocess.Popen(command, env={**os.environ, **place})
+    def run(self, command: list[str], env: dict[str, str]) -> int:
+        """Run a command and return its exit status."""
+        self._process = subprocess.Popen(command, env={**os.environ, **env})
         return self._process.wait()
 
     def stop(self) -> None:
-        """Let it save and leave."""
+        """Ask the process to checkpoint and exit."""
         if self._process is not None:
             self._process.send_signal(signal.SIGTERM)
 
 
 def main() -> int:
-    """Reserve the machines, run a client and its agents; the client's exit status."""
-    parser = argparse.ArgumentParser(description="A site on a Ray cluster.")
+    """Reserve the machines, run the client and agents, and return the client's exit status."""
+    parser = argparse.ArgumentParser(description="Run a foedus site on a Ray cluster.")
     parser.add_argument("--home", required=True, help="the site's home, on a file system that all machines share")
-    parser.add_argument("--machines", type=int, default=2)
-    parser.add_argument("--gpus", type=int, default=8, help="of each machine")
-    parser.add_argument("--cpus", type=int, default=32, help="of each machine")
-    asked = parser.parse_args()
+    parser.add_argument("--machines", type=int, default=2, help="number of machines")
+    parser.add_argument("--gpus", type=int, default=8, help="GPUs per machine")
+    parser.add_argument("--cpus", type=int, default=32, help="CPUs per machine")
+    args = parser.parse_args()
     ray.init()
-    bundles = [{"CPU": asked.cpus, "GPU": asked.gpus}] * asked.machines
+    bundles = [{"CPU": args.cpus, "GPU": args.gpus}] * args.machines
     gang = placement_group(bundles, strategy="STRICT_SPREAD")
     ray.get(gang.ready())
     machines = [
         Machine.options(
-            num_cpus=asked.cpus,
-            num_gpus=asked.gpus,
+            num_cpus=args.cpus,
+            num_gpus=args.gpus,
             scheduling_strategy=PlacementGroupSchedulingStrategy(gang, placement_group_bundle_index=bundle),
         ).remote()
-        for bundle in range(asked.machines)
+        for bundle in range(args.machines)
     ]
-    place = {
-        "NNODES": str(asked.machines),
+    env = {
+        "NNODES": str(args.machines),
         "MASTER_ADDR": ray.get(machines[0].address.remote()),
         "MASTER_PORT": str(PORT),
-        "LOCAL_WORLD_SIZE": str(asked.gpus),
+        "LOCAL_WORLD_SIZE": str(args.gpus),
     }
-    kinds = [["up"]] + [["cluster-agent"]] * (asked.machines - 1)
+    kinds = [["up"]] + [["cluster-agent"]] * (args.machines - 1)
     running = [
-        machine.run.remote(["foedus", "site", *kind, "--home", asked.home], {**place, "NODE_RANK": str(rank)})
+        machine.run.remote(["foedus", "site", *kind, "--home", args.home], {**env, "NODE_RANK": str(rank)})
         for rank, (machine, kind) in enumerate(zip(machines, kinds, strict=True))
     ]
 
-    def leave(_number: int, _frame: FrameType | None) -> None:
+    def stop_all(_number: int, _frame: FrameType | None) -> None:
         for machine in machines:
             machine.stop.remote()
 
-    signal.signal(signal.SIGTERM, leave)
-    status = int(ray.get(running[0]))  # an agent that is lost is the client's to notice
-    leave(signal.SIGTERM, None)
+    signal.signal(signal.SIGTERM, stop_all)
+    status = int(ray.get(running[0]))  # the client detects lost agents itself
+    stop_all(signal.SIGTERM, None)
     return status
 
 

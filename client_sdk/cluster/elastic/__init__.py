@@ -1,1 +1,1 @@
-"""Processes that come and go: machines, generations of ranks, restarts, and the end of all of them."""
+"""Elastic process management: rendezvous, machine membership, rank start-up and restarts."""

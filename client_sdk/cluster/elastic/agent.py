@@ -1,8 +1,8 @@
-"""One machine's agent: it starts the ranks that the client gives this machine, and tells how they end.
+"""Per-machine agent that starts the ranks assigned to its machine and reports their exit codes.
 
-It is not torch's elastic agent: that one unpickles what it finds in an unauthenticated store, here inside the process
-that holds the site's credentials; it hands on the whole environment, keeps its number of ranks, cannot be stopped from
-another thread, and waits half a minute for each rank that hangs.
+torchelastic's agent is unsuitable. It would unpickle values from an unauthenticated store in the process that holds the
+site's credentials. It also passes on the whole environment, has a fixed number of ranks, cannot be stopped from another
+thread, and waits 30 seconds for each hung rank.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ def run_machine_agent(
     leaving: Callable[[], bool] = never_stop,
     command: Sequence[str] = RANK_COMMAND,
 ) -> None:
-    """Run this machine's share of each generation until the job is over or the store is lost; no rank survives.
+    """Run this machine's ranks in each generation until the job ends or the store is lost, then kill them.
 
     Args:
-        control: a connection of this agent's own.
-        store: ``host:port`` of the store, for the ranks.
-        machine: this one, which has been offered.
-        folder: holds ``job.json``.
-        keep_dumps: called with the number of a generation that was asked for its stacks, once its ranks are ended.
-        leaving: once true, the machine takes its leave: it goes as soon as a generation has begun without it.
-        command: what a rank runs, with the folder behind it.
+        control: A store connection used only by this agent.
+        store: ``host:port`` of the store, passed to the ranks.
+        machine: This machine, already registered with ``control.join``.
+        folder: The folder that contains ``job.json``.
+        keep_dumps: Called with the generation number after killing ranks that were asked for stack dumps.
+        leaving: Returns True to drain the machine. The agent returns once a generation has started without it.
+        command: Command line of a rank. The job folder is appended.
     """
-    running = _Running(control, store, machine, folder, keep_dumps, command)
+    running = _LocalRanks(control, store, machine, folder, keep_dumps, command)
     next_beat, left = time.monotonic(), False
     try:
         while not control.closed:
@@ -65,8 +65,8 @@ def run_machine_agent(
         running.stop()
 
 
-class _Running:
-    """The ranks of the generation of the moment."""
+class _LocalRanks:
+    """This machine's rank processes in the current generation."""
 
     def __init__(
         self,
@@ -81,22 +81,22 @@ class _Running:
         self._folder, self._keep_dumps, self._command = folder, keep_dumps, command
         self._generation: Generation | None = None
         self._ranks = RankProcesses(())
-        self._told = self._dumped = False
+        self._reported = self._dumped = False
 
     def follow(self, generation: Generation | None) -> None:
-        """Start, look after or stop the ranks, as the generation of the moment asks."""
+        """Restart the ranks if the generation changed, report their exits and forward dump requests."""
         if generation is None:
             return
         if generation != self._generation:
             self.stop()
             self._start(generation)
-        self._tell(generation.number)
+        self._report_exit(generation.number)
         if not self._dumped and self._ranks.processes and self._control.is_dump_requested(generation.number):
             self._dumped = True
             self._ranks.ask_for_stacks()
 
     def stop(self) -> None:
-        """End the ranks."""
+        """Kill the ranks and archive their dumps."""
         self._ranks.kill()
         self._ranks = RankProcesses(())
         if self._dumped and self._generation is not None:
@@ -105,7 +105,7 @@ class _Running:
 
     def _start(self, generation: Generation) -> None:
         ranks = generation.find_ranks(self._machine.id)
-        places = [
+        envs = [
             RankEnv(
                 rank=rank,
                 world_size=generation.layout.num_ranks,
@@ -116,14 +116,14 @@ class _Running:
             )
             for rank in ranks
         ]
-        self._generation, self._told = generation, not places
-        self._ranks = RankProcesses.start(self._command, self._folder.path, places)
+        self._generation, self._reported = generation, not envs
+        self._ranks = RankProcesses.start(self._command, self._folder.path, envs)
 
-    def _tell(self, generation: int) -> None:
-        """Say it as soon as one rank has failed; the others are the client's to judge."""
-        if self._told:
+    def _report_exit(self, generation: int) -> None:
+        """Report the exit codes once all ranks have succeeded or one has failed."""
+        if self._reported:
             return
-        ended = ExitCodes(codes=self._ranks.codes())
-        if ended.succeeded or any(ended.codes):
-            self._control.report_exit(generation, self._machine.id, ended)
-            self._told = True
+        exits = ExitCodes(codes=self._ranks.codes())
+        if exits.succeeded or any(exits.codes):
+            self._control.report_exit(generation, self._machine.id, exits)
+            self._reported = True

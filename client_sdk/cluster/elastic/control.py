@@ -1,7 +1,7 @@
-"""What the client, its machines and the ranks say to each other, through one key-value store in the client.
+"""Control protocol between the supervisor, agents and ranks, over a key-value store hosted by the site client.
 
-All values are short JSON texts or counters. Nothing from the store is ever unpickled, and no code comes through it:
-a job names a task, whose code each machine takes from its own ``site.toml``.
+Values are short JSON strings or counters and are never unpickled. No code passes through the store: a job names a task,
+and each machine loads that task from its own ``site.toml``.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ S = TypeVar("S", bound=Settings)
 
 
 class RankFailure(Settings):
-    """Why a rank could not go on.
+    """An exception reported by a rank.
 
     Attributes:
-        rank: which one.
-        code: the class of the error; that of a FoedusError is raised again at the client.
-        message: the error's own sentence if it is a FoedusError, else "": another text may quote the data.
-        hint: what to do about it.
-        deliberate: it is a FoedusError, which starting again does not mend.
-        peer: it only tells that another rank is gone or silent.
-        timed_out: it waited too long for another rank.
-        frames: the stack, outermost first, as ``file:line function``.
+        rank: Global rank.
+        code: Exception class name. The client re-raises a ``FoedusError`` with the same class.
+        message: Message of a ``FoedusError``. Empty for other exceptions, whose text may contain training data.
+        hint: Suggested fix.
+        deliberate: The exception is a ``FoedusError``, which a restart would not fix.
+        peer: The exception only indicates that another rank died or stopped responding.
+        timed_out: The rank timed out waiting for another rank.
+        frames: Stack trace as ``file:line function``, outermost first.
     """
 
     rank: int
@@ -47,50 +47,50 @@ class RankFailure(Settings):
 
 
 class ExitCodes(Settings):
-    """The exit codes of a machine's ranks in order, once all are 0 or one is not; None: still running."""
+    """Exit codes of a machine's ranks in rank order. None means still running."""
 
     codes: tuple[int | None, ...]
 
     @property
     def succeeded(self) -> bool:
-        """Whether every rank has done its work."""
+        """True if every rank exited with status 0."""
         return all(code == 0 for code in self.codes)
 
 
 @dataclass(slots=True)
 class ControlStore:
-    """One connection to the store; each thread has its own (``again``), for a call that waits blocks the others."""
+    """A connection to the control store. A blocking call stalls the connection, so each thread uses a ``clone``."""
 
     store: Store
 
     def clone(self) -> ControlStore:
-        """Another connection to the same store."""
+        """Open another connection to the same store."""
         return ControlStore(self.store.clone())  # type: ignore[attr-defined]
 
     def disconnect(self) -> None:
-        """End this connection, even if an error's trace still holds it; the store closes with its last one."""
+        """Drop the connection even if a traceback references this object. The store closes with its last connection."""
         del self.store
 
     def group_store(self, generation: int) -> Store:
-        """Where a generation's ranks find each other; no other generation's addresses are in it."""
+        """Return a separate rendezvous store for one generation's process group."""
         return PrefixStore(f"group/{generation}", self.store)
 
-    # The job and who takes part.
+    # Job and membership.
 
     def publish_job(self, text: str) -> None:
-        """Say what is to be done, before the first generation."""
+        """Publish the job as JSON, before the first generation starts."""
         self.store.set("job", text)
 
     def job(self) -> str | None:
-        """What is to be done."""
-        return self._text("job")
+        """Return the job as JSON, or None if it is not published yet."""
+        return self._get_text("job")
 
     def join(self, machine: Machine) -> None:
-        """Offer a machine."""
+        """Register a machine as available."""
         self._put(f"machine/{self.store.add('machines', 1)}", machine)
 
     def machines(self, after: int = 0) -> list[Machine]:
-        """The machines that were ever offered, in that order, without the first ``after``."""
+        """List all machines that ever joined, in order, skipping the first ``after``."""
         found: list[Machine] = []
         for number in range(after + 1, self.store.add("machines", 0) + 1):
             machine = self._find(f"machine/{number}", Machine)
@@ -100,107 +100,107 @@ class ControlStore:
         return found
 
     def leave(self, machine: str) -> None:
-        """Say that a machine will soon be gone: its ranks are to save what they have."""
+        """Mark a machine as draining, so that the ranks checkpoint before it leaves."""
         self.store.set(f"leaving/{machine}", "")
 
     def is_leaving(self, machine: str) -> bool:
-        """Whether a machine will soon be gone."""
+        """Return True if the machine is draining."""
         return self.store.check([f"leaving/{machine}"])
 
     def send_heartbeat(self, machine: str) -> None:
-        """Say that a machine is alive."""
+        """Signal that a machine is alive."""
         self.store.add(f"beat/{machine}", 1)
 
     def count_heartbeats(self, machine: str) -> int:
-        """How often a machine has said so."""
+        """Return the number of heartbeats that a machine has sent."""
         return self.store.add(f"beat/{machine}", 0)
 
     def announce(self, generation: Generation) -> None:
-        """Let a new generation begin; the one before it is over."""
+        """Start a new generation and end the previous one."""
         self.store.set(f"over/{generation.number - 1}", "")
         self._put("generation", generation)
 
     def generation(self) -> Generation | None:
-        """The generation of the moment."""
+        """Return the current generation."""
         return self._find("generation", Generation)
 
     def is_over(self, generation: int) -> bool:
-        """Whether a generation's ranks have nothing left to do."""
+        """Return True if the generation has ended."""
         return self.store.check([f"over/{generation}"])
 
     def close(self) -> None:
-        """The job is over: ranks and machines go."""
+        """End the job, which stops all ranks and agents."""
         self.store.set("closed", "")
         if last := self.generation():
             self.store.set(f"over/{last.number}", "")
 
     @property
     def closed(self) -> bool:
-        """Whether the job is over."""
+        """True if the job has ended."""
         return self.store.check(["closed"])
 
     # Within a generation.
 
     def wait_for_ranks(self, generation: int, num_ranks: int) -> None:
-        """Say that one more rank is ready, and wait until all are."""
+        """Mark this rank as ready and block until all ranks are."""
         ready = self.store.add(f"ready/{generation}", 1)
         while ready < num_ranks:
             time.sleep(READY_SECONDS)
             ready = self.store.add(f"ready/{generation}", 0)
 
-    def request_stop(self, generation: int, order: StopMode) -> None:
-        """Ask the ranks to save and go ("save"), or to finish with the steps they have ("finish")."""
-        self.store.set(f"order/{generation}", order)
+    def request_stop(self, generation: int, mode: StopMode) -> None:
+        """Ask the ranks to checkpoint and exit ("save"), or to return the result of the steps so far ("finish")."""
+        self.store.set(f"order/{generation}", mode)
 
     def read_stop_request(self, generation: int) -> StopMode | None:
-        """What was asked of the ranks."""
-        text = self._text(f"order/{generation}")
+        """Return the requested stop mode, if any."""
+        text = self._get_text(f"order/{generation}")
         return cast("StopMode", text) if text in STOP_MODES else None
 
     def report(self, generation: int, steps: int | None) -> None:
-        """Say how many steps are done; None when no more will be."""
+        """Publish the number of completed steps, or None after the last step."""
         self.store.set(f"steps/{generation}", "" if steps is None else str(steps))
 
     def steps(self, generation: int) -> int | None:
-        """How many steps are done; None before the ranks have begun with them and after the last."""
-        text = self._text(f"steps/{generation}")
+        """Return the number of completed steps, or None outside the training loop."""
+        text = self._get_text(f"steps/{generation}")
         return int(text) if text else None
 
     def fail(self, generation: int, failure: RankFailure) -> None:
-        """Say why a rank cannot go on."""
+        """Report a rank's exception."""
         self._put(f"failure/{generation}/{self.store.add(f'failures/{generation}', 1)}", failure)
 
     def failures(self, generation: int) -> list[RankFailure]:
-        """What the ranks said, in that order."""
+        """List the reported exceptions in order of arrival."""
         found = (
             self._find(f"failure/{generation}/{number}", RankFailure)
             for number in range(1, self.store.add(f"failures/{generation}", 0) + 1)
         )
         return [failure for failure in found if failure is not None]
 
-    def report_exit(self, generation: int, machine: str, ended: ExitCodes) -> None:
-        """Say how a machine's ranks have ended."""
-        self._put(f"ended/{generation}/{machine}", ended)
+    def report_exit(self, generation: int, machine: str, exits: ExitCodes) -> None:
+        """Publish the exit codes of a machine's ranks."""
+        self._put(f"ended/{generation}/{machine}", exits)
 
     def read_exit_codes(self, generation: int, machine: str) -> ExitCodes | None:
-        """How a machine's ranks have ended."""
+        """Return the exit codes of a machine's ranks, if it has reported them."""
         return self._find(f"ended/{generation}/{machine}", ExitCodes)
 
     def ask_for_stacks(self, generation: int) -> None:
-        """Let every rank write down where it is."""
+        """Request a stack dump from every rank."""
         self.store.set(f"dump/{generation}", "")
 
     def is_dump_requested(self, generation: int) -> bool:
-        """Whether every rank is to write down where it is."""
+        """Return True if stack dumps were requested."""
         return self.store.check([f"dump/{generation}"])
 
     def _put(self, key: str, value: Settings) -> None:
         self.store.set(key, value.model_dump_json())
 
     def _find(self, key: str, kind: type[S]) -> S | None:
-        text = self._text(key)
+        text = self._get_text(key)
         return None if text is None else validate_json(kind, text, f"the store's {key}")
 
-    def _text(self, key: str) -> str | None:
-        # Asked for first: ``get`` would wait for a key that is missing.
+    def _get_text(self, key: str) -> str | None:
+        # ``get`` blocks on a missing key, so check first.
         return self.store.get(key).decode() if self.store.check([key]) else None

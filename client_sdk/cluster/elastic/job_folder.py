@@ -1,4 +1,4 @@
-"""A job's private folder on one machine: what its ranks are to do, the model they get, what they give back."""
+"""Per-machine job folder that holds the job description, the input model and the result."""
 
 from __future__ import annotations
 
@@ -26,18 +26,17 @@ KEPT_DUMPS = 8
 
 
 class ClusterJob(Settings):
-    """What ranks are to do, as every machine hears of it, with a task by name, never its code.
+    """Job description sent to every machine. It names a task but never contains code.
 
     Attributes:
-        kind: one round's training, one evaluation; or what the planner needs is measured, or a timeline recorded.
-        task: the task's name.
-        code_sha256: of the code that the client has; a machine with other code refuses.
-        received_sha256: of the file with the model that it starts from.
-        layout: over how many ranks, at best.
-        settings: how ranks work here.
-        checkpoints: the folder or URL of the job's checkpoints; None: none are kept.
-        privacy: DP-SGD with the noise settled, or None.
-        training, seed, run, round, site: as in ``TrainingJob``; an evaluation leaves them as they are.
+        kind: Train for one round, evaluate, measure costs for the planner ("probe") or record traces ("profile").
+        task: Task name.
+        code_sha256: Digest of the client's task code. A machine with different code rejects the job.
+        received_sha256: Digest of the input model file.
+        layout: Requested layout. ``dp`` shrinks if machines are missing.
+        checkpoints: Checkpoint folder or URL. None disables checkpointing.
+        privacy: DP-SGD settings with a calibrated noise multiplier, or None.
+        training, seed, run, round, site: See ``TrainingJob``. Evaluation jobs keep the defaults.
     """
 
     kind: Literal["train", "evaluate", "probe", "profile"]
@@ -56,7 +55,7 @@ class ClusterJob(Settings):
 
 
 class LocalJob(Settings):
-    """``job.json``: a job, where this machine has the task's code, and beside the client what signs checkpoints."""
+    """Contents of ``job.json``: the job, the local task entry and, on the client's machine, the checkpoint key."""
 
     job: ClusterJob
     entry: TaskEntry
@@ -65,7 +64,7 @@ class LocalJob(Settings):
 
 
 class JobResult(Settings):
-    """What a job gave, beside the trained model."""
+    """Contents of ``result.json``: counts and metrics of a finished job."""
 
     num_examples: int
     num_steps: int = 0
@@ -74,46 +73,42 @@ class JobResult(Settings):
 
 @dataclass(frozen=True, slots=True)
 class JobFolder:
-    """The paths of one job on one machine."""
+    """Files of one job on one machine."""
 
     path: Path
 
     @property
     def received(self) -> Path:
-        """The model to start from; only beside the client."""
+        """Path of the input model, which exists only on the client's machine."""
         return self.path / "received.safetensors"
 
     @property
     def trained(self) -> Path:
-        """The trained model, complete as soon as there is a result."""
+        """Path of the trained model, which is complete once the result is committed."""
         return self.path / "trained.safetensors"
 
     def stacks(self, rank: int) -> Path:
-        """Where a rank writes what it was doing when it was asked."""
+        """Return the path of a rank's stack dump."""
         return self.path / f"rank-{rank}.stacks"
 
     def collectives(self, rank: int) -> Path:
-        """Where a rank writes its last collectives, as torch's flight recorder has them (JSON)."""
+        """Return the path of a rank's Flight Recorder dump, which lists its recent collectives."""
         return self.path / f"rank-{rank}.collectives.json"
 
     def write_job(self, local: LocalJob) -> None:
-        """Say what is to be done."""
+        """Write ``job.json``."""
         write_private(self.path / "job.json", local.model_dump_json())
 
     def job(self) -> LocalJob:
-        """What is to be done.
-
-        Raises:
-            ConfigError: ``job.json`` is malformed.
-        """
+        """Read ``job.json``, raising ``ConfigError`` if it is malformed."""
         return validate_json(LocalJob, (self.path / "job.json").read_text(), "job.json")
 
     def commit(self, result: JobResult) -> None:
-        """Give the result, whole or not at all; with it, the trained model counts."""
+        """Write the result atomically, which marks the trained model as complete."""
         write_private(self.path / "result.json", result.model_dump_json())
 
     def result(self) -> JobResult | None:
-        """The result, if there is one."""
+        """Return the committed result, if any."""
         try:
             return validate_json(JobResult, (self.path / "result.json").read_text(), "result.json")
         except FileNotFoundError:
@@ -122,20 +117,20 @@ class JobFolder:
 
 @dataclass(frozen=True, slots=True)
 class DumpArchiver:
-    """Keeps what a job's hung ranks were doing: a folder for each time under ``dumps``, the newest few of all jobs."""
+    """Archiver for the dumps of hung ranks. It retains the newest ``KEPT_DUMPS`` folders across all jobs."""
 
     folder: JobFolder
     dumps: Path
     name: str
 
     def __call__(self, generation: int) -> None:
-        """Keep what a generation's ranks wrote; a full disk is no reason to stop the others."""
+        """Move a generation's dumps into a new folder. Storage errors are logged and do not stop the job."""
         target = self.dumps / f"{self.name}-{generation}"
-        found = [path for pattern in ("*.stacks", "*.collectives.json") for path in self.folder.path.glob(pattern)]
+        files = [path for pattern in ("*.stacks", "*.collectives.json") for path in self.folder.path.glob(pattern)]
         try:
             private_folder(target)
-            with storage_errors(f"keeping what the ranks were doing in {target}"):
-                for path in found:
+            with storage_errors(f"saving rank stack dumps to {target}"):
+                for path in files:
                     shutil.copyfile(path, target / path.name)
                     path.unlink()
         except StoreError as error:
@@ -149,16 +144,12 @@ class DumpArchiver:
 
 @contextmanager
 def job_folder(under: Path) -> Iterator[JobFolder]:
-    """A new folder for one job, gone at the end; those that killed processes left behind go first.
-
-    Raises:
-        StoreError: it cannot be made.
-    """
+    """Create a temporary job folder, first removing any left behind by killed processes."""
     private_folder(under)
-    _sweep(under)
+    _remove_stale(under)
     with storage_errors(f"creating a folder in {under}"):
         path = Path(tempfile.mkdtemp(prefix="job-", dir=under))
-    lock = lock_folder(path, hint="this cannot be: the folder is new")
+    lock = lock_folder(path, hint="another process locked the new job folder; retry the job")
     try:
         yield JobFolder(path)
     finally:
@@ -166,10 +157,10 @@ def job_folder(under: Path) -> Iterator[JobFolder]:
         os.close(lock)
 
 
-def _sweep(under: Path) -> None:
+def _remove_stale(under: Path) -> None:
     for path in under.glob("job-*"):
         try:
-            lock = lock_folder(path, hint="its job is under way")
+            lock = lock_folder(path, hint="its job is still running")
         except StoreError:
             continue
         shutil.rmtree(path, ignore_errors=True)

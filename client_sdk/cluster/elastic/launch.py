@@ -1,4 +1,4 @@
-"""From a job to its result: the store, this machine's agent and the supervisor, for as long as the job takes."""
+"""Job launcher: runs the control store, the local agent and the supervisor for the duration of a job."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 def describe_local_machine(layout: ParallelLayout, settings: ClusterSettings) -> Machine:
-    """What this machine offers: as many processes as it is set to, or its part of the layout's."""
+    """Describe this machine, offering ``processes_per_machine`` ranks or else an even share of the layout."""
     processes = settings.processes_per_machine or -(-layout.num_ranks // settings.machines)
     return Machine(id=secrets.token_hex(8), host=socket.gethostname(), processes=processes)
 
@@ -37,37 +37,35 @@ def launch(
     should_stop: Callable[[], bool],
     command: Sequence[str] = RANK_COMMAND,
 ) -> JobResult | None:
-    """Train or evaluate in as many processes as the job's layout says; all of them are gone when this returns.
-
-    The result lies in ``folder``. None: the job was stopped before any rank was started.
+    """Run a job and return its result, or None if it was stopped before any rank started. No rank outlives the call.
 
     Raises:
-        FoedusError: as ``Supervisor.run``.
-        ConfigError: the store cannot listen at its address.
+        FoedusError: See ``Supervisor.run``.
+        ConfigError: If the store cannot listen on ``cluster.address``.
     """
     job = local.job
     store, address = host_store(job.settings.address)
     control = ControlStore(store)
-    del store  # it is the connections that keep it open
-    watching, acting = control.clone(), control.clone()
-    own = describe_local_machine(job.layout, job.settings)
+    del store  # only the connections may keep the store open
+    supervisor_control, agent_control = control.clone(), control.clone()
+    machine = describe_local_machine(job.layout, job.settings)
     folder.write_job(local)
     control.publish_job(job.model_dump_json())
-    control.join(own)
-    keep = DumpArchiver(folder, dumps, f"{job.kind}-{secrets.token_hex(4)}")
+    control.join(machine)
+    archiver = DumpArchiver(folder, dumps, f"{job.kind}-{secrets.token_hex(4)}")
 
     def run_agent() -> None:
         try:
-            run_machine_agent(acting, address, own, folder, keep_dumps=keep, command=command)
+            run_machine_agent(agent_control, address, machine, folder, keep_dumps=archiver, command=command)
         except OSError as error:
             log_event(log, "agent_failed", logging.ERROR, error)
 
     agent = threading.Thread(target=run_agent, name="cluster-agent")
     agent.start()
     try:
-        return Supervisor(watching, own, job, folder, report, should_stop, agent.is_alive).run()
+        return Supervisor(supervisor_control, machine, job, folder, report, should_stop, agent.is_alive).run()
     finally:
         control.close()
         agent.join()
-        for connection in (control, watching, acting):
+        for connection in (control, supervisor_control, agent_control):
             connection.disconnect()

@@ -1,4 +1,4 @@
-"""Another machine of a site: it waits for jobs of the client and takes its part in each."""
+"""Service for a site's additional machines (``foedus site cluster-agent``): waits for jobs and joins each one."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ POLL_SECONDS = 0.5
 
 
 def default_processes() -> int:
-    """One rank for each GPU; one on a machine without."""
+    """Return the number of GPUs, or 1 on a machine without any."""
     return max(1, torch.cuda.device_count())
 
 
 @dataclass(slots=True)
 class SiteMachine:
-    """One machine besides the client's.
+    """A worker machine, which runs ranks for a site client on another machine.
 
     Attributes:
-        address: ``host:port`` of the client's store, as ``cluster.address`` in its ``site.toml`` says.
-        home: holds a ``site.toml`` with the same tasks, whose code is the same; a shared folder or a copy.
-        processes: how many ranks may run here.
-        leaving: once true, the machine takes its leave.
-        command: what a rank runs, with the job's folder behind it.
+        address: ``host:port`` of the client's store (its ``cluster.address``).
+        home: A shared or copied site home with the same tasks and task code as the client's.
+        processes: Maximum number of ranks on this machine.
+        leaving: Returns True to drain the machine and stop serving.
+        command: Command line of a rank. The job folder is appended.
     """
 
     address: str
@@ -54,7 +54,7 @@ class SiteMachine:
     command: Sequence[str] = RANK_COMMAND
 
     def serve(self) -> None:
-        """Take part in one job after the other until ``leaving``. The client may come and go."""
+        """Join jobs until ``leaving`` returns True, reconnecting whenever the client restarts."""
         waiting = False
         while not self.leaving():
             if not is_open(self.address):
@@ -63,45 +63,42 @@ class SiteMachine:
                 waiting = True
             else:
                 waiting = False
-                with suppress(STORE_LOST):  # the client has gone again
-                    self._take_part(ControlStore(join_store(self.address)))
+                with suppress(STORE_LOST):  # the client disconnected
+                    self._join_job(ControlStore(join_store(self.address)))
             time.sleep(POLL_SECONDS)
 
-    def _take_part(self, control: ControlStore) -> None:
+    def _join_job(self, control: ControlStore) -> None:
         text = control.job()
         if text is None or control.closed:
             return
         job = validate_json(ClusterJob, text, "the client's job")
         try:
-            local = self._local(job)
+            local = self._resolve_job(job)
         except ConfigError as error:
             log_event(log, "job_refused", logging.ERROR, error, task=job.task)
-            self._until_closed(control)
+            self._wait_until_closed(control)
             return
         machine = Machine(id=secrets.token_hex(8), host=socket.gethostname(), processes=self.processes)
         with job_folder(self.home.cluster / "jobs") as folder:
             folder.write_job(local)
-            keep = DumpArchiver(folder, self.home.cluster / "dumps", f"{job.kind}-{machine.id}")
+            archiver = DumpArchiver(folder, self.home.cluster / "dumps", f"{job.kind}-{machine.id}")
             control.join(machine)
             log_event(log, "job_joined", task=job.task, run=job.run, round=job.round)
             run_machine_agent(
-                control, self.address, machine, folder, keep_dumps=keep, leaving=self.leaving, command=self.command
+                control, self.address, machine, folder, keep_dumps=archiver, leaving=self.leaving, command=self.command
             )
 
-    def _local(self, job: ClusterJob) -> LocalJob:
-        """The job with this machine's own entry for its task.
-
-        Raises:
-            ConfigError: the task is not installed here, or its code is another than the client's.
-        """
+    def _resolve_job(self, job: ClusterJob) -> LocalJob:
+        """Attach the local task entry. Raise ``ConfigError`` if the task is missing or differs from the client's."""
         entry = load(SiteConfig, self.home.config).tasks.get(job.task)
         if entry is None:
             raise ConfigError(
-                f"there is no task {job.task!r} in {self.home.config}", hint="install it as at the client"
+                f"there is no task {job.task!r} in {self.home.config}",
+                hint="copy the task's entry from the client's site.toml",
             )
         require_code(entry.entry, self.home.path, job.code_sha256)
         return LocalJob(job=job, entry=entry, base_folder=self.home.path)
 
-    def _until_closed(self, control: ControlStore) -> None:
+    def _wait_until_closed(self, control: ControlStore) -> None:
         while not (control.closed or self.leaving()):
             time.sleep(POLL_SECONDS)

@@ -1,4 +1,4 @@
-"""Which machines train together: a generation lasts from one change among them to the next. Pure."""
+"""Cluster membership and the placement of ranks on machines."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...cluster_settings import ParallelLayout
 
 
 class Machine(Settings):
-    """A machine that takes part: one agent, which starts at most ``processes`` ranks there."""
+    """A participating machine, whose agent starts at most ``processes`` ranks."""
 
     id: str
     host: str
@@ -18,17 +18,17 @@ class Machine(Settings):
 
 
 class MachineRanks(Settings):
-    """How many ranks of a generation run on one machine."""
+    """Number of ranks that one machine runs in a generation."""
 
     machine: str
     ranks: int
 
 
 class Generation(Settings):
-    """The ranks that train together until one is lost or a machine joins.
+    """A set of ranks that train together until one is lost or a machine joins.
 
-    Ranks are numbered through ``shares`` in their order; the client's own machine comes first, so rank 0 is always
-    beside the client and hands it the result through a local file.
+    Ranks are numbered in the order of ``shares``. The client's machine comes first, so rank 0 can always return the
+    result through a local file.
     """
 
     number: int
@@ -36,7 +36,7 @@ class Generation(Settings):
     shares: tuple[MachineRanks, ...]
 
     def find_ranks(self, machine: str) -> range:
-        """The global ranks that run on a machine; empty if none do."""
+        """Return the global ranks on a machine, which may be none."""
         ends = list(accumulate(share.ranks for share in self.shares))
         for share, end in zip(self.shares, ends, strict=True):
             if share.machine == machine:
@@ -44,35 +44,34 @@ class Generation(Settings):
         return range(0)
 
     def find_machine(self, rank: int) -> str:
-        """The machine on which a rank runs."""
+        """Return the ID of the machine that runs a rank."""
         return next(share.machine for share in self.shares if rank in self.find_ranks(share.machine))
 
 
 def min_replicas(layout: ParallelLayout) -> int:
-    """How many replicas a layout can shrink to."""
+    """Return the smallest data-parallel degree that a layout can shrink to."""
     return 2 if layout.shard else 1
 
 
 def fit_layout(
     layout: ParallelLayout, machines: Sequence[Machine]
 ) -> tuple[ParallelLayout, tuple[MachineRanks, ...]] | None:
-    """The widest layout that these machines can hold, and how its ranks are spread; None if they hold none.
+    """Return the largest layout that fits the machines and its rank placement, or None if none fits.
 
-    ``tp`` and ``pp`` cut the model and stay as they are; ``dp`` shrinks to what the machines allow, never above what
-    was asked for. With ``shard`` at least two replicas stay: a single one would have to hold all of the weights, which
-    were shared because one device does not. A machine takes a multiple of ``tp`` ranks where enough machines can, so
-    that the ranks that exchange the most are beside each other.
+    ``tp`` and ``pp`` are fixed; ``dp`` can only shrink. FSDP keeps at least two replicas, because the unsharded weights
+    may not fit one device. Where possible, each machine gets a multiple of ``tp`` ranks, so that tensor-parallel
+    traffic stays within a machine.
     """
-    together, least = layout.tp * layout.pp, min_replicas(layout)
-    whole = [machine.processes // layout.tp * layout.tp for machine in machines]
-    rooms = whole if sum(whole) >= least * together else [machine.processes for machine in machines]
-    dp = min(layout.dp, sum(rooms) // together)
-    if dp < least:
+    per_replica, min_dp = layout.tp * layout.pp, min_replicas(layout)
+    aligned = [machine.processes // layout.tp * layout.tp for machine in machines]
+    capacities = aligned if sum(aligned) >= min_dp * per_replica else [machine.processes for machine in machines]
+    dp = min(layout.dp, sum(capacities) // per_replica)
+    if dp < min_dp:
         return None
-    left = dp * together
+    remaining = dp * per_replica
     shares: list[MachineRanks] = []
-    for machine, room in zip(machines, rooms, strict=True):
-        if taken := min(room, left):
+    for machine, capacity in zip(machines, capacities, strict=True):
+        if taken := min(capacity, remaining):
             shares.append(MachineRanks(machine=machine.id, ranks=taken))
-            left -= taken
+            remaining -= taken
     return layout.model_copy(update={"dp": dp}), tuple(shares)

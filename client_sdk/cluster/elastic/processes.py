@@ -1,4 +1,4 @@
-"""The ranks of one generation on one machine, as processes."""
+"""Start, poll and kill the rank processes on one machine."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from pathlib import Path
 
 RANK_COMMAND = (sys.executable, "-P", "-m", "foedus.client_sdk.cluster.jobs.rank")
 
-# What belongs to the client alone: its own settings, and how it reaches the server.
+# Ranks must not inherit the client's settings or its server connection options.
 PRIVATE_ENV_PREFIXES = ("FOEDUS_", "GRPC_")
 
 
 @dataclass(frozen=True, slots=True)
 class RankEnv:
-    """Where one rank stands, told to it by its environment in torchrun's words."""
+    """A rank's identity, passed through environment variables that use torchrun's names where it has them."""
 
     rank: int
     world_size: int
@@ -30,7 +30,7 @@ class RankEnv:
     parent: int
 
     def environment(self) -> dict[str, str]:
-        """As variables."""
+        """Convert to environment variables."""
         return {
             "RANK": str(self.rank),
             "WORLD_SIZE": str(self.world_size),
@@ -42,7 +42,7 @@ class RankEnv:
 
     @staticmethod
     def from_environment(environment: Mapping[str, str]) -> RankEnv:
-        """Read them."""
+        """Parse the variables that ``environment`` sets."""
         return RankEnv(
             rank=int(environment["RANK"]),
             world_size=int(environment["WORLD_SIZE"]),
@@ -55,40 +55,40 @@ class RankEnv:
 
 @dataclass(frozen=True, slots=True)
 class RankProcesses:
-    """Started together; each leads a session of its own, so that what it starts ends with it."""
+    """A group of rank processes. Each leads its own session, so killing it also kills its children."""
 
     processes: tuple[subprocess.Popen[bytes], ...]
 
     @staticmethod
-    def start(command: Sequence[str], folder: Path, places: Sequence[RankEnv]) -> RankProcesses:
-        """Start one process for each place; what they write to stdout and stderr goes where the parent's goes."""
-        shared = _shared_environment(len(places), _is_loopback(places[0].store) if places else False)
+    def start(command: Sequence[str], folder: Path, envs: Sequence[RankEnv]) -> RankProcesses:
+        """Start one process per rank, inheriting stdout and stderr."""
+        shared = _shared_environment(len(envs), _is_loopback(envs[0].store) if envs else False)
         return RankProcesses(
             tuple(
                 subprocess.Popen(
                     [*command, str(folder)],
-                    env=shared | place.environment(),
+                    env=shared | env.environment(),
                     stdin=subprocess.DEVNULL,
                     start_new_session=True,
                 )
-                for place in places
+                for env in envs
             )
         )
 
     def codes(self) -> tuple[int | None, ...]:
-        """The exit codes, in order; None for those that run; below 0 for those that a signal has ended.
+        """Return the exit codes in rank order: None if running, negative if killed by a signal.
 
-        An ended process is looked at and left in place until ``kill``, so that its id cannot become another's.
+        Exited processes are not reaped until ``kill``, so their PIDs cannot be reused.
         """
         return tuple(_exit_code(process.pid) for process in self.processes)
 
     def ask_for_stacks(self) -> None:
-        """Let each write its stacks, even if it never leaves a C function."""
+        """Signal each rank to dump its stacks, which also works inside a blocked C call."""
         for process in self.processes:
             os.kill(process.pid, signal.SIGUSR1)
 
     def kill(self) -> None:
-        """End them, with all that they have started; nothing can be asked of them afterwards."""
+        """Kill the ranks and their children. This object must not be used afterwards."""
         for process in self.processes:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -97,10 +97,10 @@ class RankProcesses:
 
 
 def _exit_code(pid: int) -> int | None:
-    seen = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    if seen is None:
+    status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    if status is None:
         return None
-    return seen.si_status if seen.si_code == os.CLD_EXITED else -seen.si_status
+    return status.si_status if status.si_code == os.CLD_EXITED else -status.si_status
 
 
 def _shared_environment(num_local: int, on_loopback: bool) -> dict[str, str]:
@@ -108,9 +108,9 @@ def _shared_environment(num_local: int, on_loopback: bool) -> dict[str, str]:
     environment.setdefault("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // max(1, num_local))))
     environment.setdefault("TORCH_FR_BUFFER_SIZE", "2000")
     environment.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
-    environment.setdefault("KINETO_LOG_LEVEL", "6")  # says nothing of each step that is looked at closely
+    environment.setdefault("KINETO_LOG_LEVEL", "6")  # suppress Kineto's output for each profiled step
     if on_loopback:
-        # Without it gloo listens on the interface that the machine's name leads to.
+        # By default gloo listens on the interface that the hostname resolves to.
         loopback = next((name for _, name in socket.if_nameindex() if name.startswith("lo")), None)
         if loopback:
             environment.setdefault("GLOO_SOCKET_IFNAME", loopback)

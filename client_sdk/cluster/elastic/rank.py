@@ -1,4 +1,4 @@
-""""""
+"""Context passed to the code that runs inside a rank."""
 
 from __future__ import annotations
 
@@ -12,14 +12,9 @@ from .processes import RankEnv
 
 @dataclass(frozen=True, slots=True)
 class RankContext:
-    """One process among those that train together.
+    """A rank's identity, job and connection to the client.
 
-    Attributes:
-        place: its number and where it stands.
-        generation: all of them.
-        local: what they are to do.
-        folder: the job's on this machine; rank 0 finds the received model there and leaves the result.
-        lifeline: to tell of progress and to hear of orders.
+    Rank 0 reads the input model from ``folder`` and writes the result there.
     """
 
     env: RankEnv

@@ -1,4 +1,4 @@
-"""What follows from the loss of a rank: another start, with fewer ranks, or the end of the job. Pure."""
+"""Restart policy: root-cause analysis, the restart budget and stall detection."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from .membership import Generation, Machine
 
 @dataclass(frozen=True, slots=True)
 class FailureCause:
-    """Why a generation has ended too early.
+    """Root cause of a failed generation.
 
     Attributes:
-        what: a clause such as "rank 1 was ended by SIGKILL".
-        place: machine and local rank of the rank that is to blame; None if it is none in particular.
-        same_as: equal for two failures that starting again did not mend; None if it may.
-        hung: ranks wait for something that does not come, so that their stacks tell what it is.
+        what: Description, such as "rank 1 was killed by SIGKILL".
+        place: Machine ID and local rank of the faulty rank, if known.
+        same_as: Signature that identifies a repeated failure. None if the failure may be transient.
+        hung: The ranks are blocked, so their stacks should be dumped.
     """
 
     what: str
@@ -31,26 +31,23 @@ class FailureCause:
 def find_root_cause(
     generation: Generation, failures: Sequence[RankFailure], ended: Mapping[str, ExitCodes]
 ) -> FailureCause | None:
-    """Why a generation has ended, as far as it is known yet.
+    """Return the root cause of a generation's failure, or None if it is not known yet.
 
-    The first rank that says something of its own, or that is gone without a word, is the cause; one that only misses
-    another is not.
-
-    Raises:
-        FoedusError: a rank refused to go on, with the sentence it gave.
+    The cause is the first rank that raised its own exception or exited silently, never one that only lost a peer. A
+    ``FoedusError`` reported by a rank is re-raised here.
     """
     for failure in failures:
         if failure.deliberate:
             raise error_classes().get(failure.code, TaskFailed)(failure.message, hint=failure.hint)
     for failure in failures:
         if not (failure.peer or failure.timed_out):
-            where = failure.frames[-1] if failure.frames else "an unknown place"
-            return _at(generation, failure.rank, f"raised {failure.code} at {where}", (failure.code, where))
-    told = {failure.rank for failure in failures}
+            where = failure.frames[-1] if failure.frames else "an unknown location"
+            return _blame_rank(generation, failure.rank, f"raised {failure.code} at {where}", (failure.code, where))
+    reported = {failure.rank for failure in failures}
     for machine, end in ended.items():
         for rank, code in zip(generation.find_ranks(machine), end.codes, strict=True):
-            if code and rank not in told:
-                return _at(generation, rank, _ending(code))
+            if code and rank not in reported:
+                return _blame_rank(generation, rank, _describe_exit(code))
     for failure in failures:
         if failure.timed_out:
             return FailureCause(
@@ -61,12 +58,7 @@ def find_root_cause(
 
 @dataclass(slots=True)
 class RestartBudget:
-    """Counts restarts of one job. A machine that joins or is lost is not charged to it.
-
-    Attributes:
-        allowed: how many there may be.
-        used: how many there were.
-    """
+    """Restart budget of one job. Restarts caused by machines joining or leaving are free."""
 
     allowed: int
     used: int = 0
@@ -76,15 +68,16 @@ class RestartBudget:
     def charge(self, task: str, cause: FailureCause) -> None:
         """Count a restart.
 
-        Raises:
-            TaskFailed: there is none left, or the same thing has happened twice in a row.
+        Raise ``TaskFailed`` if the budget is exhausted or the same exception occurred twice in a row.
         """
-        again = self._last is not None and cause.same_as is not None and cause.same_as == self._last.same_as
-        if again or self.used == self.allowed:
-            times = "twice in a row" if again else f"and {self.allowed} restarts are used up"
+        repeated = self._last is not None and cause.same_as is not None and cause.same_as == self._last.same_as
+        if repeated or self.used == self.allowed:
+            times = "twice in a row" if repeated else f"and {self.allowed} restarts are used up"
             raise TaskFailed(
-                f"task {task!r} cannot go on: {cause.what}, {times}",
-                hint="the site's log has the stack; try the task with one process" if again else "raise max_restarts",
+                f"task {task!r} failed: {cause.what}, {times}",
+                hint="see the stack trace in the site's log, and try the task in one process"
+                if repeated
+                else "increase cluster.max_restarts",
             )
         if self._last is not None and cause.place is not None and cause.place == self._last.place:
             self._broken.add(cause.place)
@@ -92,19 +85,19 @@ class RestartBudget:
         self._last = cause
 
     def exclude_broken_slots(self, machine: Machine) -> Machine:
-        """The machine without the places whose rank was lost twice in a row; at least one is left."""
+        """Return the machine minus the slots whose rank failed twice in a row, keeping at least one."""
         broken = sum(1 for where, _ in self._broken if where == machine.id)
         return machine.model_copy(update={"processes": max(1, machine.processes - broken)})
 
 
 @dataclass(slots=True)
 class StallDetector:
-    """How ranks get on: they are stuck once no step is done in ten times their slowest one, and the timeout.
+    """Detector for stalled training: no progress for the timeout plus ten times the slowest step.
 
     Attributes:
-        timeout_seconds: how long a rank may wait for others.
-        moved: when the number of steps changed last, or the ranks were started; as in ``now``.
-        steps: how many are done; None before the first and after the last, when only collectives time out.
+        timeout_seconds: Collective timeout.
+        moved: Monotonic time of the last progress, or of start-up.
+        steps: Completed steps. None outside the training loop, where only the collective timeout applies.
     """
 
     timeout_seconds: float
@@ -113,9 +106,9 @@ class StallDetector:
     _slowest: float = field(default=0.0, init=False)
 
     def is_stuck(self, steps: int | None, now: float) -> bool:
-        """Whether the ranks, which have done so many steps by ``now`` (seconds), will do no more."""
+        """Record the step count at time ``now`` and return True if training has stalled."""
         if steps != self.steps:
-            if steps:  # the first step takes until it is told of, whatever came before
+            if steps:  # the first step's duration includes start-up
                 done = 1 if self.steps is None else max(1, steps - self.steps)
                 self._slowest = max(self._slowest, (now - self.moved) / done)
             self.steps, self.moved = steps, now
@@ -123,34 +116,34 @@ class StallDetector:
 
 
 def classify_failure(error: BaseException, rank: int, frames: Sequence[str]) -> RankFailure:
-    """What a rank says of an error. Only our own errors' sentences are passed on, for another's may quote the data."""
+    """Convert an exception to a report. Only ``FoedusError`` messages are kept; others may contain training data."""
     text = f"{error} {error.__cause__ or ''}".lower()
-    ours = isinstance(error, FoedusError)
-    # A checkpoint that was not made because a rank is gone is a StoreError which quotes what the backend said.
+    is_foedus_error = isinstance(error, FoedusError)
+    # A checkpoint that fails because of a dead peer raises a StoreError that quotes the backend's message.
     backend = type(error).__module__.startswith("torch.distributed") or "gloo" in text or "nccl" in text
-    late = backend and ("timed out" in text or "timeout" in text)
-    deliberate = ours and not backend
+    timed_out = backend and ("timed out" in text or "timeout" in text)
+    deliberate = is_foedus_error and not backend
     return RankFailure(
         rank=rank,
         code=type(error).__name__,
         message=str(error) if deliberate else "",
         hint=error.hint if isinstance(error, FoedusError) else "",
         deliberate=deliberate,
-        peer=backend and not late,
-        timed_out=late,
+        peer=backend and not timed_out,
+        timed_out=timed_out,
         frames=tuple(frames),
     )
 
 
-def _at(generation: Generation, rank: int, what: str, same_as: tuple[str, ...] | None = None) -> FailureCause:
+def _blame_rank(generation: Generation, rank: int, what: str, same_as: tuple[str, ...] | None = None) -> FailureCause:
     machine = generation.find_machine(rank)
     return FailureCause(f"rank {rank} {what}", (machine, rank - generation.find_ranks(machine).start), same_as)
 
 
-def _ending(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code > 0:
         return f"exited with status {code}"
     try:
-        return f"was ended by {signal.Signals(-code).name}"
+        return f"was killed by {signal.Signals(-code).name}"
     except ValueError:
-        return f"was ended by signal {-code}"
+        return f"was killed by signal {-code}"

@@ -1,8 +1,4 @@
-"""What a cluster's scheduler says in the environment of the processes it starts. Pure.
-
-Slurm, Kubernetes and Ray place machines, queue and preempt; a site reads from them which machine it is on, how many
-there are, and where the first one is.
-"""
+"""Read the node rank, node count and store address from Slurm, Kubernetes or Ray environment variables."""
 
 from __future__ import annotations
 
@@ -13,20 +9,20 @@ from dataclasses import dataclass
 from ....errors import ConfigError
 from ...cluster_settings import ClusterSettings
 
-PORT = 29400  # torchrun's
-SLURM_PORTS = 20_000, 10_000  # the first, and how many: two jobs on one machine should not meet
+PORT = 29400  # torchrun's default
+SLURM_PORTS = 20_000, 10_000  # first port and range size; the job ID picks one, so that jobs rarely collide
 _HOSTS = re.compile(r"([^,\[\]]+)(?:\[([^\]]*)\])?([^,\[\]]*)")
 
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """The machines that a scheduler has given to this site.
+    """Machines that a scheduler has allocated to this site.
 
     Attributes:
-        index: which of them this one is; the client runs on 0.
-        machines: how many there are.
+        index: Node rank of this machine. The client runs on node 0.
+        machines: Number of machines.
         address: ``host:port`` of the client's store.
-        processes: how many ranks fit on each; None if the scheduler does not say.
+        processes: Ranks per machine, if the scheduler specifies it.
     """
 
     index: int
@@ -36,53 +32,48 @@ class Allocation:
 
 
 def detect_allocation(environment: Mapping[str, str]) -> Allocation | None:
-    """What the environment says, or None outside a scheduler.
+    """Return the allocation described by the environment, or None outside a scheduler.
 
-    Slurm: the step's variables (``SLURM_NODEID`` is there under ``srun``). Kubernetes: torchrun's ``PET_…`` as a
-    TrainJob sets them, or a JobSet's ``JOB_COMPLETION_INDEX`` beside ``NNODES`` and ``MASTER_ADDR`` from its template.
-    Ray: ``NODE_RANK``, ``NNODES`` and ``MASTER_ADDR``, as Ray Train and its scripts set them.
+    Slurm sets ``SLURM_NODEID`` under ``srun``. A Kubernetes TrainJob sets torchrun's ``PET_*`` variables. A JobSet sets
+    ``JOB_COMPLETION_INDEX`` and Ray sets ``NODE_RANK``; both also need ``NNODES`` and ``MASTER_ADDR``.
 
     Raises:
-        ConfigError: a number is none, or a variable is missing beside others.
+        ConfigError: If a required variable is missing or not a number.
     """
     if "SLURM_NODEID" in environment:
-        return _slurm(environment)
+        return _read_slurm(environment)
     for index, count, address, port, processes in (
         ("PET_NODE_RANK", "PET_NNODES", "PET_MASTER_ADDR", "PET_MASTER_PORT", "PET_NPROC_PER_NODE"),
         ("JOB_COMPLETION_INDEX", "NNODES", "MASTER_ADDR", "MASTER_PORT", "NPROC_PER_NODE"),
         ("NODE_RANK", "NNODES", "MASTER_ADDR", "MASTER_PORT", "LOCAL_WORLD_SIZE"),
     ):
         if index in environment and address in environment:
-            host, number = environment[address], _number(environment, port, PORT)
+            host, number = environment[address], _read_int(environment, port, PORT)
             return Allocation(
-                _number(environment, index),
-                _number(environment, count),
+                _read_int(environment, index),
+                _read_int(environment, count),
                 f"{host}:{number}",
-                _number(environment, processes) if environment.get(processes, "").isdecimal() else None,
+                _read_int(environment, processes) if environment.get(processes, "").isdecimal() else None,
             )
     return None
 
 
 def apply_allocation(settings: ClusterSettings, found: Allocation | None) -> ClusterSettings:
-    """The settings with what the scheduler says in the place of what ``site.toml`` leaves open."""
+    """Fill the settings that ``site.toml`` does not specify from the scheduler's allocation."""
     if found is None or found.machines == 1:
         return settings
-    offered = {
+    detected = {
         "machines": found.machines,
         "address": found.address,
         "processes_per_machine": found.processes,
     }
     return settings.model_copy(
-        update={name: value for name, value in offered.items() if value and name not in settings.model_fields_set}
+        update={name: value for name, value in detected.items() if value and name not in settings.model_fields_set}
     )
 
 
 def parse_first_host(nodes: str) -> str:
-    """The first of Slurm's compressed list of hosts: ``gpu[03-07,11],login1`` begins with ``gpu03``.
-
-    Raises:
-        ConfigError: it is no such list.
-    """
+    """Return the first host of a Slurm host list, such as ``gpu03`` for ``gpu[03-07,11],login1``."""
     match = _HOSTS.match(nodes)
     if match is None:
         raise ConfigError(f"SLURM_JOB_NODELIST is {nodes!r}, expected a list of hosts")
@@ -90,20 +81,20 @@ def parse_first_host(nodes: str) -> str:
     return prefix + re.split("[-,]", numbers or "")[0] + suffix
 
 
-def _slurm(environment: Mapping[str, str]) -> Allocation:
+def _read_slurm(environment: Mapping[str, str]) -> Allocation:
     nodes = environment.get("SLURM_STEP_NODELIST") or environment.get("SLURM_JOB_NODELIST", "")
     first, count = SLURM_PORTS
-    port = first + _number(environment, "SLURM_JOB_ID") % count
+    port = first + _read_int(environment, "SLURM_JOB_ID") % count
     gpus = environment.get("SLURM_GPUS_ON_NODE", "")
     return Allocation(
-        _number(environment, "SLURM_NODEID"),
-        _number(environment, "SLURM_NNODES"),
+        _read_int(environment, "SLURM_NODEID"),
+        _read_int(environment, "SLURM_NNODES"),
         f"{parse_first_host(nodes)}:{port}",
         int(gpus) if gpus.isdecimal() and int(gpus) else None,
     )
 
 
-def _number(environment: Mapping[str, str], name: str, default: int | None = None) -> int:
+def _read_int(environment: Mapping[str, str], name: str, default: int | None = None) -> int:
     text = environment.get(name)
     if text is None and default is not None:
         return default

@@ -1,4 +1,4 @@
-"""The key-value store in the client: where it listens, and how the others reach it."""
+"""Host or connect to the ``TCPStore`` used for control messages and rendezvous."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ OPEN_SECONDS = 2.0
 BACKLOG = 1024
 MAX_PORT = 65535
 
-STORE_LOST = DistError  # what every use of a store raises once its client is gone
+STORE_LOST = DistError  # raised by every store operation once the hosting client has exited
 
 
 def host_store(address: str) -> tuple[TCPStore, str]:
-    """Open the store at ``host:port`` and nowhere else; port 0 takes a free one. Also returns the true address.
+    """Host the store at ``host:port`` and return it with its actual address. Port 0 selects a free port.
 
-    torch alone would listen on every interface of the machine. The store closes with its last reference.
+    The socket is bound here because torch would listen on all interfaces. The store closes with its last reference.
 
     Raises:
-        ConfigError: nothing can listen there.
+        ConfigError: If the address cannot be bound.
     """
     host, port = _split(address)
     try:
-        family, kind, protocol, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        family, kind, protocol, _, sockaddr = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         with closing(socket.socket(family, kind, protocol)) as listener:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listener.bind(place)
+            listener.bind(sockaddr)
             listener.listen(BACKLOG)
-            port_taken = int(listener.getsockname()[1])
+            bound_port = int(listener.getsockname()[1])
             store = TCPStore(
-                str(place[0]),
-                port_taken,
+                str(sockaddr[0]),
+                bound_port,
                 is_master=True,
                 wait_for_workers=False,
                 timeout=timedelta(seconds=STORE_SECONDS),
@@ -47,11 +47,11 @@ def host_store(address: str) -> tuple[TCPStore, str]:
             f"the cluster's store cannot listen at {address}: {error.strerror or error}",
             hint="set cluster.address to a name or address of this machine and a free port",
         ) from None
-    return store, f"{address.rpartition(':')[0]}:{port_taken}"
+    return store, f"{address.rpartition(':')[0]}:{bound_port}"
 
 
 def is_open(address: str) -> bool:
-    """Whether something listens there; asked before ``join_store``, which complains at length."""
+    """Return True if the address accepts connections. Unlike a failed ``join_store``, this logs nothing."""
     host, port = _split(address)
     try:
         socket.create_connection((host, port), OPEN_SECONDS).close()
@@ -61,11 +61,7 @@ def is_open(address: str) -> bool:
 
 
 def join_store(address: str, timeout_seconds: float = STORE_SECONDS) -> TCPStore:
-    """Connect to a client's store.
-
-    Raises:
-        LOST: nothing answers there.
-    """
+    """Connect to the client's store, raising ``STORE_LOST`` if it is unreachable."""
     host, port = _split(address)
     timeout = timedelta(seconds=timeout_seconds)
     return TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
@@ -74,5 +70,5 @@ def join_store(address: str, timeout_seconds: float = STORE_SECONDS) -> TCPStore
 def _split(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > MAX_PORT:
-        raise ConfigError(f"{address!r} is no address for the cluster's store", hint="write HOST:PORT")
+        raise ConfigError(f"invalid cluster store address {address!r}", hint="use HOST:PORT")
     return host.removeprefix("[").removesuffix("]"), int(port)

@@ -1,4 +1,4 @@
-"""The client's side of a cluster job: it decides who trains together, and starts again what was lost."""
+"""Job supervisor in the site client: forms generations of ranks and restarts them after failures."""
 
 from __future__ import annotations
 
@@ -18,55 +18,54 @@ from .restarts import FailureCause, RestartBudget, StallDetector, find_root_caus
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
-LOST_SECONDS = 10.0  # a machine that has not been heard of for so long is lost
-SETTLE_SECONDS = 15.0  # within so long it turns out which rank the others miss
-JOIN_SECONDS = 60.0  # for so long all machines are waited for, where fewer suffice
+LOST_SECONDS = 10.0  # a machine without a heartbeat for this long is considered lost
+SETTLE_SECONDS = 15.0  # time to wait for a root cause when ranks only report a lost peer
+JOIN_SECONDS = 60.0  # time to wait for all machines before starting with min_machines
 DUMP_SECONDS = 2.0
 
 
 @dataclass(slots=True)
 class LivenessTracker:
-    """The machines that are alive, the client's own first, which cannot be lost."""
+    """Heartbeat-based tracker of live machines."""
 
     control: ControlStore
     own: Machine
-    _heard: dict[str, tuple[Machine, int, float]] = field(default_factory=dict, init=False)
+    _heartbeats: dict[str, tuple[Machine, int, float]] = field(default_factory=dict, init=False)
 
     def poll(self) -> list[Machine]:
-        """Who is there now."""
+        """Return the live machines. The client's machine is always included and comes first."""
         now = time.monotonic()
-        for machine in self.control.machines(after=len(self._heard)):
-            self._heard[machine.id] = (machine, 0, now)
-        for machine, beats, _ in list(self._heard.values()):
+        for machine in self.control.machines(after=len(self._heartbeats)):
+            self._heartbeats[machine.id] = (machine, 0, now)
+        for machine, beats, _ in list(self._heartbeats.values()):
             if (latest := self.control.count_heartbeats(machine.id)) != beats:
-                self._heard[machine.id] = (machine, latest, now)
-        others = [machine for machine, _, since in self._heard.values() if now - since < LOST_SECONDS]
+                self._heartbeats[machine.id] = (machine, latest, now)
+        others = [machine for machine, _, since in self._heartbeats.values() if now - since < LOST_SECONDS]
         return [self.own, *(machine for machine in others if machine.id != self.own.id)]
 
 
 @dataclass(slots=True)
 class GenerationState:
-    """A generation while it is watched: how it gets on, since when something is wrong, what was asked of it."""
+    """Supervisor state for a running generation."""
 
     generation: Generation
-    pace: StallDetector
+    stall: StallDetector
     first_failure_at: float | None = None
     stop_mode: StopMode | None = None
     stop_requested_at: float = 0.0
 
 
 class Supervisor:
-    """Runs one job to its result.
+    """Supervisor that runs one job to completion.
 
     Args:
-        control: a connection to the store of this supervisor's own.
-        own: the client's machine, which has been offered.
-        job: what is done.
-        folder: where rank 0 leaves the result.
-        report: called with the number of steps done, again and again. What it raises ends the job, whose ranks first
-            save what they have.
-        should_stop: once true, the ranks finish with what they have.
-        agent_lives: whether the client's own machine still has its agent.
+        control: A store connection used only by this supervisor.
+        own: The client's machine, already registered.
+        folder: The folder in which rank 0 writes the result.
+        report: Called repeatedly with the number of completed steps. If it raises, the ranks checkpoint and the job
+            ends.
+        should_stop: Returns True to finish with the steps completed so far.
+        agent_lives: Returns True while the local agent is running.
     """
 
     def __init__(
@@ -81,16 +80,16 @@ class Supervisor:
     ) -> None:
         self._control, self._own, self._job, self._folder = control, own, job, folder
         self._report, self._should_stop, self._agent_lives = report, should_stop, agent_lives
-        self._roll = LivenessTracker(control, own)
+        self._liveness = LivenessTracker(control, own)
         self._restarts = RestartBudget(job.settings.max_restarts)
         self._steps = 0
 
     def run(self) -> JobResult | None:
-        """Let generations follow each other until one has brought the result; None if it was stopped before any.
+        """Start generations until one produces a result. Return None if stopped while waiting for machines.
 
         Raises:
-            TaskFailed: ranks were lost too often.
-            FoedusError: as a rank has raised it.
+            TaskFailed: If ranks failed too often.
+            FoedusError: If a rank raised one.
         """
         number = 0
         while generation := self._next_generation(number := number + 1):
@@ -107,102 +106,102 @@ class Supervisor:
         return None
 
     def _next_generation(self, number: int) -> Generation | None:
-        """Wait for machines enough; None if the job was stopped meanwhile."""
-        settings, asked, told = self._job.settings, time.monotonic(), False
+        """Wait for enough machines and form a generation. Return None if the job is stopped first."""
+        settings, started, warned = self._job.settings, time.monotonic(), False
         while True:
-            present, fitted = self._fitted()
-            waited = time.monotonic() - asked
-            patient = number == 1 and waited < JOIN_SECONDS
-            wanted = settings.machines if patient else settings.min_machines
+            present, fitted = self._fit_layout()
+            waited = time.monotonic() - started
+            wait_for_all = number == 1 and waited < JOIN_SECONDS
+            wanted = settings.machines if wait_for_all else settings.min_machines
             if fitted and present >= wanted:
                 return Generation(number=number, layout=fitted[0], shares=fitted[1])
-            if waited > LOST_SECONDS and not told:
+            if waited > LOST_SECONDS and not warned:
                 log_event(
                     log, "waiting_for_machines", logging.WARNING, task=self._job.task, present=present,
-                    reason=_missing(self._job.layout, present, wanted),
+                    reason=_explain_shortage(self._job.layout, present, wanted),
                 )  # fmt: skip
-                told = True
+                warned = True
             self._require_agent()
-            if self._stopped():
+            if self._poll_stop():
                 return None
             time.sleep(POLL_SECONDS)
 
     def _watch(self, generation: Generation) -> FailureCause | None:
-        """Until a generation is over. What is to be charged for is returned; a machine's coming or going is not."""
-        life = GenerationState(
+        """Wait for the generation to end. Return the failure to charge to the restart budget, if any."""
+        state = GenerationState(
             generation, StallDetector(self._job.settings.collective_timeout_seconds, time.monotonic())
         )
         while True:
             time.sleep(POLL_SECONDS)
-            over, cause = self._look_at(life, time.monotonic())
+            over, cause = self._check_generation(state, time.monotonic())
             if over:
                 return cause
             self._require_agent()
             try:
-                stopped = self._stopped()
+                stopped = self._poll_stop()
             except BaseException:
-                self._let_save(generation)
+                self._drain(generation)
                 raise
-            if life.stop_mode is not None:
+            if state.stop_mode is not None:
                 continue
             if stopped:
-                self._order(life, "finish")
-            elif why := self._better_without(generation):
+                self._request_stop(state, "finish")
+            elif why := self._detect_membership_change(generation):
                 log_event(log, why, task=self._job.task, generation=generation.number)
-                self._order(life, "save")
+                self._request_stop(state, "save")
 
-    def _look_at(self, life: GenerationState, now: float) -> tuple[bool, FailureCause | None]:
-        """Whether a generation is over, and what is to be charged for."""
-        generation, settings = life.generation, self._job.settings
-        ended, failures = self._ended(generation), self._control.failures(generation.number)
+    def _check_generation(self, state: GenerationState, now: float) -> tuple[bool, FailureCause | None]:
+        """Return whether the generation has ended, and the failure to charge to the restart budget."""
+        generation, settings = state.generation, self._job.settings
+        ended, failures = self._read_exits(generation), self._control.failures(generation.number)
         if (failures or self._own.id in ended) and self._folder.result():
-            return True, None  # whatever went wrong behind it
-        if gone := self._gone(generation):
+            return True, None  # failures after the result was committed do not matter
+        if gone := self._find_lost_machines(generation):
             log_event(log, "machines_lost", logging.WARNING, task=self._job.task, machines=gone)
             return True, None
         if len(ended) == len(generation.shares) and all(end.succeeded for end in ended.values()):
-            return True, None if life.stop_mode == "save" else FailureCause("all ranks ended without a result")
-        if life.stop_mode == "save" and now - life.stop_requested_at > settings.grace_seconds:
+            return True, None if state.stop_mode == "save" else FailureCause("all ranks ended without a result")
+        if state.stop_mode == "save" and now - state.stop_requested_at > settings.grace_seconds:
             return True, None
         cause = find_root_cause(generation, failures, ended)
         if failures and cause is None:
-            life.first_failure_at = life.first_failure_at or now
-            if now - life.first_failure_at > SETTLE_SECONDS:
-                cause = FailureCause("ranks lost each other")
-        if life.pace.is_stuck(self._control.steps(generation.number), now) and cause is None:
-            cause = FailureCause(f"no step was done for {now - life.pace.moved:.0f} seconds", hung=True)
-        self._steps = life.pace.steps or self._steps
+            state.first_failure_at = state.first_failure_at or now
+            if now - state.first_failure_at > SETTLE_SECONDS:
+                cause = FailureCause("ranks lost their connection to each other")
+        if state.stall.is_stuck(self._control.steps(generation.number), now) and cause is None:
+            cause = FailureCause(f"no step completed in {now - state.stall.moved:.0f} seconds", hung=True)
+        self._steps = state.stall.steps or self._steps
         if cause is not None:
-            self._look_into(generation, cause, failures)
+            self._diagnose(generation, cause, failures)
         return cause is not None, cause
 
-    def _order(self, life: GenerationState, order: StopMode) -> None:
-        self._control.request_stop(life.generation.number, order)
-        life.stop_mode, life.stop_requested_at = order, time.monotonic()
+    def _request_stop(self, state: GenerationState, mode: StopMode) -> None:
+        self._control.request_stop(state.generation.number, mode)
+        state.stop_mode, state.stop_requested_at = mode, time.monotonic()
 
     def _require_agent(self) -> None:
         if not self._agent_lives():
             raise TaskFailed(
-                f"task {self._job.task!r} cannot go on: no rank can be started on this machine",
-                hint="the site's log has the reason",
+                f"task {self._job.task!r} failed: no rank can be started on this machine",
+                hint="see agent_failed in the site's log",
             )
 
-    def _stopped(self) -> bool:
+    def _poll_stop(self) -> bool:
         self._report(self._steps)
         if not self._should_stop():
             return False
-        self._report(self._steps)  # whoever has just called it off may want to say so by raising
+        self._report(self._steps)  # a caller that has just cancelled the job may signal it by raising here
         return True
 
-    def _let_save(self, generation: Generation) -> None:
-        """Let the ranks save and go, within the grace time."""
+    def _drain(self, generation: Generation) -> None:
+        """Ask the ranks to checkpoint and exit, and wait up to ``grace_seconds``."""
         self._control.request_stop(generation.number, "save")
         until = time.monotonic() + self._job.settings.grace_seconds
-        while len(self._ended(generation)) < len(generation.shares) and time.monotonic() < until:
+        while len(self._read_exits(generation)) < len(generation.shares) and time.monotonic() < until:
             time.sleep(POLL_SECONDS)
 
-    def _look_into(self, generation: Generation, cause: FailureCause, failures: list[RankFailure]) -> None:
-        """Log what the ranks say; of ranks that hang, keep what they were doing."""
+    def _diagnose(self, generation: Generation, cause: FailureCause, failures: list[RankFailure]) -> None:
+        """Log the reported exceptions and request stack dumps from hung ranks."""
         for failure in failures:
             log_event(
                 log, "rank_failed", logging.WARNING, rank=failure.rank, code=failure.code, frames=failure.frames[-8:]
@@ -211,35 +210,35 @@ class Supervisor:
             self._control.ask_for_stacks(generation.number)
             time.sleep(DUMP_SECONDS)
 
-    def _ended(self, generation: Generation) -> dict[str, ExitCodes]:
+    def _read_exits(self, generation: Generation) -> dict[str, ExitCodes]:
         found = {
             share.machine: self._control.read_exit_codes(generation.number, share.machine)
             for share in generation.shares
         }
         return {machine: ended for machine, ended in found.items() if ended is not None}
 
-    def _gone(self, generation: Generation) -> list[str]:
-        alive = {machine.id for machine in self._roll.poll()}
+    def _find_lost_machines(self, generation: Generation) -> list[str]:
+        alive = {machine.id for machine in self._liveness.poll()}
         return [share.machine for share in generation.shares if share.machine not in alive]
 
-    def _better_without(self, generation: Generation) -> str:
-        """Why the next generation should follow as soon as this one has saved; "" if it should go on."""
+    def _detect_membership_change(self, generation: Generation) -> str:
+        """Return the event name of a membership change that needs a new generation, or "" if there is none."""
         if any(self._control.is_leaving(share.machine) for share in generation.shares):
             return "machines_leaving"
-        _, fitted = self._fitted()
+        _, fitted = self._fit_layout()
         return "machines_joined" if fitted and fitted[0].dp > generation.layout.dp else ""
 
-    def _fitted(self) -> tuple[int, tuple[ParallelLayout, tuple[MachineRanks, ...]] | None]:
-        """How many machines there are, and what they can hold: without broken places, if that is possible."""
-        machines = [machine for machine in self._roll.poll() if not self._control.is_leaving(machine.id)]
+    def _fit_layout(self) -> tuple[int, tuple[ParallelLayout, tuple[MachineRanks, ...]] | None]:
+        """Return the number of available machines and their layout, avoiding broken slots if possible."""
+        machines = [machine for machine in self._liveness.poll() if not self._control.is_leaving(machine.id)]
         unbroken = [self._restarts.exclude_broken_slots(machine) for machine in machines]
         return len(machines), fit_layout(self._job.layout, unbroken) or fit_layout(self._job.layout, machines)
 
 
-def _missing(layout: ParallelLayout, present: int, wanted: int) -> str:
-    """Why the machines that are present do not suffice, where so many are wanted."""
+def _explain_shortage(layout: ParallelLayout, present: int, wanted: int) -> str:
+    """Explain why the available machines are not enough."""
     if present < wanted:
-        return f"{present} of {wanted} machines are there"
+        return f"{present} of {wanted} machines are available"
     least = min_replicas(layout) * layout.tp * layout.pp
-    why = ", as weights that are shared over dp are not put on a single replica" if layout.shard else ""
-    return f"the layout needs {least} processes at least{why}: add machines, or choose a smaller layout"
+    why = " (shard = true needs two replicas)" if layout.shard else ""
+    return f"the layout needs at least {least} processes{why}: add machines, or choose a smaller layout"

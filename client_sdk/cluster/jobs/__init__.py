@@ -1,1 +1,1 @@
-"""What a job's ranks do: train, evaluate, measure, record."""
+"""Cluster job types: training, evaluation, probing for the planner and profiling."""

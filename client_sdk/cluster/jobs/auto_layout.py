@@ -1,4 +1,4 @@
-"""``layout = "auto"``: measures the task at this site, and plans."""
+"""Automatic layout selection (``layout = "auto"``): probe the task on this site's hardware and run the planner."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class AutoLayout:
-    """A layout, the settings that go with it, and how it was found."""
+    """A selected layout with its settings and the search that produced it."""
 
     layout: ParallelLayout
     settings: ClusterSettings
@@ -45,15 +45,15 @@ def choose_layout(
     report: Callable[[int], None] = no_report,
     pipelines: bool = True,
 ) -> AutoLayout:
-    """The fastest layout that fits for steps as ``training`` says; what ``site.toml`` settles stays.
+    """Return the fastest layout that fits in memory, respecting the values set in ``site.toml``.
 
-    What was measured is kept in the task's folder, and used again for the same code, settings, batch size and optimizer
-    unless ``fresh``. ``report`` is called with the number of blocks measured so far; what it raises ends measuring.
-    Without ``pipelines`` no layout has several stages.
+    The probe is cached per task code, settings, batch size and optimizer; ``fresh`` bypasses the cache. ``report``
+    receives the number of blocks probed so far and may raise to cancel. ``pipelines=False`` restricts the search to
+    ``pp = 1``.
 
     Raises:
-        ConfigError: none fits, or the task cannot be trained.
-        FoedusError: the ranks that measure failed.
+        ConfigError: If no layout fits or the task cannot be trained.
+        FoedusError: If the probe job failed.
     """
     site = load_or_probe(task, training, fresh=fresh, report=report)
     plan = plan_layout(site, task.settings, training, pipelines=pipelines)
@@ -74,36 +74,30 @@ def choose_layout(
 def load_or_probe(
     task: SiteTask, training: LocalTraining, *, fresh: bool = False, report: Callable[[int], None] = no_report
 ) -> ProbedSite:
-    """What the ranks of all machines measured of the task, now or, unless ``fresh``, before; ``report`` as above.
-
-    Raises:
-        FoedusError: they failed.
-    """
-    path = task.folder / "probes" / f"{_identity(task, training)}.json"
-    return (None if fresh else read_probe(path)) or _measured(task, training, path, report)
+    """Return the cached probe, or run a probe job if there is none or ``fresh`` is set."""
+    path = task.folder / "probes" / f"{_cache_key(task, training)}.json"
+    return (None if fresh else read_probe(path)) or _run_probe(task, training, path, report)
 
 
 def plan_layout(
     site: ProbedSite, settings: ClusterSettings, training: LocalTraining, *, pipelines: bool = True
 ) -> SearchResult:
-    """Search for the best layout of a measured task, with ``pipelines`` or without.
-
-    Raises:
-        ConfigError: none fits.
-    """
+    """Search for the best layout of a probed task, raising ``ConfigError`` if none fits."""
     limits = SearchLimits(
         micro=settings.micro_batch_size,
         recompute=settings.recompute if "recompute" in settings.model_fields_set else None,
-        virtual=_stages_a_rank(settings),
+        virtual=_stages_per_rank(settings),
         max_pp=None if site.is_sequence and pipelines else 1,
     )
-    return search(site.model(), site.hardware(), training.batch_size, _numbers(site, settings, training), limits)
+    return search(
+        site.model(), site.hardware(), training.batch_size, _parameter_bytes(site, settings, training), limits
+    )
 
 
 def estimate_layout(
     site: ProbedSite, layout: ParallelLayout, settings: ClusterSettings, training: LocalTraining
 ) -> Estimate:
-    """What a step of a measured task would take in a layout."""
+    """Estimate the step time and memory of a probed task under a given layout."""
     candidate = Candidate(
         dp=layout.dp,
         tp=layout.tp,
@@ -111,16 +105,18 @@ def estimate_layout(
         shard=layout.shard,
         micro=micro_batch_size(settings, layout, training.batch_size),
         recompute=settings.recompute,
-        virtual=_stages_a_rank(settings) if layout.pp > 1 else 1,
+        virtual=_stages_per_rank(settings) if layout.pp > 1 else 1,
     )
-    return estimate(site.model(), site.hardware(), training.batch_size, _numbers(site, settings, training), candidate)
+    return estimate(
+        site.model(), site.hardware(), training.batch_size, _parameter_bytes(site, settings, training), candidate
+    )
 
 
-def _stages_a_rank(settings: ClusterSettings) -> int:
+def _stages_per_rank(settings: ClusterSettings) -> int:
     return 2 if settings.schedule in MULTI_STAGE_SCHEDULES else 1
 
 
-def _numbers(site: ProbedSite, settings: ClusterSettings, training: LocalTraining) -> ParameterBytes:
+def _parameter_bytes(site: ProbedSite, settings: ClusterSettings, training: LocalTraining) -> ParameterBytes:
     return parameter_bytes(
         site.item_bytes,
         "momentum" if training.optimizer == "sgd" and training.momentum else training.optimizer,
@@ -129,23 +125,23 @@ def _numbers(site: ProbedSite, settings: ClusterSettings, training: LocalTrainin
     )
 
 
-def _measured(task: SiteTask, training: LocalTraining, path: Path, report: Callable[[int], None]) -> ProbedSite:
-    """Let the ranks of all machines measure, and keep what they say."""
+def _run_probe(task: SiteTask, training: LocalTraining, path: Path, report: Callable[[int], None]) -> ProbedSite:
+    """Run a probe job on all machines and cache the result at ``path``."""
     settings = task.settings
     processes = settings.processes_per_machine or default_processes()
     layout = ParallelLayout(dp=processes * settings.machines)
-    offered = settings.model_copy(update={"processes_per_machine": processes})
-    with run_measurement_job(task, "probe", layout, offered, training, report) as folder:
+    probe_settings = settings.model_copy(update={"processes_per_machine": processes})
+    with run_measurement_job(task, "probe", layout, probe_settings, training, report) as folder:
         site = read_probe(folder.path / "probe.json")
     if site is None:
-        raise AssertionError("ranks that succeed leave what they measured")
+        raise AssertionError("the probe job succeeded without writing probe.json")
     private_folder(path.parent)
     write_private(path, site.model_dump_json())
     return site
 
 
-def _identity(task: SiteTask, training: LocalTraining) -> str:
-    """What a measurement holds for, as hex."""
+def _cache_key(task: SiteTask, training: LocalTraining) -> str:
+    """Hash the inputs that a probe depends on."""
     settings = task.settings.model_dump_json(include={"precision", "machines", "processes_per_machine"})
     trained = training.model_dump_json(include={"batch_size", "optimizer", "momentum"})
     text = f"{task.code_sha256}/{task.entry.model_dump_json()}/{settings}/{trained}"

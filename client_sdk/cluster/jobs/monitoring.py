@@ -1,4 +1,4 @@
-"""Watches a job: what its settings ask to be recorded, where."""
+"""Set up a job's training monitor from ``[cluster.observe]``."""
 
 from __future__ import annotations
 
@@ -28,22 +28,13 @@ def monitor_job(
     sample_size: int,
     micro_batch_size: int,
 ) -> Iterator[TrainingMonitor]:
-    """The job's observer on this rank, closed at the end.
+    """Create this rank's monitor and close it on exit. Only rank 0 writes to the sinks.
 
-    Args:
-        job: which, and how it is to be observed.
-        rank: this one; 0 keeps the record.
-        task: the job's.
-        model: what this rank holds.
-        sample: a batch of ``sample_size`` examples.
-        micro_batch_size: as in training.
-
-    Raises:
-        ConfigError: TensorBoard is asked for, but not installed.
+    ``sample`` is a batch of ``sample_size`` examples, used to count FLOPs and tokens.
     """
     settings = job.settings.observe
     peak = settings.peak_flops or peak_flops(model.device)
-    watched = Workload(
+    workload = Workload(
         layout=model.mesh.layout,
         device=model.device,
         micro_batch_size=micro_batch_size,
@@ -52,26 +43,22 @@ def monitor_job(
         peak_flops=peak,
         tokens_per_example=count_tokens(sample),
     )
-    watch = TrainingMonitor(
-        watched, settings, open_sinks(settings, {"task": job.task, "run": job.run}) if rank == 0 else ()
+    monitor = TrainingMonitor(
+        workload, settings, open_sinks(settings, {"task": job.task, "run": job.run}) if rank == 0 else ()
     )
     try:
-        yield watch
+        yield monitor
     finally:
-        watch.close()
+        monitor.close()
 
 
 def open_sinks(settings: ObserveSettings, labels: dict[str, str]) -> tuple[Sink, ...]:
-    """Where the settings want observations, with these labels of every number.
-
-    Raises:
-        ConfigError: TensorBoard is asked for, but not installed.
-    """
-    found: list[Sink] = []
+    """Open the configured metric sinks. Raise ``ConfigError`` if TensorBoard is configured but not installed."""
+    sinks: list[Sink] = []
     if settings.json_lines is not None:
-        found.append(JsonLines(Path(settings.json_lines)))
+        sinks.append(JsonLines(Path(settings.json_lines)))
     if settings.prometheus is not None:
-        found.append(PrometheusFile(Path(settings.prometheus), labels))
+        sinks.append(PrometheusFile(Path(settings.prometheus), labels))
     if settings.tensorboard is not None:
-        found.append(TensorBoard.open(Path(settings.tensorboard)))
-    return tuple(found)
+        sinks.append(TensorBoard.open(Path(settings.tensorboard)))
+    return tuple(sinks)

@@ -1,4 +1,4 @@
-"""What each block of a model costs, measured one block at a time: no device has to hold more. Runs in ranks."""
+"""Measure the time and activation memory of each model block, with only one block on the device at a time."""
 
 from __future__ import annotations
 
@@ -15,20 +15,21 @@ from ...cluster_settings import ClusterSettings
 from ...training.trainer import Loss, module_mode, to_device
 from ..model.blocks import flatten_tensors
 from ..model.precision import autocast
+from ..model.profile_blocks import run_backward, to_leaf
 from ..model.proxy import capture_inputs, loss_from_output
 from .timing import Timer, run_unless_oom, time_on_all_ranks, time_on_rank_0
 
-ENOUGH_SECONDS = 1.0  # a pass that takes so long tells what an example costs
+ENOUGH_SECONDS = 1.0  # stop growing the micro-batch once a pass takes this long
 CPU = torch.device("cpu")
 
 
 class BlockOutOfMemory(Exception):
-    """Raised on every rank if a block does not fit the device of any, with its name."""
+    """Raised on every rank, with the block's name, if a block runs out of memory on any rank."""
 
 
 @dataclass(frozen=True, slots=True)
 class BlockCost:
-    """Of one block: seconds of a forward and backward pass, bytes that wait for the latter, bytes that it hands on."""
+    """Forward plus backward time, saved activation bytes and output bytes of one block."""
 
     seconds: float
     kept_bytes: float
@@ -37,15 +38,13 @@ class BlockCost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlockProfiler:
-    """A model, and how to go through its blocks one after the other; the loss belongs to the last.
+    """Profiler that runs a model block by block. The loss counts towards the last block.
 
     Attributes:
-        model: on the CPU; a block is on the device only while it computes.
-        names: of its blocks in order; None: it is one.
-        loss: the task's.
-        settings: of the cluster; matrices are multiplied in their precision.
-        device: of this rank.
-        passed: called on every rank after each block; what it raises ends the walk.
+        model: The model on the CPU. Each block moves to ``device`` only while it runs.
+        names: Block names in order. None treats the model as one block.
+        settings: Cluster settings, which select the autocast precision.
+        passed: Called on every rank after each block. It may raise to cancel.
     """
 
     model: nn.Module
@@ -56,44 +55,45 @@ class BlockProfiler:
     passed: Callable[[], None]
 
     def costs(self, sample: Any, timing: Timer) -> list[BlockCost]:
-        """Of each block for a batch on the CPU. All ranks call it; seconds are the same on all.
+        """Measure each block on a CPU batch, or raise ``BlockOutOfMemory``.
 
-        Raises:
-            NoRoom: a block and what it computes do not fit.
+        Collective; all ranks get the same times.
         """
         found: list[BlockCost] = []
         names = self.names or ("",)
-        x: Any = _called_with(self.loss, sample) if self.names else ((), {})
+        x: Any = _capture_arguments(self.loss, sample) if self.names else ((), {})
         with module_mode(self.model, training=True):
             for number, name in enumerate(names):
                 module = self.model.get_submodule(name)
                 try:
-                    measured = self._block(module, sample, x, number == len(names) - 1, timing)
+                    measured = self._measure_block(module, sample, x, number == len(names) - 1, timing)
                 finally:
                     module.to(CPU).zero_grad(set_to_none=True)
                 if measured is None:
                     raise BlockOutOfMemory(name)
                 output, cost = measured
                 found.append(cost)
-                x = tuple(map(_leaf, output if isinstance(output, tuple) else (output,))), {}
+                x = tuple(map(to_leaf, output if isinstance(output, tuple) else (output,))), {}
                 self.passed()
         return found
 
-    def _block(self, module: nn.Module, sample: Any, x: Any, last: bool, timing: Timer) -> tuple[Any, BlockCost] | None:
-        """What a block makes of ``x``, and its cost; None if it does not fit."""
+    def _measure_block(
+        self, module: nn.Module, sample: Any, x: Any, last: bool, timing: Timer
+    ) -> tuple[Any, BlockCost] | None:
+        """Return the block's output for ``x`` and its cost, or None if it runs out of memory."""
         placed = run_unless_oom(lambda: (module.to(self.device), to_device((sample, x), self.device)))
         if placed is None:
             return None
         batch, (args, kwargs) = placed[1]
 
         def forward() -> Any:
-            return module(*map(_copied, args), **kwargs) if self.names else self.loss(module, batch)
+            return module(*map(_clone_input, args), **kwargs) if self.names else self.loss(module, batch)
 
         def finish(output: Any) -> Any:
             return loss_from_output(self.loss, output, batch) if self.names and last else output
 
-        # First in full precision: copies of the weights in half of it are no activations.
-        warm = run_unless_oom(lambda: _kept(module, forward, finish))
+        # Measure memory without autocast, whose half-precision weight copies would be counted as activations.
+        warm = run_unless_oom(lambda: _measure_activations(module, forward, finish))
         seconds = inf if warm is None else timing(lambda: self._step(lambda: finish(forward())))
         if warm is None or seconds == inf:
             return None
@@ -103,21 +103,21 @@ class BlockProfiler:
     def _step(self, forward: Callable[[], Any]) -> None:
         with autocast(self.settings, self.device):
             value = forward()
-        _backward(value)
+        run_backward(value)
         if self.device.type == "cuda":
             torch.cuda.synchronize(self.device)
 
 
 @dataclass(frozen=True, slots=True)
 class ModelProfile:
-    """A model's blocks.
+    """Measured costs of a model.
 
     Attributes:
-        size: of the largest micro-batch that was tried; ``costs`` of each block are for that.
-        each: seconds of the whole model for one example more; ``call`` for however few.
-        slowdown: how many times longer it takes when all ranks compute.
-        half_speedup: how many times faster it is with products in bfloat16, where the settings ask for no other
-            precision; 0 if it does not work so.
+        size: Largest micro-batch size tried, to which ``costs`` refer.
+        each: Seconds per additional example.
+        call: Fixed seconds per pass.
+        slowdown: Slowdown factor when all ranks compute at once.
+        half_speedup: Speed-up under bfloat16 autocast: 0 if the model fails with it, 1 if ``precision`` is already set.
     """
 
     size: int
@@ -131,20 +131,14 @@ class ModelProfile:
 def profile_model(
     walk: BlockProfiler, sample_of: Callable[[int], Any], largest: int, memory_bytes: float
 ) -> ModelProfile:
-    """Go through the blocks with micro-batches of more and more examples, until they fill the memory or take long.
+    """Profile with doubling micro-batch sizes until memory, time or ``largest`` is reached. Collective.
 
-    Every rank calls it.
-
-    Args:
-        walk: the model.
-        sample_of: so many examples as a batch on the CPU.
-        largest: no micro-batch has more examples.
-        memory_bytes: what a rank may fill.
+    ``sample_of(n)`` returns a CPU batch of n examples, and ``memory_bytes`` is the budget of one rank.
 
     Raises:
-        ConfigError: a block does not fit with the fewest examples.
+        ConfigError: If a block does not fit even with the smallest micro-batch.
     """
-    size = min(2, largest)  # batch statistics of a single example are refused
+    size = min(2, largest)  # BatchNorm rejects a batch of one example
     tried: list[tuple[int, list[BlockCost]]] = []
     while True:
         try:
@@ -162,28 +156,28 @@ def profile_model(
     quick, slow = (sum(cost.seconds for cost in found) for found in (before, costs))
     each = max(0.0, slow - quick) / (large - small) if large > small else slow / large
     try:
-        crowded = sum(cost.seconds for cost in walk.costs(sample_of(large), time_on_all_ranks))
-    except BlockOutOfMemory:  # alone it fitted
-        crowded = slow
+        contended = sum(cost.seconds for cost in walk.costs(sample_of(large), time_on_all_ranks))
+    except BlockOutOfMemory:  # it fitted when only one rank was running
+        contended = slow
     return ModelProfile(
         size=large,
         costs=tuple(costs),
         each=each,
         call=max(0.0, slow - large * each),
-        slowdown=max(1.0, crowded / slow),
+        slowdown=max(1.0, contended / slow),
         half_speedup=_half_speedup(walk, sample_of(small), quick) if walk.settings.precision == "as-built" else 1.0,
     )
 
 
 def _half_speedup(walk: BlockProfiler, sample: Any, seconds: float) -> float:
-    """By what the ``seconds`` of all blocks are divided if products are in bfloat16; 0 if the model refuses."""
+    """Return the speed-up over ``seconds`` under bfloat16 autocast, or 0 if the model fails with it."""
 
     def timed(action: Callable[[], object]) -> float:
         def tried() -> None:
             try:
                 action()
-            except Exception as error:  # whatever the site's modules raise when they see halves
-                raise torch.OutOfMemoryError from error  # which all ranks hear of
+            except Exception as error:  # user modules may raise anything in half precision
+                raise torch.OutOfMemoryError from error  # the timer propagates this error to all ranks
 
         return time_on_rank_0(tried)
 
@@ -197,22 +191,24 @@ def _half_speedup(walk: BlockProfiler, sample: Any, seconds: float) -> float:
 def _too_large(name: str, size: int) -> ConfigError:
     if not name:
         return ConfigError(
-            f"the model does not fit one device in training with {size} examples, and is not known to be a sequence",
-            hint="give the task the names of its blocks, which can be measured one by one, or a layout",
+            f"the model does not fit one device in training with {size} examples, and its blocks are unknown",
+            hint="set the task's blocks so that they can be probed one at a time, or set an explicit layout",
         )
     return ConfigError(
         f"block {name!r} of the model does not fit one device in training with {size} examples",
-        hint="cut it into smaller blocks, or give the task a layout with tp",
+        hint="split it into smaller blocks, or set a layout with tp > 1",
     )
 
 
-def _called_with(loss: Loss, sample: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _capture_arguments(loss: Loss, sample: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     inputs = capture_inputs(loss, sample)
     return tuple(inputs.args), dict(inputs.kwargs)
 
 
-def _kept(module: nn.Module, forward: Callable[[], Any], finish: Callable[[Any], Any]) -> tuple[Any, float]:
-    """What the block gives, on the CPU, and the bytes that it and the loss keep for the backward pass."""
+def _measure_activations(
+    module: nn.Module, forward: Callable[[], Any], finish: Callable[[Any], Any]
+) -> tuple[Any, float]:
+    """Return the block's output on the CPU and the bytes that the block and loss save for the backward pass."""
     weights = {p.untyped_storage().data_ptr() for p in (*module.parameters(), *module.buffers())}
     kept: dict[int, int] = {}
 
@@ -225,26 +221,16 @@ def _kept(module: nn.Module, forward: Callable[[], Any], finish: Callable[[Any],
     with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
         output = forward()
         end = finish(output)
-    _backward(end)
-    return to_device(_detached(output), CPU), float(sum(kept.values()))
+    run_backward(end)
+    return to_device(_detach(output), CPU), float(sum(kept.values()))
 
 
-def _backward(value: Any) -> None:
-    outputs = [tensor for tensor in flatten_tensors(value) if tensor.requires_grad]
-    if outputs:
-        torch.autograd.backward(outputs, [torch.ones_like(tensor) for tensor in outputs])
-
-
-def _detached(value: Any) -> Any:
+def _detach(value: Any) -> Any:
     if isinstance(value, tuple):
-        return tuple(map(_detached, value))
+        return tuple(map(_detach, value))
     return value.detach() if isinstance(value, torch.Tensor) else value
 
 
-def _leaf(value: Any) -> Any:
-    return value.requires_grad_(value.is_floating_point()) if isinstance(value, torch.Tensor) else value
-
-
-def _copied(value: Any) -> Any:
-    """For modules that work in place, which no leaf allows."""
+def _clone_input(value: Any) -> Any:
+    """Clone an input, because autograd forbids in-place operations on leaf tensors."""
     return value.clone() if isinstance(value, torch.Tensor) and value.requires_grad else value

@@ -1,4 +1,4 @@
-"""What a step costs beside its products and its traffic: the optimizer, and layers that are shared. Runs in ranks."""
+"""Measure per-step overheads for the planner: the optimizer step and DTensor dispatch."""
 
 from __future__ import annotations
 
@@ -16,49 +16,50 @@ from ...training.optimizer import make_optimizer
 from ..planner.hardware import Link
 from .timing import time_on_all_ranks, time_on_rank_0
 
-FEW, MANY = 16, 1 << 20  # parameters
+FEW, MANY = 16, 1 << 20  # elements in the small and large test tensors
 NUM_TENSORS = 32
 WIDTH = 16
 
 
 def time_optimizer(training: LocalTraining, dtype: torch.dtype, device: torch.device) -> tuple[float, float]:
-    """What the optimizer takes for each tensor, however small, and for each of its parameters. Every rank calls it."""
+    """Return the optimizer's seconds per tensor and seconds per parameter. Collective."""
 
     def seconds(sizes: list[int]) -> float:
         parameters = [nn.Parameter(torch.zeros(size, dtype=dtype, device=device)) for size in sizes]
         for parameter in parameters:
             parameter.grad = torch.ones_like(parameter)
         optimizer = make_optimizer(parameters, training)
-        optimizer.step()  # makes its state
-        return time_on_rank_0(_done(optimizer.step, device))
+        optimizer.step()  # allocates the optimizer state
+        return time_on_rank_0(_with_sync(optimizer.step, device))
 
     each_tensor = seconds([FEW] * NUM_TENSORS) / NUM_TENSORS
     return each_tensor, max(0.0, seconds([MANY]) - each_tensor) / MANY
 
 
 def time_dtensor_overhead(device: torch.device, per_machine: int, inside: tuple[float, float] | None) -> float:
-    """What two layers that tensor-parallel ranks share, and sum over once, take for a forward and backward pass beyond
-    the products and the sums: DTensor's own work. Every rank calls it; 0 for a rank alone.
+    """Return DTensor's overhead in seconds for a forward and backward pass through a colwise/rowwise layer pair.
+
+    Collective. Compute and all-reduce time are excluded. The result is 0 for a single rank.
     """
     tp = next((degree for degree in range(2, per_machine + 1) if per_machine % degree == 0), 1)
     if tp == 1 or inside is None:
         return 0.0
     mesh = init_device_mesh(device.type, (dist.get_world_size() // tp, tp), mesh_dim_names=("groups", "tp"))
     plain = nn.Sequential(nn.Linear(WIDTH * tp, WIDTH * tp), nn.Linear(WIDTH * tp, WIDTH * tp)).to(device)
-    shared = copy.deepcopy(plain)
-    parallelize_module(shared, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()}, src_data_rank=None)
+    parallel = copy.deepcopy(plain)
+    parallelize_module(parallel, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()}, src_data_rank=None)
     x = torch.ones(1, WIDTH * tp, device=device, requires_grad=True)
 
     def seconds(layers: nn.Module) -> float:
-        step = _done(lambda: layers(x).sum().backward(), device)
+        step = _with_sync(lambda: layers(x).sum().backward(), device)
         step()
         return time_on_all_ranks(step)
 
-    sums = 2 * Link(*inside).all_reduce(tp, x.nbytes)
-    return max(0.0, seconds(shared) - seconds(plain) - sums)
+    all_reduce_seconds = 2 * Link(*inside).all_reduce(tp, x.nbytes)
+    return max(0.0, seconds(parallel) - seconds(plain) - all_reduce_seconds)
 
 
-def _done(action: Callable[[], object], device: torch.device) -> Callable[[], None]:
+def _with_sync(action: Callable[[], object], device: torch.device) -> Callable[[], None]:
     def act() -> None:
         action()
         if device.type == "cuda":

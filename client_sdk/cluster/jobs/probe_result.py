@@ -1,4 +1,4 @@
-"""What was measured of a task at this site, as a file, and as the planner takes it; needs no torch."""
+"""File format of probe results and their conversion to planner inputs. Does not import torch."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from ....core.files import write_private
 from ..planner.hardware import Hardware, Link
 from ..planner.model import Block, MeasuredModel
 
-FORWARD_FRACTION = 1 / 3  # of forward and backward
+FORWARD_FRACTION = 1 / 3  # forward time as a fraction of forward plus backward
 GPU_OVERLAP = 0.5
 NO_LINK = Link(1e18, 0.0)
 
 
 class ProbedBlock(Settings):
-    """One block on one device, alone.
+    """Measured cost of one block on an otherwise idle device.
 
-    Forward and backward take ``call_seconds``, and ``example_seconds`` for each example.
-    ``kept_bytes`` and ``output_bytes`` are of one example. ``trained`` parameters lie in ``trained_tensors``. Tensor
-    parallelism divides the share ``divisible`` of the block, with ``exchanges`` sums over its ranks in a forward pass.
+    A forward and backward pass takes ``call_seconds`` plus ``example_seconds`` per example. ``divisible`` is the
+    fraction of the block that tensor parallelism shards. See the planner's ``Block`` for the other fields.
     """
 
     name: str
@@ -35,19 +34,17 @@ class ProbedBlock(Settings):
 
 
 class ProbedSite(Settings):
-    """A task's blocks and this site's devices, as ``probe`` measured them.
+    """Probe result for one task on this site's hardware.
 
     Attributes:
-        blocks: in order; one without a name if the model is not known to be a sequence.
-        item_bytes: of a weight.
-        num_devices, per_machine, memory_bytes: as in ``Hardware``.
-        inside, between: bandwidth and latency of the links; None where there is none.
-        on_gpu: whether devices communicate while they compute.
-        cores: as in ``Hardware``.
-        tp: degrees of tensor parallelism that work.
-        update: seconds of the optimizer for each tensor, and for each parameter.
-        sharing_seconds: as in ``Hardware``.
-        half_speedup: how many times faster products in bfloat16 make a pass; 0 if the model does not work so.
+        blocks: Blocks in order, or one unnamed block if the model's blocks are unknown.
+        item_bytes: Bytes per weight element.
+        num_devices, per_machine, memory_bytes, cores, sharing_seconds: See ``Hardware``.
+        inside, between: Bandwidth and latency within and between machines. None if there is no such link.
+        on_gpu: The devices are GPUs, so communication can overlap with compute.
+        tp: Tensor-parallel degrees that passed validation.
+        update: Optimizer seconds per tensor and per parameter.
+        half_speedup: Speed-up under bfloat16 autocast, or 0 if the model fails with it.
     """
 
     blocks: tuple[ProbedBlock, ...]
@@ -66,11 +63,11 @@ class ProbedSite(Settings):
 
     @property
     def is_sequence(self) -> bool:
-        """Whether a pipeline can cut the model."""
+        """True if the model's blocks are known, so it can be split into pipeline stages."""
         return bool(self.blocks[0].name)
 
     def model(self) -> MeasuredModel:
-        """For the planner."""
+        """Build the planner's cost model."""
         return MeasuredModel(
             measured=tuple(
                 Block(
@@ -93,7 +90,7 @@ class ProbedSite(Settings):
         )
 
     def hardware(self) -> Hardware:
-        """For the planner."""
+        """Build the planner's hardware description."""
         inside = Link(*self.inside) if self.inside else NO_LINK
         return Hardware(
             num_devices=self.num_devices,
@@ -110,20 +107,12 @@ class ProbedSite(Settings):
 
 
 def write_probe(folder: Path, site: ProbedSite) -> None:
-    """Keep it in ``folder``.
-
-    Raises:
-        StoreError: it cannot be written.
-    """
+    """Write ``probe.json`` in ``folder``."""
     write_private(folder / "probe.json", site.model_dump_json())
 
 
 def read_probe(path: Path) -> ProbedSite | None:
-    """What was kept in a file, if it is there.
-
-    Raises:
-        ConfigError: it is malformed.
-    """
+    """Read a probe result. Return None if the file is missing and raise ``ConfigError`` if it is malformed."""
     try:
         return validate_json(ProbedSite, path.read_text(), str(path))
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""``foedus site profile``: lets ranks record their timelines, and brings these home."""
+"""Client side of ``foedus site profile``: runs a profile job and collects its traces."""
 
 from __future__ import annotations
 
@@ -14,27 +14,25 @@ from .timeline import WARMUP_STEPS, merge_traces, trace_path
 
 
 def record_traces(task: SiteTask, training: LocalTraining, target: Path) -> tuple[Path, ...]:
-    """Record ``training.steps`` steps in the task's layout.
-
-    The file of each rank on this machine, and the one of all these, as Chrome traces in ``target``.
+    """Profile ``training.steps`` steps and return the Chrome traces in ``target``: one per local rank, and one merged.
 
     Raises:
-        ConfigError: the task has no examples, or cannot train in its layout.
-        StoreError: the files cannot be written.
+        ConfigError: If the task has no examples or cannot train in its layout.
+        StoreError: If the traces cannot be written.
     """
     layout, settings = task.entry.layout or ParallelLayout(), task.settings
     if layout == "auto":
         chosen = choose_layout(task, training)
         layout, settings = chosen.layout, chosen.settings
-    warmed = training.model_copy(update={"steps": (training.steps or 1) + WARMUP_STEPS})
+    with_warmup = training.model_copy(update={"steps": (training.steps or 1) + WARMUP_STEPS})
     with (
-        run_measurement_job(task, "profile", layout, settings, warmed) as folder,
+        run_measurement_job(task, "profile", layout, settings, with_warmup) as folder,
         storage_errors(f"writing to {target}"),
     ):
         target.mkdir(parents=True, exist_ok=True)
-        found = [trace_path(folder.path, rank) for rank in range(layout.num_ranks)]
-        here = [path for path in found if path.exists()]
-        written = [Path(shutil.copy(path, target / path.name)) for path in here]
-    together = target / "all.trace.json"
-    merge_traces(written, together)
-    return (*written, together)
+        paths = [trace_path(folder.path, rank) for rank in range(layout.num_ranks)]
+        local_paths = [path for path in paths if path.exists()]
+        written = [Path(shutil.copy(path, target / path.name)) for path in local_paths]
+    merged = target / "all.trace.json"
+    merge_traces(written, merged)
+    return (*written, merged)

@@ -1,6 +1,6 @@
-"""What runs in each process of a job: ``python -m foedus.client_sdk.cluster.jobs.rank JOB_FOLDER``.
+"""Entry point of a rank process: ``python -m foedus.client_sdk.cluster.jobs.rank JOB_FOLDER``.
 
-A rank knows the job folder and the store, no server and no credentials. It ends with its agent, whatever ends that.
+A rank is given the job folder and the store address, but no server address or credentials. It exits with its agent.
 """
 
 from __future__ import annotations
@@ -33,43 +33,43 @@ MAX_FRAMES = 32
 
 
 def run_rank(path: Path, perform: Callable[[RankContext], None]) -> NoReturn:
-    """Be a rank of the job in ``path`` and end: with status 0 once ``perform`` has returned on every rank."""
-    place = RankEnv.from_environment(os.environ)
-    exit_with_parent(place.parent)
+    """Run one rank of the job in ``path``. Exit with status 0 once ``perform`` has returned on every rank."""
+    env = RankEnv.from_environment(os.environ)
+    exit_with_parent(env.parent)
     folder = JobFolder(path)
-    write_stacks_on_request(folder.stacks(place.rank))
+    write_stacks_on_request(folder.stacks(env.rank))
     try:
-        control = ControlStore(join_store(place.store))
-        lifeline = RankHeartbeat(control.clone(), place, folder)
-        lifeline.start()
+        control = ControlStore(join_store(env.store))
+        heartbeat = RankHeartbeat(control.clone(), env, folder)
+        heartbeat.start()
         generation = control.generation()
     except STORE_LOST:
         os._exit(EXIT_ORPHANED)
-    if generation is None or generation.number != place.generation:
+    if generation is None or generation.number != env.generation:
         os._exit(EXIT_ORPHANED)
     try:
         local = folder.job()
-        logs.configure("info" if place.rank == 0 else "warning")  # what all do, one rank tells
-        with _process_group(control, place, local.job.settings.collective_timeout_seconds):
-            perform(RankContext(place, generation, local, folder, lifeline))
-    except BaseException as error:  # noqa: BLE001  (whatever the task's own code raises)
-        _give_up(control, place, folder, error)
+        logs.configure("info" if env.rank == 0 else "warning")  # avoid duplicate log lines
+        with _process_group(control, env, local.job.settings.collective_timeout_seconds):
+            perform(RankContext(env, generation, local, folder, heartbeat))
+    except BaseException as error:  # noqa: BLE001  (task code may raise anything)
+        _report_and_exit(control, env, folder, error)
     sys.stdout.flush()
-    os._exit(0)  # nothing that a task has left running keeps the others waiting
+    os._exit(0)  # do not wait for threads that the task left running
 
 
 @contextmanager
-def _process_group(control: ControlStore, place: RankEnv, timeout_seconds: float) -> Iterator[None]:
-    """All ranks connected. They start at different times, so the timeout counts from when all are there."""
+def _process_group(control: ControlStore, env: RankEnv, timeout_seconds: float) -> Iterator[None]:
+    """Initialise the default process group once all ranks are ready, so that a slow start cannot time out."""
     cuda = torch.cuda.is_available()
-    if cuda and place.local_rank < torch.cuda.device_count():  # more ranks are no fault where the task needs no GPU
-        torch.cuda.set_device(place.local_rank)
-    control.wait_for_ranks(place.generation, place.world_size)
+    if cuda and env.local_rank < torch.cuda.device_count():  # a CPU task may have more ranks than GPUs
+        torch.cuda.set_device(env.local_rank)
+    control.wait_for_ranks(env.generation, env.world_size)
     dist.init_process_group(
         "cpu:gloo,cuda:nccl" if cuda else "gloo",
-        store=control.group_store(place.generation),
-        rank=place.rank,
-        world_size=place.world_size,
+        store=control.group_store(env.generation),
+        rank=env.rank,
+        world_size=env.world_size,
         timeout=timedelta(seconds=timeout_seconds),
     )
     yield
@@ -77,13 +77,13 @@ def _process_group(control: ControlStore, place: RankEnv, timeout_seconds: float
     dist.destroy_process_group()
 
 
-def _give_up(control: ControlStore, place: RankEnv, folder: JobFolder, error: BaseException) -> NoReturn:
-    """Tell the client why, and stay until it has looked at the others."""
-    with suppress(OSError), folder.stacks(place.rank).open("a") as file:
-        file.writelines(["Gave up (most recent call last):\n", *traceback.format_tb(error.__traceback__)])
+def _report_and_exit(control: ControlStore, env: RankEnv, folder: JobFolder, error: BaseException) -> NoReturn:
+    """Report the exception, then stay alive while the supervisor inspects the other ranks."""
+    with suppress(OSError), folder.stacks(env.rank).open("a") as file:
+        file.writelines(["Rank failed (most recent call last):\n", *traceback.format_tb(error.__traceback__)])
     frames = [f"{Path(f.filename).name}:{f.lineno} {f.name}" for f in traceback.extract_tb(error.__traceback__)]
     try:
-        control.fail(place.generation, classify_failure(error, place.rank, frames[-MAX_FRAMES:]))
+        control.fail(env.generation, classify_failure(error, env.rank, frames[-MAX_FRAMES:]))
     except STORE_LOST:
         os._exit(EXIT_ORPHANED)
     time.sleep(LINGER_SECONDS)
@@ -91,12 +91,12 @@ def _give_up(control: ControlStore, place: RankEnv, folder: JobFolder, error: Ba
 
 
 def main() -> NoReturn:
-    """Do what ``job.json`` says."""
+    """Run the job in the folder given on the command line."""
     run_rank(Path(sys.argv[1]), dispatch_job)
 
 
 def dispatch_job(rank: RankContext) -> None:
-    """What the job's kind asks for; the others are not imported."""
+    """Import and run the implementation of the job's kind."""
     match rank.local.job.kind:
         case "probe":
             from .probe import run_probe_job as work

@@ -1,4 +1,4 @@
-"""When a job's ranks save, where to, and how they go on from there."""
+"""Periodic checkpointing and resumption of a training job."""
 
 from __future__ import annotations
 
@@ -32,59 +32,54 @@ MAX_FAILED_SAVES = 3
 
 @dataclass(slots=True)
 class JobCheckpointer:
-    """A trainer's ``Saving``. Without checkpoints nothing is saved, and a job begins anew."""
+    """A ``CheckpointSaver`` that saves at fixed intervals. It does nothing if ``checkpoints`` is None."""
 
     checkpoints: CheckpointManager | None
     state: TrainState
     every_seconds: float
-    _saved: float = field(default_factory=time.monotonic, init=False)
+    _saved_at: float = field(default_factory=time.monotonic, init=False)
     _saved_steps: int = field(default=0, init=False)
-    _failed: int = field(default=0, init=False)  # saves in a row
+    _failed: int = field(default=0, init=False)  # consecutive failed saves
 
     def restore(self) -> Progress | None:
-        """Go on from the newest checkpoint; None if there is none."""
-        found = self.checkpoints.restore(self.state) if self.checkpoints else None
-        self._saved_steps = found.num_steps if found else 0
-        return found
+        """Load the newest checkpoint and return its progress, or None if there is none."""
+        progress = self.checkpoints.restore(self.state) if self.checkpoints else None
+        self._saved_steps = progress.num_steps if progress else 0
+        return progress
 
     def due(self) -> bool:
-        """Whether the last save began long enough ago, and is done."""
+        """Return True if the previous save has finished and the interval has elapsed."""
         if self.checkpoints is None or self.checkpoints.is_saving:
             return False
-        return time.monotonic() - self._saved >= self.every_seconds
+        return time.monotonic() - self._saved_at >= self.every_seconds
 
     def save(self, progress: Progress) -> None:
-        """Begin to save, unless there is nothing new. That the save before failed is no reason to stop training.
+        """Start a save if there are new steps.
 
-        Raises:
-            StoreError: ``MOST_FAILED`` in a row have.
+        Raise ``StoreError`` only after ``MAX_FAILED_SAVES`` failures in a row.
         """
         if self.checkpoints and progress.num_steps != self._saved_steps:
-            failure = _failure_of_the_last(self.checkpoints)
+            failure = _wait_for_save(self.checkpoints)
             self._failed = self._failed + 1 if failure else 0
             if failure and self._failed == MAX_FAILED_SAVES:
                 raise failure
             self.checkpoints.save(self.state, progress)
-            self._saved, self._saved_steps = time.monotonic(), progress.num_steps
+            self._saved_at, self._saved_steps = time.monotonic(), progress.num_steps
 
     def discard(self) -> None:
-        """The job is done, whatever became of the last save.
-
-        Raises:
-            StoreError: the storage failed.
-        """
+        """Delete the finished job's checkpoints, even if the last save failed."""
         if self.checkpoints:
-            _failure_of_the_last(self.checkpoints)
+            _wait_for_save(self.checkpoints)
             self.checkpoints.discard()
 
 
 @contextmanager
 def open_checkpointer(rank: RankContext, model: ShardedModel, num_examples: int) -> Iterator[JobCheckpointer]:
-    """The checkpoints of a rank's job; at the end, the save under way is waited for. A collective.
+    """Open the job's checkpoints, and wait for any pending save on exit. Collective.
 
     Raises:
-        ConfigError: on every rank: the machines do not share the folder.
-        StoreError: on every rank: the storage failed.
+        ConfigError: On every rank, if the machines do not share the checkpoint folder.
+        StoreError: On every rank, if the storage failed.
     """
     job = rank.local.job
     state = TrainState(
@@ -97,8 +92,8 @@ def open_checkpointer(rank: RankContext, model: ShardedModel, num_examples: int)
     if job.checkpoints is None:
         yield JobCheckpointer(None, state, job.settings.checkpoint_seconds)
         return
-    place = f"training-{hashlib.sha256(f'{job.run}/{job.site}'.encode()).hexdigest()[:16]}"
-    storage = run_on_all_ranks(lambda: open_storage(str(job.checkpoints), place), "opening the checkpoints")
+    subfolder = f"training-{hashlib.sha256(f'{job.run}/{job.site}'.encode()).hexdigest()[:16]}"
+    storage = run_on_all_ranks(lambda: open_storage(str(job.checkpoints), subfolder), "opening the checkpoints")
     if len(rank.generation.shares) > 1 and "://" not in job.checkpoints:
         _require_shared(Path(job.checkpoints))
     checkpoints = CheckpointManager(
@@ -112,8 +107,8 @@ def open_checkpointer(rank: RankContext, model: ShardedModel, num_examples: int)
     checkpoints.close()
 
 
-def _failure_of_the_last(checkpoints: CheckpointManager) -> StoreError | None:
-    """What the save under way, or the last one, has failed by."""
+def _wait_for_save(checkpoints: CheckpointManager) -> StoreError | None:
+    """Wait for the latest save, and log and return its error, if any."""
     try:
         checkpoints.wait()
     except StoreError as error:
@@ -123,10 +118,7 @@ def _failure_of_the_last(checkpoints: CheckpointManager) -> StoreError | None:
 
 
 def hash_job(job: ClusterJob, num_examples: int) -> str:
-    """The hex digest of all that a job's training depends on; a checkpoint of any other is never read.
-
-    Over how many ranks it is spread is no part of it.
-    """
+    """Hash the inputs that training depends on, except the layout. Only checkpoints with this digest are loaded."""
     training = job.training.model_dump_json() if job.training else ""
     training += job.privacy.model_dump_json() if job.privacy else ""
     text = (
@@ -137,11 +129,11 @@ def hash_job(job: ClusterJob, num_examples: int) -> str:
 
 
 def _require_shared(folder: Path) -> None:
-    """Let every rank see a file that rank 0 writes."""
+    """Check that every rank can see a file written by rank 0."""
     name = run_on_rank_0(lambda: f".shared-{secrets.token_hex(8)}", "naming a file")
     run_on_rank_0(lambda: write_private(folder / name, ""), f"writing to {folder}")
 
-    def see() -> None:
+    def check_visible() -> None:
         if not (folder / name).exists():
             raise ConfigError(
                 f"this site's machines do not share the folder {folder}",
@@ -149,6 +141,6 @@ def _require_shared(folder: Path) -> None:
             )
 
     try:
-        run_on_all_ranks(see, f"reading {folder}")
+        run_on_all_ranks(check_visible, f"reading {folder}")
     finally:
         run_on_rank_0(lambda: (folder / name).unlink(missing_ok=True), f"writing to {folder}")

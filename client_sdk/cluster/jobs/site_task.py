@@ -1,4 +1,4 @@
-"""A task of this site, and how its ranks are sent to measure something."""
+"""Helpers shared by the job types: task loading, sample batches and launching measurement jobs."""
 
 from __future__ import annotations
 
@@ -26,14 +26,9 @@ from ..elastic.rank import RankContext
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteTask:
-    """A task of this site, as its ranks find it.
+    """A task from ``site.toml`` with the information needed to launch ranks for it.
 
-    Attributes:
-        name: of the task.
-        entry: where its code is; ``code_sha256`` the digest of that.
-        base_folder: the site's home.
-        folder: the cluster's, in there.
-        settings: the cluster's.
+    ``base_folder`` is the site home, and ``folder`` is the cluster folder inside it.
     """
 
     name: str
@@ -53,13 +48,7 @@ def run_measurement_job(
     training: LocalTraining,
     report: Callable[[int], None] = no_report,
 ) -> Iterator[JobFolder]:
-    """The folder of a job that only measures, once its ranks are done.
-
-    ``report`` is called again and again, with how far they are. What it raises ends them.
-
-    Raises:
-        FoedusError: they failed.
-    """
+    """Run a probe or profile job and yield its folder. ``report`` receives progress and may raise to cancel."""
     job = ClusterJob(
         kind=kind,
         task=task.name,
@@ -76,32 +65,29 @@ def run_measurement_job(
 
 
 def load_rank_task(rank: RankContext) -> tuple[TorchTask, torch.device]:
-    """In a rank: the job's task, and where this rank computes.
+    """Load the job's task inside a rank and select the rank's device.
 
     Raises:
-        ConfigError: it is no torch task, its code is not the client's, or the device is missing.
+        ConfigError: If the task is not a ``TorchTask``, its code differs from the client's, or the device is missing.
     """
     local = rank.local
     require_code(local.entry.entry, local.base_folder, local.job.code_sha256)
     task = load_task(local.entry.entry, local.entry.parameters, local.base_folder)
     if not isinstance(task, TorchTask):
-        raise ConfigError(f"task {task.name!r} is a {type(task).__name__}; only a TorchTask has a layout")
+        raise ConfigError(f"task {task.name!r} is a {type(task).__name__}; only a TorchTask can have a layout")
     device = task.checked_device
     if device.type != "cuda":
         return task, device
     if rank.env.local_rank >= torch.cuda.device_count():
         raise ConfigError(
-            f"this machine has {torch.cuda.device_count()} GPUs, task {task.name!r} was to train on number "
-            f"{rank.env.local_rank}, counted from 0",
-            hint="choose a smaller layout, more machines, or processes_per_machine no larger than that",
+            f"this machine has {torch.cuda.device_count()} GPUs, but task {task.name!r} needs "
+            f"cuda:{rank.env.local_rank}",
+            hint="use a smaller layout, add machines, or set cluster.processes_per_machine to the number of GPUs",
         )
     return task, torch.device("cuda", rank.env.local_rank)
 
 
 def load_sample_batch(task: TorchTask, examples: Examples, size: int) -> Any:
-    """The first ``size`` examples, or all if they are fewer, as a batch on the CPU, the same on every rank.
-
-    The site's own code may draw where it loads examples.
-    """
+    """Collate up to ``size`` leading examples on the CPU. A fixed seed makes random augmentation equal on all ranks."""
     with isolated_randomness(BUILD_SEED, torch.device("cpu")):
         return task.collate([examples[index] for index in range(min(size, len(examples)))])

@@ -1,10 +1,9 @@
-"""Records a timeline of a few steps on every rank, as ``torch.profiler`` has it. Runs in ranks."""
+"""Profile job: records a ``torch.profiler`` trace of a few training steps on every rank."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,67 +21,53 @@ from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
 from ..mesh import make_mesh
 from ..model.micro_batches import micro_batch_size
-from ..monitor.observe import StepReport
+from ..monitor.observe import NullObserver, StepReport
 from ..parallel.build import parallelize_model
 from ..training.trainer import train
 from .site_task import load_rank_task, load_sample_batch
 
-WARMUP_STEPS = 2  # not recorded: they start up what later steps find
+WARMUP_STEPS = 2  # not recorded, because they include one-off initialisation
 
 
 @dataclass(frozen=True, slots=True)
-class ProfilerObserver:
-    """An ``Observer`` that tells the profiler where a step ends."""
+class ProfilerObserver(NullObserver):
+    """An ``Observer`` that advances the profiler schedule after each step."""
 
     profiler: Any
 
-    @contextmanager
-    def observe_step(self, _step: int) -> Iterator[None]:
-        """Nothing around a step."""
-        yield
-
     def on_step_end(self, _report: StepReport) -> None:
-        """The next step."""
         self.profiler.step()
 
 
 def run_profile_job(rank: RankContext) -> None:
-    """Train the model as built for the job's steps; each rank writes its timeline into the job's folder.
-
-    Raises:
-        ConfigError: the task cannot be trained in this layout, or has fewer examples than it needs.
-    """
+    """Train a freshly built model for the job's steps and write each rank's trace to the job folder. Collective."""
     task, device = load_rank_task(rank)
     job = rank.local.job
     examples = require_sized(task.train_data(), task.name)
     if job.training is None or not job.training.steps or not len(examples):
-        raise ConfigError(f"task {task.name!r} has no examples to record steps of")
+        raise ConfigError(f"task {task.name!r} has no examples to profile with")
     size = micro_batch_size(job.settings, job.layout, job.training.batch_size)
     sample = load_sample_batch(task, examples, size)
     mesh = make_mesh(rank.generation.layout, device.type)
     model = parallelize_model(task, mesh, job.settings, job.training, device, sample)
     data = Batches(examples, job.training.batch_size, task.collate, device)
-    order = TrainingJob(run="profile", round=1, site=job.site, training=job.training, seed=job.seed)
+    training_job = TrainingJob(run="profile", round=1, site=job.site, training=job.training, seed=job.seed)
     activities = [ProfilerActivity.CPU, *([ProfilerActivity.CUDA] if device.type == "cuda" else [])]
     steps = schedule(wait=0, warmup=WARMUP_STEPS, active=job.training.steps - WARMUP_STEPS, repeat=1)
     with profile(activities=activities, schedule=steps) as profiler:
-        train(model, data, order, size, observer=ProfilerObserver(profiler))
+        train(model, data, training_job, size, observer=ProfilerObserver(profiler))
     path = trace_path(rank.folder.path, dist.get_rank())
     run_on_all_ranks(lambda: profiler.export_chrome_trace(str(path)), f"writing {path}")
     run_on_rank_0(lambda: rank.folder.commit(JobResult(num_examples=0, metrics={})), "writing the result")
 
 
 def trace_path(folder: Path, rank: int) -> Path:
-    """Where a rank's timeline is."""
+    """Return the path of a rank's trace."""
     return folder / f"rank-{rank}.trace.json"
 
 
 def merge_traces(timelines: Sequence[Path], target: Path) -> None:
-    """One timeline of all ranks, each as a process of its own, on a common clock.
-
-    Raises:
-        StoreError: a file cannot be read or written.
-    """
+    """Merge per-rank Chrome traces onto a common clock, with one process per rank."""
     events: list[dict[str, Any]] = []
     with storage_errors(f"writing {target}"):
         for rank, path in enumerate(timelines):

@@ -1,4 +1,4 @@
-"""How long something takes on one rank alone, and on all at once. Every rank calls these."""
+"""Collective timers. Each returns the same value on every rank, or infinity if the action runs out of memory."""
 
 from __future__ import annotations
 
@@ -19,51 +19,48 @@ Timer = Callable[[Callable[[], object]], float]
 
 
 def time_on_rank_0(action: Callable[[], object]) -> float:
-    """Seconds of an action that rank 0 does while the others wait: the least of a few. The same on every rank.
-
-    Infinite if memory does not suffice for it.
-    """
-    return _slowest(_least(action, REPEATS) if dist.get_rank() == 0 else 0.0)
+    """Return the best of ``REPEATS`` times in seconds on rank 0, while the other ranks are idle."""
+    return _all_reduce_max(_best_time(action, REPEATS) if dist.get_rank() == 0 else 0.0)
 
 
 def time_on_all_ranks(action: Callable[[], object]) -> float:
-    """As ``alone``, of an action that all ranks do at the same time, on the slowest rank."""
-    least = inf
+    """Run the action on all ranks at once and return the slowest rank's best time in seconds."""
+    best = inf
     for _ in range(REPEATS):
         host_barrier()
-        least = min(least, _least(action, 1))
-    return _slowest(least)
+        best = min(best, _best_time(action, 1))
+    return _all_reduce_max(best)
 
 
 def run_unless_oom(action: Callable[[], T]) -> T | None:
-    """What an action gives that every rank does at the same time; None on all if memory does not suffice on one."""
-    got = _attempt(action)
-    return None if _slowest(inf if got is None else 0.0) else got
+    """Run the action on every rank and return its result, or None on all ranks if any runs out of memory."""
+    result = _attempt(action)
+    return None if _all_reduce_max(inf if result is None else 0.0) else result
 
 
-def _least(action: Callable[[], object], times: int) -> float:
-    found = inf
+def _best_time(action: Callable[[], object], times: int) -> float:
+    best = inf
     for _ in range(times):
         began = time.perf_counter()
-        if _attempt(lambda: (action(),)) is None:  # whatever it gives
+        if _attempt(lambda: (action(),)) is None:  # the tuple distinguishes a None result from running out of memory
             return inf
-        found = min(found, time.perf_counter() - began)
-    return found
+        best = min(best, time.perf_counter() - began)
+    return best
 
 
 def _attempt(action: Callable[[], T]) -> T | None:
-    """What it gives; None if memory does not suffice."""
+    """Return the action's result, or None if it runs out of memory."""
     try:
         return action()
     except (torch.OutOfMemoryError, MemoryError):
         return None
     except RuntimeError as error:
-        if "can't allocate memory" in str(error):  # as torch says it on a CPU
+        if "can't allocate memory" in str(error):  # torch's CPU allocator raises a plain RuntimeError
             return None
         raise
 
 
-def _slowest(seconds: float) -> float:
-    found = torch.tensor(seconds, dtype=torch.float64)
-    dist.all_reduce(found, op=dist.ReduceOp.MAX)
-    return float(found)
+def _all_reduce_max(seconds: float) -> float:
+    maximum = torch.tensor(seconds, dtype=torch.float64)
+    dist.all_reduce(maximum, op=dist.ReduceOp.MAX)
+    return float(maximum)

@@ -1,4 +1,4 @@
-"""What a rank does of a job, from its ``job.json`` to the result."""
+"""Training and evaluation jobs, as run by each rank."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ UNTRAINED = LocalTraining(steps=1)
 
 
 def train_or_evaluate(rank: RankContext) -> None:
-    """Train or evaluate, together with the other ranks; rank 0 leaves the result in the job's folder.
+    """Run the job and write its result on rank 0. Collective.
 
-    Ranks that were asked to save and go leave no result, nor do those whose evaluation was called off.
+    No result is written if the ranks were asked to checkpoint and exit, or if the evaluation was cancelled.
 
     Raises:
-        FoedusError: on every rank: the task, its data or the received model are of no use, or training went astray.
+        FoedusError: On every rank, if the task, data or input model is invalid, or training diverged.
     """
     task, device = load_rank_task(rank)
     if rank.local.job.kind == "train":
@@ -53,7 +53,7 @@ def train_or_evaluate(rank: RankContext) -> None:
 def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     job, settings = rank.local.job, rank.local.job.settings
     if job.training is None:
-        raise ConfigError("job.json asks for training, but does not say how")
+        raise ConfigError("job.json describes a training job but has no training settings")
     examples = require_sized(task.train_data(), task.name)
     if not len(examples):
         _commit(rank, JobResult(num_examples=0, metrics={}))
@@ -62,16 +62,16 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     data = Batches(examples, job.training.batch_size, task.collate, device)
     sample = load_sample_batch(task, examples, size)
     received = ModelFile.open(rank.folder.received) if rank.env.rank == 0 else None
-    model, holdings = _installed(rank, task, device, job.training, sample, received)
-    kept = copy_anchors(model, job.training)
-    private = None
+    model, shard_map = _load_model(rank, task, device, job.training, sample, received)
+    anchors = copy_anchors(model, job.training)
+    dpsgd = None
     if job.privacy is not None:
-        terms = calibrate_dp_sgd(job.privacy, job.training, len(examples), rounds=1)
-        private = ClusterDPSGD(model, task, data, job.seed, terms, size)
-    watching = monitor_job(job, rank.env.rank, task, model, sample, min(size, len(examples)), size)
-    with open_checkpointer(rank, model, len(examples)) as resume, watching as watch:
-        start = resume.restore() or Progress()
-        asked = TrainingJob(
+        parameters = calibrate_dp_sgd(job.privacy, job.training, len(examples), rounds=1)
+        dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size)
+    monitoring = monitor_job(job, rank.env.rank, task, model, sample, min(size, len(examples)), size)
+    with open_checkpointer(rank, model, len(examples)) as checkpointer, monitoring as monitor:
+        start = checkpointer.restore() or Progress()
+        training_job = TrainingJob(
             run=job.run,
             round=job.round,
             site=job.site,
@@ -81,26 +81,34 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
             should_stop=rank.heartbeat.should_stop,
         )
         progress = train(
-            model, data, asked, size, start=start, anchors=kept, saving=resume, observer=watch, method=private
+            model,
+            data,
+            training_job,
+            size,
+            start=start,
+            anchors=anchors,
+            saving=checkpointer,
+            observer=monitor,
+            method=dpsgd,
         )
         rank.heartbeat.report(None)
-        whole = progress.num_steps >= planned_steps(job.training, len(examples))
-        if not whole and any_rank(rank.heartbeat.stop_mode == "save", device):
-            resume.save(progress)
+        finished = progress.num_steps >= planned_steps(job.training, len(examples))
+        if not finished and any_rank(rank.heartbeat.stop_mode == "save", device):
+            checkpointer.save(progress)
             return
         if progress.num_steps:
-            write_trained(rank.folder.trained, holdings, received)
-        # Under DP-SGD neither the loss nor a rate is told, which hang on who was drawn.
-        tells = progress.num_seen and private is None
+            write_trained(rank.folder.trained, shard_map, received)
+        # Under DP-SGD, loss and throughput depend on which examples were sampled, so they are not reported.
+        has_metrics = progress.num_seen and dpsgd is None
         _commit(
             rank,
             JobResult(
                 num_examples=len(examples) if progress.num_steps else 0,
                 num_steps=progress.num_steps,
-                metrics={"loss": progress.loss_sum / progress.num_seen, **watch.summary()} if tells else {},
+                metrics={"loss": progress.loss_sum / progress.num_seen, **monitor.summary()} if has_metrics else {},
             ),
         )
-        resume.discard()
+        checkpointer.discard()
 
 
 def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
@@ -110,15 +118,15 @@ def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         return
     received = ModelFile.open(rank.folder.received) if rank.env.rank == 0 else None
     sample = load_sample_batch(task, examples, task.evaluation_batch_size)
-    model, _ = _installed(rank, task, device, UNTRAINED, sample, received)
+    model, _ = _load_model(rank, task, device, UNTRAINED, sample, received)
     try:
-        measured = evaluate(model, task, examples, rank.heartbeat.should_stop)
+        evaluation = evaluate(model, task, examples, rank.heartbeat.should_stop)
     except JobCancelled:
         return
-    _commit(rank, JobResult(num_examples=measured.num_examples, metrics=dict(measured.metrics)))
+    _commit(rank, JobResult(num_examples=evaluation.num_examples, metrics=dict(evaluation.metrics)))
 
 
-def _installed(
+def _load_model(
     rank: RankContext,
     task: TorchTask,
     device: torch.device,
@@ -126,12 +134,12 @@ def _installed(
     sample: Any,
     received: ModelFile | None,
 ) -> tuple[ShardedModel, ShardMap]:
-    """The task's model over the ranks, with the values received."""
+    """Parallelise the task's model and load the received weights into it."""
     mesh = make_mesh(rank.generation.layout, device.type)
     model = parallelize_model(task, mesh, rank.local.job.settings, training, device, sample)
-    holdings = build_shard_map(model.parts, task.layout(), model.aliases)
-    load_into_shards(holdings, received)
-    return model, holdings
+    shard_map = build_shard_map(model.parts, task.layout(), model.aliases)
+    load_into_shards(shard_map, received)
+    return model, shard_map
 
 
 def _commit(rank: RankContext, result: JobResult) -> None:

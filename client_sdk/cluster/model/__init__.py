@@ -1,1 +1,1 @@
-"""What is known of one module, however it is spread: its blocks, buffers, random numbers, micro-batches and costs."""
+"""Model utilities for all layouts: blocks, buffers, seeding, micro-batches and mixed precision."""

@@ -1,4 +1,4 @@
-"""A model as a sequence of blocks: the modules whose composition is its forward."""
+"""Find a model's blocks: the submodules that reproduce its forward pass when applied in sequence."""
 
 from __future__ import annotations
 
@@ -14,45 +14,44 @@ from ...training.trainer import module_mode
 from .proxy import ModelInputs
 
 _CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.Sequential)
-# How far the composition may be from the model itself, relative to its largest value.
+# Allowed difference between equivalent computations, relative to the largest output value.
 _TOLERANCE = {torch.float64: 1e-10, torch.float32: 1e-4, torch.bfloat16: 5e-2, torch.float16: 1e-2}
 
 
 def find_blocks(model: nn.Module, declared: Sequence[str] | None, inputs: ModelInputs) -> tuple[str, ...] | None:
-    """The names of the blocks, in order; None if the model is not known to be a composition.
+    """Return the block names in order, or None if they cannot be inferred.
 
-    Those ``declared``, else the model's children with lists, dictionaries and Sequentials of them flattened; of a model
-    that only wraps another one, as peft's do, the inner one's. Either way the composition must give what the model
-    gives for ``inputs``.
+    Without ``declared``, the blocks are the model's children, with containers flattened and single-child wrappers (such
+    as PEFT's) skipped. In both cases the blocks must reproduce the model's output for ``inputs``.
 
     Raises:
-        ConfigError: a declared name is no module, or the declared composition is not the model.
+        ConfigError: If a declared block does not exist, or the declared blocks do not reproduce the output.
     """
     if declared is None:
-        names = tuple(_children(*_wrapped(model)))
-        return names if names and _difference(model, names, inputs) is None else None
+        names = tuple(_children(*_unwrap(model)))
+        return names if names and _compare_outputs(model, names, inputs) is None else None
     modules = dict(model.named_modules())
     for name in declared:
         if name not in modules:
-            raise ConfigError(f"the task's blocks name {name!r}, which is no module of its model")
-    difference = _difference(model, tuple(declared), inputs)
+            raise ConfigError(f"the task's blocks include {name!r}, which is not a submodule of its model")
+    difference = _compare_outputs(model, tuple(declared), inputs)
     if difference is not None:
         raise ConfigError(
-            f"the task's blocks, one after the other, are not its model: {difference}",
-            hint="name in order the modules whose composition is the model's forward, leave nothing between them",
+            f"the task's blocks do not reproduce its model when applied in sequence: {difference}",
+            hint="list the submodules in the order that forward calls them, with no computation between them",
         )
     return tuple(declared)
 
 
 def find_units(model: nn.Module, blocks: tuple[str, ...] | None) -> tuple[nn.Module, ...]:
-    """What is gathered, computed again and seeded as one: the blocks; if none are known, lists of modules."""
+    """Return the units for FSDP, activation checkpointing and seeding: the blocks, or else all ``ModuleList`` items."""
     if blocks is not None:
         return tuple(model.get_submodule(name) for name in blocks)
     return tuple(child for part in model.modules() if isinstance(part, nn.ModuleList) for child in part)
 
 
 def compose(modules: Sequence[Callable[..., Any]], inputs: ModelInputs) -> Any:
-    """The first module on the model's inputs, each other one on what the one before gave."""
+    """Apply the modules in sequence, unpacking tuple outputs into positional arguments."""
     x = modules[0](*inputs.args, **inputs.kwargs)
     for module in modules[1:]:
         x = module(*x) if isinstance(x, tuple) else module(x)
@@ -60,17 +59,17 @@ def compose(modules: Sequence[Callable[..., Any]], inputs: ModelInputs) -> Any:
 
 
 def flatten_tensors(value: Any) -> list[Tensor]:
-    """Every tensor in nested tuples, lists and dictionaries, in order."""
+    """List the tensors in nested tuples, lists and dictionaries."""
     return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, Tensor)]
 
 
 def tolerance(dtype: torch.dtype) -> float:
-    """How far, relative to the largest value, two ways to compute the same may be apart."""
+    """Return the relative tolerance for comparing equivalent computations in ``dtype``."""
     return _TOLERANCE.get(dtype, 0.0)
 
 
 def find_tied_aliases(model: nn.Module) -> dict[str, str]:
-    """Every other name of a tied weight, and the first one, by which the federation knows it."""
+    """Map each additional name of a tied weight to its first name, which the federation uses."""
     first: dict[nn.Parameter, str] = {}
     return {
         name: first[parameter]
@@ -79,13 +78,13 @@ def find_tied_aliases(model: nn.Module) -> dict[str, str]:
     }
 
 
-def _wrapped(module: nn.Module, prefix: str = "") -> tuple[nn.Module, str]:
-    """The module inside those that have but one child, and what its children's names begin with."""
+def _unwrap(module: nn.Module, prefix: str = "") -> tuple[nn.Module, str]:
+    """Skip single-child wrappers and return the inner module with its name prefix."""
     children = list(module.named_children())
     if len(children) == 1 and not isinstance(module, _CONTAINERS):
         ((name, child),) = children
         if not isinstance(child, _CONTAINERS) and any(True for _ in child.children()):
-            return _wrapped(child, f"{prefix}{name}.")
+            return _unwrap(child, f"{prefix}{name}.")
     return module, prefix
 
 
@@ -97,20 +96,20 @@ def _children(module: nn.Module, prefix: str = "") -> Iterator[str]:
             yield f"{prefix}{name}"
 
 
-def _difference(model: nn.Module, names: tuple[str, ...], inputs: ModelInputs) -> str | None:
-    """What tells the composition from the model, on one input, in evaluation mode; None if nothing does."""
+def _compare_outputs(model: nn.Module, names: tuple[str, ...], inputs: ModelInputs) -> str | None:
+    """Compare the composed blocks with the model in eval mode. Describe the difference, or return None."""
     modules = [model.get_submodule(name) for name in names]
     try:
         with module_mode(model, training=False), torch.no_grad():
             expected = flatten_tensors(model(*inputs.args, **inputs.kwargs))
             got = flatten_tensors(compose(modules, inputs))
-    except Exception as error:  # noqa: BLE001  (whatever they raise, they are no composition)
+    except Exception as error:  # noqa: BLE001  (any error means that the blocks do not compose)
         return f"{type(error).__name__}: {str(error)[:200]}"
     if [value.shape for value in expected] != [value.shape for value in got]:
-        return f"they give shapes {[tuple(v.shape) for v in got]}, it gives {[tuple(v.shape) for v in expected]}"
-    for mine, its in zip(got, expected, strict=True):
-        limit = tolerance(its.dtype) * float(its.abs().max()) if its.numel() else 0.0
-        far = float((mine - its).abs().max()) if its.numel() else 0.0
-        if not far <= limit:
-            return f"they differ from it by {far:.1e}"
+        return f"output shapes are {[tuple(v.shape) for v in got]}, expected {[tuple(v.shape) for v in expected]}"
+    for actual, reference in zip(got, expected, strict=True):
+        limit = tolerance(reference.dtype) * float(reference.abs().max()) if reference.numel() else 0.0
+        distance = float((actual - reference).abs().max()) if reference.numel() else 0.0
+        if not distance <= limit:
+            return f"the outputs differ by {distance:.1e}"
     return None

@@ -1,7 +1,7 @@
-"""Running statistics as if one process had seen all micro-batches in their order.
+"""Synchronise buffers across replicas, as if one process had run all micro-batches in order.
 
-A BatchNorm layer moves its statistics by r → a·r + b for each batch, with a = 1 − momentum. Replicas start a step with
-the same r, each sees a contiguous range of the micro-batches, and their maps compose in the order of the replicas.
+For each batch, BatchNorm applies the affine map r → a·r + b to its running statistics, with a = 1 − momentum. Replicas
+start a step with the same r and run contiguous ranges of micro-batches, so their maps compose in replica order.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from ..mesh import Mesh
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
-    """A buffer as it was: where it belongs, the tensor, a copy if one was made, and what tells that it moved.
+class _BufferRecord:
+    """A buffer's earlier state, used to detect and undo changes.
 
-    torch counts how often a tensor was written to, but for BatchNorm's statistics; those move with their counter.
+    torch does not increment the version counter of BatchNorm statistics, so their ``watched`` tensor is the batch
+    counter.
     """
 
     module: nn.Module
@@ -33,95 +34,101 @@ class _Place:
     copy: Tensor | None
 
     @property
-    def now(self) -> Tensor:
+    def current(self) -> Tensor:
         return getattr(self.module, self.name)  # type: ignore[no-any-return]
 
     @property
-    def moved(self) -> bool:
-        return self.now is not self.tensor or self.watched._version != self.version
+    def changed(self) -> bool:
+        return self.current is not self.tensor or self.watched._version != self.version
 
 
 class RunningStatistics:
-    """The buffers of some modules, and how replicas agree on those that training moved.
+    """Synchroniser for the buffers that a training step changes.
 
-    Statistics of BatchNorm compose exactly. Other floating buffers become the mean over the replicas in which they
-    moved, and integer ones gain what they gained in all replicas together.
+    BatchNorm statistics are composed exactly. Other floating-point buffers are averaged over the replicas that changed
+    them, and integer buffers receive the sum of all replicas' increments.
     """
 
     def __init__(self, parts: Sequence[nn.Module], mesh: Mesh) -> None:
         self._parts, self._group, self._num_replicas = parts, mesh.dp_group, mesh.layout.dp
-        self._before: list[_Place] = []
+        self._before: list[_BufferRecord] = []
 
     def begin(self) -> None:
-        """A step begins: remember where the buffers are."""
+        """Record the buffers at the start of a step."""
         if self._num_replicas > 1:
-            self._before = _places(self._parts, lambda module, tensor: _is_norm(module) or _is_counter(tensor))
+            self._before = _record_buffers(self._parts, lambda module, tensor: _is_norm(module) or _is_counter(tensor))
 
     @torch.no_grad()
     def finish(self, *, idle: bool) -> None:
-        """The step's forward passes are done: bring all replicas to what one process would have.
-
-        ``idle``: this replica had no examples of its own.
-        """
-        where = self._moved(idle)
-        moved = [place for place, _ in where]
-        if not moved:
+        """Synchronise the buffers after the forward passes. ``idle`` means that this replica had no examples."""
+        changes = self._find_changed(idle)
+        changed = [record for record, _ in changes]
+        if not changed:
             return
-        now = [place.now for place in moved]
-        flat = torch.cat([tensor.reshape(-1).double() for tensor in now])
+        current = [record.current for record in changed]
+        flat = torch.cat([tensor.reshape(-1).double() for tensor in current])
         gathered = [torch.empty_like(flat) for _ in range(self._num_replicas)]
         dist.all_gather(gathered, flat, group=self._group)
-        # On the CPU: how the maps compose hangs on the counters, and asking the device for each would stop it.
-        sizes = [tensor.numel() for tensor in now]
-        pieces = [torch.split(replica.cpu(), sizes) for replica in gathered]
+        # Compose on the CPU, since reading each counter from the device would force a synchronisation.
+        sizes = [tensor.numel() for tensor in current]
+        per_replica = [torch.split(replica.cpu(), sizes) for replica in gathered]
         after = {
-            (place.module, place.name): [values[index].view(place.tensor.shape) for values in pieces]
-            for index, place in enumerate(moved)
+            (record.module, record.name): [values[index].view(record.tensor.shape) for values in per_replica]
+            for index, record in enumerate(changed)
         }
-        for place, replicas in where:
-            values = after[place.module, place.name]
-            old = torch.zeros(()) if place.copy is None else place.copy.cpu()
-            if isinstance(place.module, _BatchNorm) and place.name != "num_batches_tracked":
-                counts = [int(count) for count in after[place.module, "num_batches_tracked"]]
-                result = _composed(place.module.momentum, old.double(), values, counts, _seen(place.module, moved))
-            elif _is_counter(place.tensor):
+        for record, replicas in changes:
+            values = after[record.module, record.name]
+            old = torch.zeros(()) if record.copy is None else record.copy.cpu()
+            if isinstance(record.module, _BatchNorm) and record.name != "num_batches_tracked":
+                counts = [int(count) for count in after[record.module, "num_batches_tracked"]]
+                result = _compose_updates(
+                    record.module.momentum, old.double(), values, counts, _count_before(record.module, changed)
+                )
+            elif _is_counter(record.tensor):
                 result = old + sum((value - old for value in values), torch.zeros(()))
             else:
                 result = torch.stack(
                     [value for value, took_part in zip(values, replicas, strict=True) if took_part]
                 ).mean(0)
-            place.now.copy_(result)
+            record.current.copy_(result)
 
-    def _moved(self, idle: bool) -> list[tuple[_Place, tuple[bool, ...]]]:
-        """The buffers that moved, and in which replicas; the same list in all of them, as they exchange these."""
-        norms = [place for place in self._before if _is_norm(place.module)]
-        others = [place for place in self._before if not _is_norm(place.module)]
-        moved = [(place, (True,) * self._num_replicas) for place in norms if place.module.training]
+    def _find_changed(self, idle: bool) -> list[tuple[_BufferRecord, tuple[bool, ...]]]:
+        """List the changed buffers with one flag per replica. Collective; all replicas get the same list."""
+        norms = [record for record in self._before if _is_norm(record.module)]
+        others = [record for record in self._before if not _is_norm(record.module)]
+        changed = [(record, (True,) * self._num_replicas) for record in norms if record.module.training]
         if others:
-            here = torch.tensor([place.moved and not idle for place in others], device=others[0].now.device).byte()
-            gathered = [torch.empty_like(here) for _ in range(self._num_replicas)]
-            dist.all_gather(gathered, here, group=self._group)
+            local_flags = torch.tensor(
+                [record.changed and not idle for record in others], device=others[0].current.device
+            ).byte()
+            gathered = [torch.empty_like(local_flags) for _ in range(self._num_replicas)]
+            dist.all_gather(gathered, local_flags, group=self._group)
             replicas = torch.stack(gathered).bool().T.tolist()
-            moved += [(place, tuple(flags)) for place, flags in zip(others, replicas, strict=True) if any(flags)]
-        return moved
+            changed += [(record, tuple(flags)) for record, flags in zip(others, replicas, strict=True) if any(flags)]
+        return changed
 
 
 @contextmanager
 def preserve_buffers(*modules: nn.Module) -> Iterator[None]:
-    """Whatever moves the modules' buffers in the block of code, they are afterwards as before it."""
-    before = _places(modules, lambda _module, _tensor: True)
+    """Restore the modules' buffers on exit."""
+    before = _record_buffers(modules, lambda _module, _tensor: True)
     try:
         yield
     finally:
-        for place in before:
-            if place.moved and place.copy is not None:
-                # Past autograd, which holds the statistics for the backward pass though that does not read them.
-                place.tensor.data.copy_(place.copy)
-                setattr(place.module, place.name, place.tensor)
+        for record in before:
+            if record.changed and record.copy is not None:
+                # Bypass autograd's version check: it saves the statistics, but the backward pass never reads them.
+                record.tensor.data.copy_(record.copy)
+                setattr(record.module, record.name, record.tensor)
 
 
-def _composed(momentum: float | None, r: Tensor, after: Sequence[Tensor], counts: Sequence[int], seen: int) -> Tensor:
-    """A statistic after all replicas; it was ``r``, of ``seen`` batches, and each came to ``after``, of ``counts``."""
+def _compose_updates(
+    momentum: float | None, r: Tensor, after: Sequence[Tensor], counts: Sequence[int], seen: int
+) -> Tensor:
+    """Compose the replicas' updates to ``r``.
+
+    Replica i went from ``seen`` to ``counts[i]`` batches and ``after[i]``.
+    """
     old, num_seen = r, seen
     for value, count in zip(after, counts, strict=True):
         new = count - seen
@@ -137,21 +144,23 @@ def _composed(momentum: float | None, r: Tensor, after: Sequence[Tensor], counts
     return r
 
 
-def _seen(norm: nn.Module, places: Sequence[_Place]) -> int:
-    """How many batches a layer had seen before the step."""
-    (copy,) = (place.copy for place in places if place.module is norm and place.name == "num_batches_tracked")
+def _count_before(norm: nn.Module, records: Sequence[_BufferRecord]) -> int:
+    """Return the layer's batch count before the step."""
+    (copy,) = (record.copy for record in records if record.module is norm and record.name == "num_batches_tracked")
     return 0 if copy is None else int(copy)
 
 
-def _places(parts: Iterable[nn.Module], copied: Callable[[nn.Module, Tensor], bool]) -> list[_Place]:
-    places = []
+def _record_buffers(
+    parts: Iterable[nn.Module], should_copy: Callable[[nn.Module, Tensor], bool]
+) -> list[_BufferRecord]:
+    records = []
     for module in (module for part in parts for module in part.modules()):
         for name, tensor in module.named_buffers(recurse=False):
             counter = module.num_batches_tracked if _is_norm(module) else None
             watched = counter if isinstance(counter, Tensor) else tensor
-            copy = tensor.clone() if copied(module, tensor) else None
-            places.append(_Place(module, name, tensor, watched, watched._version, copy))
-    return places
+            copy = tensor.clone() if should_copy(module, tensor) else None
+            records.append(_BufferRecord(module, name, tensor, watched, watched._version, copy))
+    return records
 
 
 def _is_norm(module: nn.Module) -> bool:

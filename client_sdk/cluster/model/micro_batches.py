@@ -1,6 +1,6 @@
-"""A step as a list of micro-batches, and which replica does which of them; needs no torch.
+"""Split a batch into micro-batches and assign them to replicas. Does not import torch.
 
-How a step is cut depends on the micro-batch size alone, so that every layout sums the same numbers.
+The split depends only on the micro-batch size, so every layout sums the same gradients.
 """
 
 from __future__ import annotations
@@ -13,14 +13,13 @@ from ...cluster_settings import MULTI_STAGE_SCHEDULES, ClusterSettings, Parallel
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """Consecutive examples of a step that go through the model at once.
+    """A contiguous slice of a step's batch that is processed in one forward pass.
 
     Attributes:
-        number: which of the step's micro-batches, from 0.
-        first: place in the step's batch of the first example.
-        size: how many examples.
-        weight: its part of the step's examples, by which its mean loss counts; 0 for one that is only gone through
-            because the other replicas still work on theirs.
+        number: Index of the micro-batch within the step.
+        first: Offset of its first example in the batch.
+        size: Number of examples.
+        weight: Its fraction of the batch, which weights its loss. It is 0 for padding that keeps replicas in lockstep.
     """
 
     number: int
@@ -30,19 +29,16 @@ class MicroBatch:
 
 
 def micro_batch_size(settings: ClusterSettings, layout: ParallelLayout, batch_size: int) -> int:
-    """How many examples go through the model at once.
-
-    What the settings say; else one replica's share of a step, of which a pipeline makes two for each of its stages.
-    """
+    """Return the configured size, or else one replica's share, which a pipeline splits into two per stage."""
     if settings.micro_batch_size is not None:
         return min(settings.micro_batch_size, batch_size)
     stages = layout.pp * (2 if settings.schedule in MULTI_STAGE_SCHEDULES else 1)
-    pieces = layout.dp * (2 * stages if layout.pp > 1 else 1)
-    return max(1, -(-batch_size // pieces))
+    num_micro_batches = layout.dp * (2 * stages if layout.pp > 1 else 1)
+    return max(1, -(-batch_size // num_micro_batches))
 
 
 def split_batch(num_examples: int, size: int) -> tuple[MicroBatch, ...]:
-    """A step's examples in micro-batches of ``size``; the last may be smaller."""
+    """Split a batch into micro-batches of ``size``. The last one may be smaller."""
     return tuple(
         MicroBatch(number, first, min(size, num_examples - first), min(size, num_examples - first) / num_examples)
         for number, first in enumerate(range(0, num_examples, size))
@@ -52,10 +48,10 @@ def split_batch(num_examples: int, size: int) -> tuple[MicroBatch, ...]:
 def assign_micro_batches(
     micro_batches: Sequence[MicroBatch], speeds: Sequence[float], replica: int, *, even: bool
 ) -> tuple[MicroBatch, ...]:
-    """Which of a step's micro-batches a replica goes through, in order; at least one, if only one without weight.
+    """Return a replica's micro-batches in order. An idle replica gets one with zero weight.
 
-    With ``even``, where replicas share their weights and so have to call the model together, all go through as many
-    of each size: those that have fewer of their own go through others without weight.
+    FSDP replicas must call the model in lockstep. ``even`` therefore adds zero-weight padding until all replicas have
+    the same number of micro-batches of each size.
     """
     ranges = apportion(len(micro_batches), speeds)
     own = [micro_batches[number] for number in ranges[replica]]
@@ -70,16 +66,16 @@ def assign_micro_batches(
 
 
 def apportion(count: int, speeds: Sequence[float]) -> tuple[range, ...]:
-    """Contiguous ranges of ``count`` micro-batches, one for each replica, in proportion to its speed.
+    """Divide ``count`` micro-batches into contiguous, possibly empty ranges in proportion to ``speeds``.
 
-    Largest remainders; between equals, earlier replicas get more. A replica may get none.
+    This is the largest remainder method, with ties going to earlier replicas.
     """
     total = sum(speeds)
     exact = [count * speed / total for speed in speeds]
     shares = [int(share) for share in exact]
-    # Rounded, so that speeds that differ in the last bit give no other division.
-    behind = sorted(range(len(shares)), key=lambda replica: (round(shares[replica] - exact[replica], 9), replica))
-    for replica in behind[: count - sum(shares)]:
+    # Round, so that last-bit differences in speed do not change the result.
+    by_remainder = sorted(range(len(shares)), key=lambda replica: (round(shares[replica] - exact[replica], 9), replica))
+    for replica in by_remainder[: count - sum(shares)]:
         shares[replica] += 1
     ends = [sum(shares[: replica + 1]) for replica in range(len(shares))]
     return tuple(range(end - share, end) for end, share in zip(ends, shares, strict=True))

@@ -1,4 +1,4 @@
-"""Dropout on what tensor parallelism spreads: each rank drops its part of what one process would drop."""
+"""Dropout on tensor-parallel activations that reproduces the single-process mask."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ import torch.nn.functional as F  # noqa: N812
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-DropoutKey = tuple[int, int]  # a block's number, and how many dropouts came before in it
+DropoutKey = tuple[int, int]  # block index, and index of the dropout call within the block
 
 _DROPOUT = ("input", "p", "training", "inplace")
 _ATTENTION = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal")
 
 
 class TensorParallelDropout(TorchFunctionMode):
-    """While active, a dropout at a known place draws the whole mask and applies this rank's part of it.
+    """Function mode that draws the full dropout mask and applies this rank's slice of it.
 
-    Attention with dropout inside is spelled out where its heads are spread, since no kernel takes a mask.
+    Attention with dropout and sharded heads is computed explicitly, because no fused kernel accepts a dropout mask.
 
     Args:
-        dims: over which dimension each place is spread; dropout at other places is as in one process.
-        rank: this rank's place in the group.
-        size: the group's.
-        block: tells which block is being run.
-        seen: where to note the shape of what each dropout is applied to, or None.
-        whole: these shapes in one process: a dimension in which a shape differs is added to ``dims``.
+        dims: Sharded dimension of each dropout call. Other calls are left unchanged.
+        rank: Rank within the tensor-parallel group.
+        size: Size of the group.
+        block: Returns the index of the running block.
+        seen: If given, receives the input shape of each dropout call.
+        whole: Input shapes in a single process. If given, the first differing dimension is recorded in ``dims``.
     """
 
     def __init__(
@@ -49,36 +49,36 @@ class TensorParallelDropout(TorchFunctionMode):
     ) -> Any:
         named = dict(kwargs or {})
         if func is F.dropout:
-            given = dict(zip(_DROPOUT, args, strict=False)) | named
-            p = given.get("p", 0.5)
-            dim = self._dim(given["input"]) if p and given.get("training", True) else None
+            arguments = dict(zip(_DROPOUT, args, strict=False)) | named
+            p = arguments.get("p", 0.5)
+            dim = self._next_dim(arguments["input"]) if p and arguments.get("training", True) else None
             if dim is not None:
-                return given["input"] * self._mask(given["input"], dim, p)
+                return arguments["input"] * self._draw_mask(arguments["input"], dim, p)
         elif func is F.scaled_dot_product_attention:
-            given = dict(zip(_ATTENTION, args, strict=False)) | named
-            if given.get("dropout_p") and self._dim(given["query"]) is not None:
-                return self._attention(**given)
+            arguments = dict(zip(_ATTENTION, args, strict=False)) | named
+            if arguments.get("dropout_p") and self._next_dim(arguments["query"]) is not None:
+                return self._attention(**arguments)
         return func(*args, **named)
 
-    def _dim(self, tensor: Tensor) -> int | None:
-        """Count one more dropout, and tell over which dimension it is spread."""
+    def _next_dim(self, tensor: Tensor) -> int | None:
+        """Count a dropout call and return its sharded dimension, if any."""
         block = self._block()
-        place = (block, self._latest[1] + 1 if self._latest[0] == block else 0)
-        self._latest = place
+        key = (block, self._latest[1] + 1 if self._latest[0] == block else 0)
+        self._latest = key
         if self._seen is not None:
-            self._seen[place] = tuple(tensor.shape)
+            self._seen[key] = tuple(tensor.shape)
         if self._whole is not None:
-            pairs = zip(tensor.shape, self._whole.get(place, tensor.shape), strict=True)
-            differing = [dim for dim, (here, whole) in enumerate(pairs) if here != whole]
+            pairs = zip(tensor.shape, self._whole.get(key, tensor.shape), strict=True)
+            differing = [dim for dim, (local_size, whole) in enumerate(pairs) if local_size != whole]
             if differing:
-                self._dims[place] = differing[0]
-        return self._dims.get(place)
+                self._dims[key] = differing[0]
+        return self._dims.get(key)
 
-    def _mask(self, like: Tensor, dim: int, p: float) -> Tensor:
-        shape, here = list(like.shape), like.shape[dim]
+    def _draw_mask(self, like: Tensor, dim: int, p: float) -> Tensor:
+        shape, local_size = list(like.shape), like.shape[dim]
         shape[dim] *= self._size
         whole = F.dropout(torch.ones(shape, dtype=like.dtype, device=like.device), p, True)
-        return whole.narrow(dim, self._rank * here, here).clone()
+        return whole.narrow(dim, self._rank * local_size, local_size).clone()
 
     def _attention(
         self,
@@ -101,4 +101,4 @@ class TensorParallelDropout(TorchFunctionMode):
             is_kept = attn_mask.dtype == torch.bool
             scores = scores.masked_fill(~attn_mask, float("-inf")) if is_kept else scores + attn_mask
         weights = scores.softmax(-1)
-        return weights * self._mask(weights, weights.dim() - 3, dropout_p) @ value
+        return weights * self._draw_mask(weights, weights.dim() - 3, dropout_p) @ value

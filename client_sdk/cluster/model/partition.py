@@ -1,4 +1,4 @@
-"""Cutting a sequence of blocks into pipeline stages; needs no torch."""
+"""Partition a sequence of blocks into balanced pipeline stages. Does not import torch."""
 
 from __future__ import annotations
 
@@ -9,39 +9,39 @@ from ....errors import ConfigError
 
 
 def balance_stages(costs: Sequence[float], num_stages: int) -> tuple[range, ...]:
-    """Contiguous, non-empty ranges of blocks, such that the largest sum of costs is as small as can be.
+    """Return contiguous, non-empty ranges of blocks that minimise the largest stage cost.
 
-    Exact: a bound is bisected until no number lies between the smallest that works and the largest that does not
-    (Pinar and Aykanat 2004, parametric search). Between equals, earlier stages get more.
+    The result is exact: the bound is bisected to floating-point precision (parametric search, Pinar and Aykanat 2004).
+    On ties, earlier stages get more blocks.
 
     Raises:
-        ConfigError: there are fewer blocks than stages.
+        ConfigError: If there are fewer blocks than stages.
     """
     if not 1 <= num_stages <= len(costs):
         raise ConfigError(
-            f"{len(costs)} blocks cannot be cut into {num_stages} pipeline stages",
-            hint="give fewer stages, or name more and smaller blocks",
+            f"{len(costs)} blocks cannot be split into {num_stages} pipeline stages",
+            hint="reduce pp, or list more and smaller blocks in the task",
         )
     sums = list(accumulate(costs, initial=0.0))
-    low, best = 0.0, _filled(sums, num_stages, sums[-1])
-    high = _largest(sums, best)
+    low, best = 0.0, _fill_stages(sums, num_stages, sums[-1])
+    high = _max_cost(sums, best)
     while low < (bound := low + (high - low) / 2) < high:
-        stages = _filled(sums, num_stages, bound)
-        found = _largest(sums, stages)
-        if found <= bound:
-            best, high = stages, found
+        stages = _fill_stages(sums, num_stages, bound)
+        cost = _max_cost(sums, stages)
+        if cost <= bound:
+            best, high = stages, cost
         else:
             low = bound
     return best
 
 
-def _filled(sums: Sequence[float], num_stages: int, bound: float) -> tuple[range, ...]:
-    """Stages filled from the left up to ``bound``, each with a block at least; what is too much is in the last."""
+def _fill_stages(sums: Sequence[float], num_stages: int, bound: float) -> tuple[range, ...]:
+    """Fill non-empty stages greedily up to ``bound``. The last stage takes the remainder."""
     stages: list[range] = []
     start = 0
     for later in range(num_stages - 1, -1, -1):
         end, last = start + 1, len(sums) - 1 - later
-        # By differences, as stages are compared: a bound that is met must not fail by a sum rounded the other way.
+        # Use prefix-sum differences, as ``_max_cost`` does, so that rounding cannot reject a feasible bound.
         while end < last and (not later or sums[end + 1] - sums[start] <= bound):
             end += 1
         stages.append(range(start, end))
@@ -49,5 +49,5 @@ def _filled(sums: Sequence[float], num_stages: int, bound: float) -> tuple[range
     return tuple(stages)
 
 
-def _largest(sums: Sequence[float], stages: Sequence[range]) -> float:
+def _max_cost(sums: Sequence[float], stages: Sequence[range]) -> float:
     return max(sums[stage.stop] - sums[stage.start] for stage in stages)

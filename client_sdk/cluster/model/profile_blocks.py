@@ -1,4 +1,4 @@
-"""What a model is before it is cut: how long each block takes, and whether its loss can be computed apart."""
+"""Time a model's blocks and validate its loss before splitting it into pipeline stages."""
 
 from __future__ import annotations
 
@@ -18,26 +18,24 @@ REPEATS = 3
 
 
 def time_blocks(model: nn.Module, blocks: Sequence[str], loss: Loss, sample: Any) -> list[float]:
-    """Seconds of a forward and backward pass of each block, the loss counted with the last; the least of a few."""
+    """Return each block's best forward plus backward time in seconds. The loss counts towards the last block."""
     inputs = capture_inputs(loss, sample)
     with module_mode(model, training=True), preserve_buffers(model), torch.random.fork_rng(devices=[]):
-        runs = [_seconds([model.get_submodule(name) for name in blocks], inputs, loss, sample) for _ in range(REPEATS)]
-    _forget(model)
+        runs = [
+            _time_pass([model.get_submodule(name) for name in blocks], inputs, loss, sample) for _ in range(REPEATS)
+        ]
+    model.zero_grad(set_to_none=True)
     return [min(times) for times in zip(*runs, strict=True)]
 
 
 def check_loss(model: nn.Module, loss: Loss, sample: Any) -> None:
-    """Compute the loss of one batch from the model's output alone, as the last pipeline stage does.
-
-    Raises:
-        ConfigError: the loss does more with the model than call it once, or is not one number.
-    """
+    """Raise ``ConfigError`` unless the loss is a scalar that the last stage can compute from the model's output."""
     inputs = capture_inputs(loss, sample)
     with module_mode(model, training=False), torch.no_grad():
         to_scalar_loss(loss_from_output(loss, model(*inputs.args, **inputs.kwargs), sample))
 
 
-def _seconds(modules: Sequence[nn.Module], inputs: Any, loss: Loss, sample: Any) -> list[float]:
+def _time_pass(modules: Sequence[nn.Module], inputs: Any, loss: Loss, sample: Any) -> list[float]:
     seconds: list[float] = []
     args, kwargs = inputs.args, inputs.kwargs
     for number, module in enumerate(modules):
@@ -45,19 +43,20 @@ def _seconds(modules: Sequence[nn.Module], inputs: Any, loss: Loss, sample: Any)
         output = module(*args, **kwargs)
         if number == len(modules) - 1:
             output = loss_from_output(loss, output, sample)
-        outputs = [tensor for tensor in flatten_tensors(output) if tensor.requires_grad]
-        if outputs:
-            torch.autograd.backward(outputs, [torch.ones_like(tensor) for tensor in outputs])
+        run_backward(output)
         seconds.append(time.perf_counter() - began)
-        crossing = output if isinstance(output, tuple) else (output,)
-        args, kwargs = tuple(_leaf(value) for value in crossing), {}
+        activations = output if isinstance(output, tuple) else (output,)
+        args, kwargs = tuple(to_leaf(value) for value in activations), {}
     return seconds
 
 
-def _leaf(value: Any) -> Any:
+def run_backward(value: Any) -> None:
+    """Backpropagate a gradient of ones from every tensor in ``value`` that requires one."""
+    outputs = [tensor for tensor in flatten_tensors(value) if tensor.requires_grad]
+    if outputs:
+        torch.autograd.backward(outputs, [torch.ones_like(tensor) for tensor in outputs])
+
+
+def to_leaf(value: Any) -> Any:
+    """Detach a block's output, so that the next block's backward pass stops at it."""
     return value.detach().requires_grad_(value.is_floating_point()) if isinstance(value, torch.Tensor) else value
-
-
-def _forget(model: nn.Module) -> None:
-    for parameter in model.parameters():
-        parameter.grad = None

@@ -1,7 +1,7 @@
-"""What a task's loss function is given in place of the model, where no single process has the whole model.
+"""Proxy models that let a task's ``loss(model, batch)`` run when no process holds the full model.
 
-The loss is the site's own code, ``loss(model, batch)``, and calls the model once. The first pipeline stage calls it to
-learn what goes into the model, the last one to make a number of what has come out.
+The loss must call the model exactly once. The first pipeline stage runs it with a proxy that captures the model's
+inputs, and the last stage with a proxy that returns the pipeline's output.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from ...training.trainer import Loss
 
 @dataclass(frozen=True, slots=True)
 class ModelInputs:
-    """What the model is called with."""
+    """Arguments of a model call."""
 
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
 
 
-class _Recorded(BaseException):
+class _InputsCaptured(BaseException):
     def __init__(self, inputs: ModelInputs) -> None:
         super().__init__()
         self.inputs = inputs
 
 
-class _Recorder:
+class _InputProxy:
     def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise _Recorded(ModelInputs(args, kwargs))
+        raise _InputsCaptured(ModelInputs(args, kwargs))
 
     def __getattr__(self, name: str) -> NoReturn:
-        _refuse(name)
+        _reject_attribute(name)
 
 
-class _Output:
+class _OutputProxy:
     def __init__(self, output: Any) -> None:
         self._output = output
         self._num_calls = 0
@@ -55,49 +55,40 @@ class _Output:
         return self._output
 
     def __getattr__(self, name: str) -> NoReturn:
-        _refuse(name)
+        _reject_attribute(name)
 
 
 def capture_inputs(loss: Loss, batch: Any) -> ModelInputs:
-    """What ``loss(model, batch)`` calls the model with.
+    """Return the arguments that the loss passes to the model.
 
-    Raises:
-        ConfigError: it does not call the model, or does something else with it.
+    Raise ``ConfigError`` unless it simply calls the model.
     """
     try:
-        loss(_Recorder(), batch)
-    except _Recorded as recorded:
+        loss(_InputProxy(), batch)
+    except _InputsCaptured as recorded:
         return recorded.inputs
     raise ConfigError("the task's loss does not call the model", hint="compute the loss of model(inputs)")
 
 
 def loss_from_output(loss: Loss, output: Any, batch: Any) -> Tensor:
-    """``loss(model, batch)`` where the model has given ``output``.
-
-    Raises:
-        ConfigError: the loss calls the model twice, or does something else with it.
-    """
-    return loss(_Output(output), batch)
+    """Compute the loss from a given model output. Raise ``ConfigError`` if it does more than call the model once."""
+    return loss(_OutputProxy(output), batch)
 
 
 def to_scalar_loss(value: Tensor) -> Tensor:
-    """A loss of one value as [], not in half precision, in which it could not be scaled.
-
-    Raises:
-        ConfigError: it has another number of values.
-    """
+    """Convert a one-element loss to a 0-dim tensor of at least float32, so that loss scaling cannot overflow it."""
     if value.numel() != 1:
         raise ConfigError(
             f"the loss has shape {tuple(value.shape)}, expected one number", hint="return the mean over the batch"
         )
-    whole = value.full_tensor() if isinstance(value, DTensor) else value
-    return whole.to(torch.promote_types(whole.dtype, torch.float32)).reshape(())
+    full = value.full_tensor() if isinstance(value, DTensor) else value
+    return full.to(torch.promote_types(full.dtype, torch.float32)).reshape(())
 
 
-def _refuse(name: str) -> NoReturn:
+def _reject_attribute(name: str) -> NoReturn:
     if name.startswith("__"):
         raise AttributeError(name)
     raise ConfigError(
         f"the task's loss uses the model's {name!r}, but in a pipeline no process has the whole model",
-        hint="let the loss only call the model, or choose a layout with pp = 1",
+        hint="do not access model attributes in the loss, or choose a layout with pp = 1",
     )

@@ -1,4 +1,4 @@
-"""Random numbers that are the same in every layout: each micro-batch and each block of it has a seed of its own."""
+"""Layout-independent seeding: each micro-batch, and each block within it, has its own seed."""
 
 from __future__ import annotations
 
@@ -12,34 +12,24 @@ from ...training.rng import seed_everything, seed_torch
 
 
 def micro_seed(seed: int, step: int, micro_batch: int, what: str) -> int:
-    """The seed of one micro-batch: 63 bits of SHA-256.
-
-    Args:
-        seed: the job's.
-        step: which optimizer step, from 0.
-        micro_batch: which micro-batch of it, from 0.
-        what: "data" for the loading of its examples, "model" for what the model draws.
-    """
-    return _hashed(f"foedus/micro-seed/{seed}/{step}/{micro_batch}/{what}")
+    """Derive a micro-batch's 63-bit seed from the job's. ``what`` is "data" (loading) or "model" (forward pass)."""
+    return _hash_seed(f"foedus/micro-seed/{seed}/{step}/{micro_batch}/{what}")
 
 
 def block_seed(seed: int, block: int) -> int:
-    """The seed of one block of the model in a micro-batch whose own seed is ``seed``."""
-    return _hashed(f"foedus/block-seed/{seed}/{block}") | (seed >> 64 << 64)  # a wide secret seed stays wide
+    """Derive a block's seed from the seed of its micro-batch."""
+    return _hash_seed(f"foedus/block-seed/{seed}/{block}") | (seed >> 64 << 64)  # keep the high bits of a secret seed
 
 
 def seed_process(seed: int, device: torch.device) -> None:
-    """Seed torch, numpy and ``random``: a rank's process has no other user of them."""
+    """Seed the global torch, numpy and ``random`` generators, which nothing else in a rank process uses."""
     seed_everything(seed, device)
 
 
 class BlockRandomness:
-    """Seeds torch anew wherever a block of the model begins, so that it draws the same whoever ran the block before.
+    """Hooks that reseed torch before each block, so that its random numbers do not depend on the layout.
 
-    Args:
-        blocks: the model's blocks that this rank has, in the order in which they are called.
-        first: the number of the first of them in the whole model.
-        device: where they compute.
+    ``blocks`` are this rank's blocks in call order, and ``first`` is the index of the first one in the full model.
     """
 
     def __init__(self, blocks: tuple[nn.Module, ...], first: int, device: torch.device) -> None:
@@ -50,13 +40,13 @@ class BlockRandomness:
             block.register_forward_pre_hook(self._enter)
 
     def begin(self, seed: int | None) -> None:
-        """A micro-batch begins; with None, nothing is seeded."""
+        """Start a micro-batch. A seed of None disables seeding."""
         self._seed, self._next = seed, self._first
         if seed is not None:
             seed_torch(seed, self._device)
 
     def block(self) -> int:
-        """The number of the block that is being run; before any of this rank's, one less than the first."""
+        """Return the index of the running block, or ``first - 1`` before any has run."""
         return self._next - 1
 
     def _enter(self, _block: nn.Module, _args: Any) -> None:
@@ -65,5 +55,5 @@ class BlockRandomness:
         self._next += 1
 
 
-def _hashed(text: str) -> int:
+def _hash_seed(text: str) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 1

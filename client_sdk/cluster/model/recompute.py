@@ -1,4 +1,4 @@
-"""Keeping only what goes into a block, and computing the rest again in the backward pass."""
+"""Activation checkpointing (Chen et al. 2016)."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ Context = Callable[[], AbstractContextManager[Any]]
 
 
 def recompute_block(block: nn.Module, again: Callable[[], Context]) -> None:
-    """Let the block's forward be computed again in training (Chen et al. 2016); its output stays the same.
+    """Apply activation checkpointing to a block in place.
 
-    Then its buffers do not move, so that a batch counts once in running statistics, and it draws the same random
-    numbers. ``again`` is called in the first forward, and gives what makes the context of each further one: one for a
-    backward pass through the block, two where a schedule splits it.
+    Recomputation uses the same random numbers and preserves buffers, so a batch counts once in running statistics.
+    ``again`` is called in the original forward pass and returns a context factory for each recomputation. A schedule
+    that splits the backward pass recomputes twice.
     """
-    block.forward = partial(_checkpointed, block, block.forward, again)
+    block.forward = partial(_checkpoint_forward, block, block.forward, again)
 
 
-def _checkpointed(
+def _checkpoint_forward(
     block: nn.Module, forward: Callable[..., Any], again: Callable[[], Context], *args: Any, **kwargs: Any
 ) -> Any:
     if not (block.training and torch.is_grad_enabled()):
         return forward(*args, **kwargs)
 
     def contexts() -> tuple[AbstractContextManager[Any], AbstractContextManager[Any]]:
-        return nullcontext(), _Again(block, again())
+        return nullcontext(), _RecomputeContext(block, again())
 
     return checkpoint(forward, *args, use_reentrant=False, context_fn=contexts, **kwargs)
 
 
-class _Again:
-    """The context of every further forward: torch enters the same object each time."""
+class _RecomputeContext:
+    """Reusable recomputation context, since torch enters the same object for every recomputation."""
 
     def __init__(self, block: nn.Module, context: Context) -> None:
         self._block, self._context = block, context

@@ -1,1 +1,1 @@
-"""What a job's steps cost, told to people and to the job itself."""
+"""Training monitoring: throughput, straggler detection, metric sinks and load balancing."""

@@ -1,7 +1,7 @@
-"""What measured steps say about how the ranks had better divide the work; pure, needs no torch.
+"""Load balancing from profiled steps. Does not import torch.
 
-Whatever is advised, every step has the same examples in the same micro-batches: only who goes through them, and when
-gradients travel, changes, and with it the order in which numbers are summed.
+Advice never changes a step's examples or micro-batches. It changes only which replica runs them and when gradients are
+reduced, and therefore the summation order.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from ..model.micro_batches import apportion
 from .comparison import RankStep, waiting_share
 from .observe import Advice
 
-MAX_TIME_RATIO = 0.9  # of the present time; less of a gain is noise
-MIN_WAITING_SHARE = 0.3  # of a step
-MEMORY_HEADROOM = 2.0  # times the gradients must be free, before all of them are kept
+MAX_TIME_RATIO = 0.9  # rebalance only below this fraction of the current time; smaller gains are noise
+MIN_WAITING_SHARE = 0.3  # defer gradient reduction only if ranks wait for this fraction of a step
+MEMORY_HEADROOM = 2.0  # free memory required to keep unsharded gradients, as a multiple of their size
 
 
 def initial_advice(num_replicas: int) -> Advice:
-    """How one begins."""
+    """Return an even split of the work across replicas."""
     return Advice(speeds=(1.0,) * num_replicas, once_per_step=False, reason="")
 
 
 @dataclass(frozen=True, slots=True)
 class MeasuredStep:
-    """How many micro-batches a step had over all replicas, and what each rank measured, in order."""
+    """A profiled step: its total number of micro-batches and each rank's measurements."""
 
     num_micro_batches: int
     ranks: Sequence[RankStep]
@@ -35,22 +35,17 @@ class MeasuredStep:
 def advise(
     steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice, gradient_bytes: float
 ) -> Advice | None:
-    """How to divide the work from now on, or None if nothing is gained.
+    """Return a better division of the work, or None if there is none.
 
     Args:
-        steps: some steps under the ``present`` division.
-        layout: over the ranks; those of one replica are neighbours.
-        present: how the work is divided now.
-        gradient_bytes: of all gradients that one rank can have to keep.
+        steps: Steps profiled under the ``present`` advice. The ranks of one replica are adjacent.
+        gradient_bytes: Size of the unsharded gradients that one rank would have to keep.
     """
-    return _rebalanced(steps, layout, present) or _rarer(steps, layout, present, gradient_bytes)
+    return _rebalance(steps, layout, present) or _defer_reduction(steps, layout, present, gradient_bytes)
 
 
-def _rebalanced(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice) -> Advice | None:
-    """Micro-batches in proportion to the speed of each replica.
-
-    Not where replicas share their weights: there all go through as many, to call the model together.
-    """
+def _rebalance(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice) -> Advice | None:
+    """Assign micro-batches in proportion to replica speed. This does not apply to FSDP, which runs in lockstep."""
     if layout.dp == 1 or layout.shard:
         return None
     costs = [_micro_batch_seconds(steps, present, replica, layout.tp * layout.pp) for replica in range(layout.dp)]
@@ -62,19 +57,16 @@ def _rebalanced(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: 
     if _slowest(after, costs) > MAX_TIME_RATIO * _slowest(before, costs):
         return None
     reason = (
-        f"replicas need {', '.join(f'{cost:.3g}' for cost in costs)} s for a micro-batch: "
-        f"of {num_micro_batches} they do {_listed(after)} from now on, no longer {_listed(before)}"
+        f"replicas need {', '.join(f'{cost:.3g}' for cost in costs)} s per micro-batch: "
+        f"splitting {num_micro_batches} micro-batches as {_format_counts(after)} instead of {_format_counts(before)}"
     )
     return Advice(speeds=speeds, once_per_step=present.once_per_step, reason=reason)
 
 
-def _rarer(
+def _defer_reduction(
     steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice, gradient_bytes: float
 ) -> Advice | None:
-    """Accumulate gradients over a step's micro-batches before they travel, where shards are exchanged after each.
-
-    A pipeline does so anyway.
-    """
+    """Make FSDP reduce gradients once per step instead of per micro-batch. Pipelines already do this."""
     several = max(step.num_micro_batches for step in steps) > layout.dp
     if not layout.shard or layout.pp > 1 or present.once_per_step or not several:
         return None
@@ -83,24 +75,24 @@ def _rarer(
     if share < MIN_WAITING_SHARE or free < MEMORY_HEADROOM * gradient_bytes:
         return None
     reason = (
-        f"every rank waits at least {share:.0%} of a step for the links, and {free / 1e9:.2g} GB are free: "
-        "gradients travel once a step, no longer after every micro-batch"
+        f"every rank waits at least {share:.0%} of a step for communication, and {free / 1e9:.2g} GB are free: "
+        "reducing gradients once per step instead of after every micro-batch"
     )
     return Advice(speeds=present.speeds, once_per_step=True, reason=reason)
 
 
 def _micro_batch_seconds(steps: Sequence[MeasuredStep], present: Advice, replica: int, num_ranks: int) -> float:
-    """Of the slowest rank of a replica, in the best of the steps: what else the machine did is not its speed.
+    """Return the time per micro-batch of a replica's slowest rank, or 0 if the replica was idle.
 
-    0 if it had none to do.
+    Taking the minimum over the steps filters out unrelated load on the machine.
     """
     own = slice(replica * num_ranks, (replica + 1) * num_ranks)
-    found = [
+    times = [
         max(rank.own_seconds for rank in step.ranks[own]) / count
         for step in steps
         if (count := _shares(step.num_micro_batches, present.speeds)[replica])
     ]
-    return min(found, default=0.0)
+    return min(times, default=0.0)
 
 
 def _shares(num_micro_batches: int, speeds: Sequence[float]) -> list[int]:
@@ -111,5 +103,5 @@ def _slowest(shares: Sequence[int], costs: Sequence[float]) -> float:
     return max(share * cost for share, cost in zip(shares, costs, strict=True))
 
 
-def _listed(shares: Sequence[int]) -> str:
+def _format_counts(shares: Sequence[int]) -> str:
     return " and ".join(map(str, shares)) if len(shares) == 2 else ", ".join(map(str, shares))

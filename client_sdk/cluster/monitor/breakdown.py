@@ -1,8 +1,8 @@
-"""Where a step's time went on one rank: computing, or waiting for others.
+"""Split one rank's step time into computation and exposed communication.
 
-Step times do not tell a slow rank: all ranks take as long as the slowest. What tells is the time in which a rank had
-nothing to do but to wait in a collective. It is read off a profile of the step, as Holistic Trace Analysis does
-(pytorch.org/blog/trace-analysis-for-masses): collectives' time that no operator covers.
+Step times cannot identify a straggler, because all ranks wait for the slowest. Exposed communication can: it is the
+time in collectives that overlaps with no operator. It is read from a profile of the step, as in Holistic Trace Analysis
+(pytorch.org/blog/trace-analysis-for-masses).
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ import torch
 import torch.distributed as dist
 from torch.profiler import ProfilerActivity, profile, record_function
 
-# Namespaces of operators that wait, or that only hold others.
+# Namespaces of operators that only wait or wrap other operators.
 NOT_COMPUTING = frozenset({"c10d", "_c10d_functional", "autograd"})
-ON_GPU = frozenset({"kernel", "gpu_memcpy", "gpu_memset"})  # Kineto's names of what a GPU does
+ON_GPU = frozenset({"kernel", "gpu_memcpy", "gpu_memset"})  # Kineto activity types
 STEP_LABEL = "foedus: one step"
 COLLECTIVES = ("gloo:", "nccl:", "_c10d_functional::wait_tensor")
 
-Span = tuple[int, int]  # begin and end in nanoseconds
+Span = tuple[int, int]  # start and end in nanoseconds
 
 
 @dataclass(frozen=True, slots=True)
 class Breakdown:
-    """Of one step on one rank, in seconds.
+    """Time breakdown of one step on one rank, in seconds.
 
     Attributes:
-        whole: from its begin to its end.
-        waiting: in collectives and messages, while nothing was computed.
-        hidden: in collectives and messages, while something was computed.
-        overhead: what measuring this took besides the step.
+        whole: Total step time.
+        waiting: Communication that does not overlap with computation.
+        hidden: Communication that overlaps with computation.
+        overhead: Extra time spent on profiling.
     """
 
     whole: float
@@ -45,45 +45,45 @@ class Breakdown:
 
 @dataclass(slots=True)
 class StepProfile:
-    """Holds the breakdown after the block."""
+    """Result holder that ``profile_step`` fills on exit."""
 
     breakdown: Breakdown | None = field(default=None)
 
 
 @contextmanager
 def profile_step(device: torch.device) -> Iterator[StepProfile]:
-    """Measure the block, all on this thread and ``device``. Every rank calls it.
+    """Profile the enclosed code on this thread.
 
-    They begin together: how long each takes to get ready to measure is nothing that others wait for.
+    Collective; a barrier keeps profiler start-up out of the waiting time.
     """
     activities = [ProfilerActivity.CPU, *([ProfilerActivity.CUDA] if device.type == "cuda" else [])]
-    found = StepProfile()
-    arriving = time.perf_counter()
+    result = StepProfile()
+    started = time.perf_counter()
     with profile(activities=activities) as profiler:
         host_barrier()
         with record_function(STEP_LABEL):
-            yield found
+            yield result
             if device.type == "cuda":
                 torch.cuda.synchronize(device)
     events = profiler.profiler.kineto_results.events()
     whole, computing, communicating = classify_events(events, on_gpu=device.type == "cuda")
     waiting, hidden = (nanoseconds / 1e9 for nanoseconds in split_by_overlap(communicating, computing))
-    found.breakdown = Breakdown(whole, waiting, hidden, time.perf_counter() - arriving - whole)
+    result.breakdown = Breakdown(whole, waiting, hidden, time.perf_counter() - started - whole)
 
 
 def host_barrier() -> None:
-    """Go on when all ranks are here; on the host, whatever they compute with."""
+    """Wait for all ranks, using a CPU collective regardless of the training device."""
     dist.all_reduce(torch.zeros(()))
 
 
 def split_by_overlap(spans: Iterable[Span], cover: Iterable[Span]) -> tuple[int, int]:
-    """How much of the union of ``spans`` the union of ``cover`` leaves out, and how much it covers."""
+    """Return the lengths of the union of ``spans`` that lie outside and inside the union of ``cover``."""
     wanted, covering = _union(spans), _union(cover)
-    covered, place = 0, 0
+    covered, cursor = 0, 0
     for begin, end in wanted:
-        while place < len(covering) and covering[place][1] <= begin:
-            place += 1
-        at = place
+        while cursor < len(covering) and covering[cursor][1] <= begin:
+            cursor += 1
+        at = cursor
         while at < len(covering) and covering[at][0] < end:
             covered += min(end, covering[at][1]) - max(begin, covering[at][0])
             at += 1
@@ -101,12 +101,12 @@ def _union(spans: Iterable[Span]) -> list[Span]:
 
 
 class ProfilerEvent(Protocol):
-    """One that torch's profiler has recorded."""
+    """An event recorded by ``torch.profiler``."""
 
     def name(self) -> str: ...
 
     def activity_type(self) -> str:
-        """What it is, as Kineto names it: cpu_op, user_annotation, kernel, gpu_user_annotation and so on."""
+        """Return the Kineto activity type, such as cpu_op, user_annotation, kernel or gpu_user_annotation."""
         ...
 
     def is_async(self) -> bool: ...
@@ -117,15 +117,14 @@ class ProfilerEvent(Protocol):
 
 
 def classify_events(events: Iterable[ProfilerEvent], *, on_gpu: bool) -> tuple[float, list[Span], list[Span]]:
-    """Seconds of the block, and in it what computed and what communicated.
+    """Return the step's duration in seconds, its computation spans and its communication spans.
 
-    That is what a GPU itself did, else operators and gloo's collectives. Ranges that someone has named are neither:
-    they only hold others, and the profiler shows them on the GPU once more, from the first of their kernels to the
-    last.
+    On a GPU, device activity is counted; on a CPU, operators and gloo collectives. User annotations are ignored: they
+    only wrap other events, and the profiler repeats them on the GPU from their first kernel to their last.
     """
     events = list(events)
-    block = next(event for event in events if event.name() == STEP_LABEL and event.activity_type() == "user_annotation")
-    first, last = block.start_ns(), block.start_ns() + block.duration_ns()
+    step = next(event for event in events if event.name() == STEP_LABEL and event.activity_type() == "user_annotation")
+    first, last = step.start_ns(), step.start_ns() + step.duration_ns()
     computing: list[Span] = []
     communicating: list[Span] = []
     for event in events:
@@ -138,11 +137,11 @@ def classify_events(events: Iterable[ProfilerEvent], *, on_gpu: bool) -> tuple[f
                 (communicating if "nccl" in name.lower() else computing).append(span)
         elif name.startswith(COLLECTIVES):
             communicating.append(span)
-        elif kind == "cpu_op" and _computes(name) and not event.is_async():
+        elif kind == "cpu_op" and _is_compute(name) and not event.is_async():
             computing.append(span)
-    return block.duration_ns() / 1e9, computing, communicating
+    return step.duration_ns() / 1e9, computing, communicating
 
 
-def _computes(operator: str) -> bool:
+def _is_compute(operator: str) -> bool:
     namespace, separator, _ = operator.partition("::")
     return bool(separator) and namespace not in NOT_COMPUTING

@@ -1,4 +1,4 @@
-"""What the ranks of a layout measured in one step, compared; needs no torch."""
+"""Compare the ranks' measurements of a step to find stragglers and bottlenecks. Does not import torch."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from statistics import median_low
 
-NOISE_SECONDS = 1e-3  # differences below are noise
-MAX_DATA_SHARE = 0.2  # of a step
+NOISE_SECONDS = 1e-3  # smaller differences are ignored
+MAX_DATA_SHARE = 0.2  # alert thresholds, as fractions of a step
 MAX_WAITING_SHARE = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankStep:
-    """One rank's measured step.
+    """One rank's measurements of a profiled step. The field names are also metric names.
 
     Attributes:
-        own_seconds: of its own work; waiting for others and for data excluded.
-        waiting_seconds: for others, with nothing to compute.
-        hidden_seconds: of communication behind its own work.
-        data_seconds: waiting for examples.
-        overhead_seconds: what measuring took.
-        memory_bytes: at most, since the start.
-        free_bytes: of memory, on this rank's device.
-        gpu_share: of the time in which the GPU was busy, 0 to 1; below 0 where it is not known.
+        own_seconds: Compute time, excluding waits for other ranks and for data.
+        waiting_seconds: Communication that does not overlap with computation.
+        hidden_seconds: Communication that overlaps with computation.
+        data_seconds: Data loading time.
+        overhead_seconds: Profiling overhead.
+        memory_bytes: Peak memory since start-up.
+        free_bytes: Free memory on the rank's device.
+        gpu_share: GPU utilisation from 0 to 1, or negative if unknown.
     """
 
     own_seconds: float
@@ -36,70 +36,70 @@ class RankStep:
     gpu_share: float = -1.0
 
     def numbers(self) -> list[float]:
-        """To send."""
+        """Return the field values as a flat list."""
         return [float(getattr(self, name)) for name in self.names()]
 
     @staticmethod
     def from_numbers(numbers: Sequence[float]) -> RankStep:
-        """As received."""
+        """Rebuild an instance from the output of ``numbers``."""
         return RankStep(**dict(zip(RankStep.names(), numbers, strict=True)))
 
     @staticmethod
     def names() -> tuple[str, ...]:
-        """Of the numbers, in their order."""
+        """Return the field names in order."""
         return tuple(field.name for field in fields(RankStep))
 
 
 def find_stragglers(ranks: Sequence[RankStep], ratio: float) -> tuple[int, ...]:
-    """Ranks whose own work takes more than ``ratio`` times the median of all, of two the faster."""
+    """Return the ranks whose compute time exceeds ``ratio`` times the lower median."""
     typical = median_low(rank.own_seconds for rank in ranks)
     limit = max(ratio * typical, typical + NOISE_SECONDS)
     return tuple(number for number, rank in enumerate(ranks) if rank.own_seconds > limit)
 
 
 def imbalance(ranks: Sequence[RankStep]) -> float:
-    """The slowest rank's own time over the mean: 1 where all work alike."""
+    """Return the ratio of maximum to mean compute time. 1 is perfectly balanced."""
     mean = sum(rank.own_seconds for rank in ranks) / len(ranks)
     return max(rank.own_seconds for rank in ranks) / mean if mean else 1.0
 
 
 def waiting_share(ranks: Sequence[RankStep]) -> float:
-    """Of the rank that waits least: what it waits for is the links, not another rank."""
+    """Return the smallest waiting fraction of any rank, which reflects the network rather than a straggler."""
     return min(_share(rank.waiting_seconds, rank) for rank in ranks)
 
 
 def data_share(ranks: Sequence[RankStep]) -> float:
-    """Of the rank that waits most for its examples."""
+    """Return the largest fraction of a step that any rank spends loading data."""
     return max(_share(rank.data_seconds, rank) for rank in ranks)
 
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """Something that slows the whole layout down: its ``kind``, to tell it from others, and a sentence."""
+    """A detected bottleneck. ``kind`` identifies it across steps, and ``text`` is the log message."""
 
     kind: str
     text: str
 
 
 def find_alerts(ranks: Sequence[RankStep], ratio: float) -> tuple[Alert, ...]:
-    """What there is to complain about; a rank is a straggler from ``ratio`` times the median of all on."""
+    """Detect stragglers (above ``ratio`` times the median), slow data loading and slow communication."""
     typical = median_low(rank.own_seconds for rank in ranks)
-    found = [
+    alerts = [
         Alert(
             f"straggler {number}",
-            f"rank {number} needs {ranks[number].own_seconds:.3g} s of its own a step, the median is {typical:.3g} s",
+            f"rank {number} needs {ranks[number].own_seconds:.3g} s of compute per step; the median is {typical:.3g} s",
         )
         for number in find_stragglers(ranks, ratio)
     ]
     if (share := data_share(ranks)) > MAX_DATA_SHARE:
-        text = f"{share:.0%} of a step is waiting for examples: load them faster, or keep them in memory"
-        found.append(Alert("data", text))
+        text = f"{share:.0%} of a step is spent waiting for examples: load them faster, or keep them in memory"
+        alerts.append(Alert("data", text))
     if (share := waiting_share(ranks)) > MAX_WAITING_SHARE:
-        text = f"every rank waits at least {share:.0%} of a step for the links: fewer ranks may be as fast"
-        found.append(Alert("links", text))
-    return tuple(found)
+        text = f"every rank waits at least {share:.0%} of a step for communication: fewer ranks may be as fast"
+        alerts.append(Alert("links", text))
+    return tuple(alerts)
 
 
 def _share(part: float, rank: RankStep) -> float:
-    whole = rank.own_seconds + rank.waiting_seconds + rank.data_seconds
-    return part / whole if whole else 0.0
+    total = rank.own_seconds + rank.waiting_seconds + rank.data_seconds
+    return part / total if total else 0.0

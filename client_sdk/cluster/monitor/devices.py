@@ -1,4 +1,4 @@
-"""What this rank's device is and does: its peak, its memory, how busy it is."""
+"""Device statistics: peak FLOP/s, memory and utilisation."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import resource
 
 import torch
 
-# FLOP/s of dense matrix products in 16 bits, by what the device's name contains; its maker's figures.
+# Vendor figures for dense 16-bit matrix multiplication in FLOP/s, keyed by a substring of the device name.
 PEAKS = {
     "B200": 2250e12,
     "H200": 989e12,
@@ -23,7 +23,7 @@ PEAKS = {
 
 
 def peak_flops(device: torch.device) -> float | None:
-    """Of a known GPU; None of others and of CPUs."""
+    """Return the peak FLOP/s of a known GPU, or None for any other device."""
     if device.type != "cuda":
         return None
     name = torch.cuda.get_device_name(device)
@@ -31,24 +31,24 @@ def peak_flops(device: torch.device) -> float | None:
 
 
 def memory_bytes(device: torch.device) -> float:
-    """The most that this process has used on its device."""
+    """Return this process's peak memory use on its device."""
     if device.type == "cuda":
         return float(torch.cuda.max_memory_allocated(device))
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024.0
 
 
 def free_bytes(device: torch.device) -> float:
-    """Free memory of the device; of a machine's, which its ranks share, if they compute on the CPU."""
+    """Return the free GPU memory, or for a CPU the free host memory that all local ranks share."""
     if device.type == "cuda":
         return float(torch.cuda.mem_get_info(device)[0])
     return float(os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
 
 
 def gpu_share(device: torch.device) -> float:
-    """In how much of the last moment the GPU was busy, from NVML; below 0 without GPU, nvidia-ml-py or driver."""
+    """Return the GPU utilisation from NVML (0 to 1), or -1 without a GPU, nvidia-ml-py or a driver."""
     if device.type != "cuda":
         return -1.0
     try:
         return float(torch.cuda.utilization(device)) / 100
-    except Exception:  # noqa: BLE001  (NVML has errors of its own, as where a device is divided)
+    except Exception:  # noqa: BLE001  (NVML raises its own errors, for example on partitioned GPUs)
         return -1.0

@@ -1,4 +1,4 @@
-"""How many floating-point operations a model needs, counted without carrying out any."""
+"""Count a model's FLOPs on the meta device, without allocating memory or computing."""
 
 from __future__ import annotations
 
@@ -14,27 +14,23 @@ from ...tasks.torch_task import TorchTask
 
 
 def step_flops(task: TorchTask, sample: Any, num_examples: int) -> float | None:
-    """FLOPs of forward and backward for one example; None where shapes alone do not tell.
+    """Return the forward plus backward FLOPs per example, or None if the model cannot run on the meta device.
 
-    A backward pass multiplies for each trained weight once more than the forward pass, and for each layer's input once.
-    Of matrix products, convolutions and attention, as ``torch.utils.flop_counter`` counts them.
-
-    Args:
-        task: the task; its model is built on the meta device, without memory.
-        sample: a batch of ``num_examples``.
+    ``torch.utils.flop_counter`` counts the matrix multiplications, convolutions and attention of a forward pass over
+    ``sample``. The backward pass costs the same again for input gradients, and once more for the trainable weights.
     """
     try:
         with torch.device("meta"):
-            model = task.model().eval()  # normalization that counts batches needs their values
+            model = task.model().eval()  # in training mode, BatchNorm may read its batch counter's value
         with FlopCounterMode(display=False) as counter, torch.no_grad():
-            task.loss(model, tree_map(_meta, copy.copy(sample)))
-    except Exception:  # noqa: BLE001  (the site's own code, on tensors without values)
+            task.loss(model, tree_map(_to_meta, copy.copy(sample)))
+    except Exception:  # noqa: BLE001  (task code may raise anything on meta tensors)
         return None
-    return float(counter.get_total_flops()) * (2 + _trained_share(model)) / num_examples
+    return float(counter.get_total_flops()) * (2 + _trainable_fraction(model)) / num_examples
 
 
 def count_tokens(sample: Any) -> float | None:
-    """How many tokens an example has, if a batch begins with integers [examples, tokens]; else None."""
+    """Return the tokens per example if the batch starts with an integer tensor [examples, tokens], else None."""
     first = next(iter(sample.values()), None) if isinstance(sample, dict) else sample
     first = first[0] if isinstance(first, list | tuple) and first else first
     if isinstance(first, torch.Tensor) and first.ndim == 2 and not first.is_floating_point():
@@ -42,11 +38,11 @@ def count_tokens(sample: Any) -> float | None:
     return None
 
 
-def _trained_share(model: nn.Module) -> float:
+def _trainable_fraction(model: nn.Module) -> float:
     sizes = [(parameter.numel(), parameter.requires_grad) for parameter in model.parameters()]
     total = sum(size for size, _ in sizes)
     return sum(size for size, trained in sizes if trained) / total if total else 0.0
 
 
-def _meta(value: Any) -> Any:
+def _to_meta(value: Any) -> Any:
     return value.to("meta") if isinstance(value, torch.Tensor) else value

@@ -1,4 +1,4 @@
-"""What a training loop tells of itself step by step, and what it may be told in return; needs no torch."""
+"""Observer interface between the training loop and monitoring. Does not import torch."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepReport:
-    """One optimizer step, as this rank saw it.
+    """One rank's report of an optimizer step.
 
     Attributes:
-        step: how many steps are done, this one included.
-        num_examples: in the whole step, over all ranks.
-        loss: mean over the step's examples, the same number on every rank.
-        gradient_norm: of the whole model before clipping, where it was computed.
-        learning_rate: with which the step was taken.
-        seconds: from the end of the step before to the end of this one.
-        data_seconds: of these, how long this rank waited for its examples.
+        step: Number of completed steps, including this one.
+        num_examples: Global batch size.
+        loss: Mean loss over the batch, identical on all ranks.
+        gradient_norm: Global gradient norm before clipping, if it was computed.
+        seconds: Duration of the step.
+        data_seconds: Part of ``seconds`` that this rank spent loading data.
     """
 
     step: int
@@ -33,12 +32,12 @@ class StepReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Advice:
-    """How the ranks had better divide a step; which examples a step has, and its result up to rounding, stay the same.
+    """A division of work among replicas. It changes a step's result only by rounding.
 
     Attributes:
-        speeds: of each replica, relative to the fastest: its share of the step's micro-batches.
-        once_per_step: exchange gradients once a step instead of after every micro-batch, at the cost of memory.
-        reason: a sentence for the log.
+        speeds: Speed of each replica relative to the fastest, which sets its share of the micro-batches.
+        once_per_step: Reduce gradients once per step instead of after every micro-batch, at the cost of memory.
+        reason: Explanation for the log.
     """
 
     speeds: tuple[float, ...]
@@ -47,35 +46,23 @@ class Advice:
 
 
 class Observer(Protocol):
-    """Watches a training loop. Every rank has one, and calls both methods in every step.
-
-    ::
-
-        with observer.watching(step):
-            ...  # data, forward, backward, exchange, optimizer
-        advice = observer.stepped(StepReport(...))
-    """
+    """Training loop callbacks. Every rank calls both methods in every step."""
 
     def observe_step(self, step: int) -> AbstractContextManager[None]:
-        """Around all work of one step, counted from 1; some steps are measured more closely."""
+        """Return a context that wraps data loading, both passes and the update. Steps are counted from 1."""
         ...
 
     def on_step_end(self, report: StepReport) -> Advice | None:
-        """Take note of a step that is done; in some steps all ranks compare what they measured.
-
-        All ranks return the same: None, or how to divide the work from the next step on.
-        """
+        """Record a finished step, possibly using collectives. All ranks must return the same advice or None."""
         ...
 
 
 class NullObserver:
-    """Takes note of nothing."""
+    """An ``Observer`` that does nothing."""
 
     @contextmanager
     def observe_step(self, _step: int) -> Iterator[None]:
-        """Do nothing around a step."""
         yield
 
     def on_step_end(self, _report: StepReport) -> Advice | None:
-        """Advise nothing."""
         return None

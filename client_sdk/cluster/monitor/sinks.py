@@ -1,4 +1,4 @@
-"""Where observations of a training go: JSON lines, a file for Prometheus, TensorBoard; all bounded."""
+"""Sinks for training metrics: JSON Lines, a Prometheus textfile and TensorBoard."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ PREFIX = "foedus_cluster_"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """What is known of one step.
+    """Metrics of one step.
 
     Attributes:
-        step: how many are done.
-        numbers: by name, such as loss; ``docs/cluster.md`` lists them.
-        ranks: what each rank measured, in the steps in which they compared.
-        alerts: sentences.
+        step: Number of completed steps.
+        numbers: Scalar metrics by name, such as the loss.
+        ranks: Per-rank measurements, present only for profiled steps.
+        alerts: Alert messages.
     """
 
     step: int
@@ -37,36 +37,32 @@ class Observation:
 
 
 class Sink(Protocol):
-    """Takes note of observations."""
+    """A destination for observations."""
 
-    def write(self, seen: Observation) -> None:
-        """One more.
-
-        Raises:
-            StoreError: it could not be written.
-        """
+    def write(self, observation: Observation) -> None:
+        """Write an observation, raising ``StoreError`` on failure."""
         ...
 
     def close(self) -> None:
-        """There are no more."""
+        """Flush and close the sink."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class JsonLines:
-    """One object a line; a file that is full becomes ``NAME.1``, in the place of an older one."""
+    """Sink that writes one JSON object per line. A full file is rotated to ``NAME.1``, replacing the previous one."""
 
     path: Path
     max_bytes: int = MAX_BYTES
 
-    def write(self, seen: Observation) -> None:
+    def write(self, observation: Observation) -> None:
         """Append a line."""
-        line: dict[str, Any] = {"step": seen.step, **seen.numbers}
-        if seen.ranks:
+        line: dict[str, Any] = {"step": observation.step, **observation.numbers}
+        if observation.ranks:
             names = RankStep.names()
-            line["ranks"] = [dict(zip(names, rank.numbers(), strict=True)) for rank in seen.ranks]
-        if seen.alerts:
-            line["alerts"] = list(seen.alerts)
+            line["ranks"] = [dict(zip(names, rank.numbers(), strict=True)) for rank in observation.ranks]
+        if observation.alerts:
+            line["alerts"] = list(observation.alerts)
         with storage_errors(f"writing {self.path}"):
             with open(self.path, "a", encoding="utf-8") as file:
                 file.write(json.dumps(line) + "\n")
@@ -75,18 +71,12 @@ class JsonLines:
                 os.replace(self.path, self.path.with_name(f"{self.path.name}.1"))
 
     def close(self) -> None:
-        """Every line is written already."""
+        """Do nothing, since lines are not buffered."""
 
 
 @dataclass(slots=True)
 class PrometheusFile:
-    """The newest numbers, for node_exporter's textfile collector; the file is replaced whole, every few seconds.
-
-    Attributes:
-        path: its name ends with ``.prom``.
-        labels: of every number, such as the task.
-        clock: seconds.
-    """
+    """Sink for node_exporter's textfile collector. It atomically replaces a ``.prom`` file every few seconds."""
 
     path: Path
     labels: Mapping[str, str]
@@ -95,14 +85,14 @@ class PrometheusFile:
     _newest: Observation | None = field(default=None, init=False)
     _written: float = field(default=float("-inf"), init=False)
 
-    def write(self, seen: Observation) -> None:
-        """Keep it, and replace the file if it is old."""
-        self._newest, self._ranks = seen, seen.ranks or self._ranks
+    def write(self, observation: Observation) -> None:
+        """Store the observation and rewrite the file if it is due."""
+        self._newest, self._ranks = observation, observation.ranks or self._ranks
         if self.clock() - self._written >= PROMETHEUS_SECONDS:
             self._replace()
 
     def close(self) -> None:
-        """Leave the last numbers."""
+        """Write the final values."""
         self._replace()
 
     def _replace(self) -> None:
@@ -111,56 +101,52 @@ class PrometheusFile:
         self._written = self.clock()
         write(self.path, "".join(self._lines(self._newest)), durable=False)
 
-    def _lines(self, seen: Observation) -> Iterator[str]:
-        for name, value in {"step": float(seen.step), **seen.numbers}.items():
-            yield f"# TYPE {PREFIX}{name} gauge\n{PREFIX}{name}{_labels(self.labels)} {value!r}\n"
-        for place, name in enumerate(RankStep.names() if self._ranks else ()):
+    def _lines(self, observation: Observation) -> Iterator[str]:
+        for name, value in {"step": float(observation.step), **observation.numbers}.items():
+            yield f"# TYPE {PREFIX}{name} gauge\n{PREFIX}{name}{_format_labels(self.labels)} {value!r}\n"
+        for index, name in enumerate(RankStep.names() if self._ranks else ()):
             yield f"# TYPE {PREFIX}rank_{name} gauge\n"
             for number, rank in enumerate(self._ranks):
-                labels = _labels({**self.labels, "rank": str(number)})
-                yield f"{PREFIX}rank_{name}{labels} {rank.numbers()[place]!r}\n"
+                labels = _format_labels({**self.labels, "rank": str(number)})
+                yield f"{PREFIX}rank_{name}{labels} {rank.numbers()[index]!r}\n"
 
 
 @dataclass(frozen=True, slots=True)
 class TensorBoard:
-    """Scalars in a folder that ``tensorboard --logdir`` shows."""
+    """Sink that writes TensorBoard scalars."""
 
     writer: Any
 
     @staticmethod
     def open(folder: Path) -> TensorBoard:
-        """A new run in ``folder``.
-
-        Raises:
-            ConfigError: tensorboard is not installed.
-        """
+        """Start a run in ``folder``, raising ``ConfigError`` if tensorboard is not installed."""
         try:
             from torch.utils.tensorboard import SummaryWriter
         except ImportError:
             raise ConfigError(
-                "cluster.observe.tensorboard names a folder, but tensorboard is not installed here",
+                "cluster.observe.tensorboard is set, but tensorboard is not installed",
                 hint="pip install tensorboard, or remove the key from site.toml",
             ) from None
         return TensorBoard(SummaryWriter(str(folder)))
 
-    def write(self, seen: Observation) -> None:
-        """Add the numbers, and each rank's."""
-        with storage_errors("writing for tensorboard"):
-            for name, value in seen.numbers.items():
-                self.writer.add_scalar(name, value, seen.step)
-            for number, rank in enumerate(seen.ranks):
+    def write(self, observation: Observation) -> None:
+        """Add the global and per-rank scalars."""
+        with storage_errors("writing TensorBoard events"):
+            for name, value in observation.numbers.items():
+                self.writer.add_scalar(name, value, observation.step)
+            for number, rank in enumerate(observation.ranks):
                 for name, value in zip(RankStep.names(), rank.numbers(), strict=True):
-                    self.writer.add_scalar(f"rank_{number}/{name}", value, seen.step)
+                    self.writer.add_scalar(f"rank_{number}/{name}", value, observation.step)
 
     def close(self) -> None:
-        """Flush."""
-        with storage_errors("writing for tensorboard"):
+        """Flush and close the writer."""
+        with storage_errors("writing TensorBoard events"):
             self.writer.close()
 
 
-def _labels(labels: Mapping[str, str]) -> str:
-    def escaped(value: str) -> str:
+def _format_labels(labels: Mapping[str, str]) -> str:
+    def escape(value: str) -> str:
         return value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
 
-    pairs = ",".join(f'{name}="{escaped(value)}"' for name, value in labels.items())
+    pairs = ",".join(f'{name}="{escape(value)}"' for name, value in labels.items())
     return f"{{{pairs}}}" if pairs else ""

@@ -1,4 +1,4 @@
-"""Watches a training: rates of every step, a closer look at some, alerts, and advice how to divide the work."""
+"""Training monitor: records throughput, profiles occasional steps, raises alerts and balances load."""
 
 from __future__ import annotations
 
@@ -26,21 +26,19 @@ from .sinks import Observation, Sink
 
 log = logging.getLogger(__name__)
 
-MEDIAN_WINDOW = 1000  # of which the median is a typical step
-MEASURED_STEPS = 3  # looked at before any advice
+MEDIAN_WINDOW = 1000  # recent steps used for the median step time
+MEASURED_STEPS = 3  # profiled steps required before giving advice
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """What is trained.
+    """Static description of the monitored training job.
 
     Attributes:
-        layout: over the ranks.
-        device: of this rank.
-        micro_batch_size: examples in a micro-batch.
-        gradient_bytes: of all gradients that this rank can have to keep.
-        flops_per_example: of the model in a step, if known; ``peak_flops`` of one device likewise.
-        tokens_per_example: if examples are sequences of tokens.
+        gradient_bytes: Size of this rank's gradients when unsharded.
+        flops_per_example: Forward plus backward FLOPs, if known.
+        peak_flops: Peak FLOP/s of one device, if known.
+        tokens_per_example: Sequence length, if the examples are token sequences.
     """
 
     layout: ParallelLayout
@@ -54,48 +52,42 @@ class Workload:
 
 @dataclass(slots=True)
 class TrainingMonitor:
-    """An ``Observer`` for every rank; rank 0 keeps the record.
-
-    Attributes:
-        watched: what is trained.
-        settings: how closely.
-        sinks: where it writes; on rank 0 alone.
-    """
+    """An ``Observer`` that monitors training. Every rank has one, but only rank 0 has ``sinks``."""
 
     workload: Workload
     settings: ObserveSettings
     sinks: Sequence[Sink] = ()
-    _next: int = field(init=False)
-    _present: Advice = field(init=False)
-    _seen: list[MeasuredStep] = field(default_factory=list, init=False)
+    _next_profile: int = field(init=False)
+    _current_advice: Advice = field(init=False)
+    _profiled_steps: list[MeasuredStep] = field(default_factory=list, init=False)
     _breakdown: Breakdown | None = field(default=None, init=False)
     _examples: int = field(default=0, init=False)
     _seconds: float = field(default=0.0, init=False)
     _steps: int = field(default=0, init=False)
-    _latest: deque[float] = field(default_factory=lambda: deque(maxlen=MEDIAN_WINDOW), init=False)
-    _told: frozenset[str] = field(default=frozenset(), init=False)
-    _compared: dict[str, float] = field(default_factory=dict, init=False)
+    _step_times: deque[float] = field(default_factory=lambda: deque(maxlen=MEDIAN_WINDOW), init=False)
+    _active_alerts: frozenset[str] = field(default=frozenset(), init=False)
+    _comparison: dict[str, float] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
-        self._next = self.settings.every_steps
-        self._present = initial_advice(self.workload.layout.dp)
+        self._next_profile = self.settings.every_steps
+        self._current_advice = initial_advice(self.workload.layout.dp)
 
     @contextmanager
     def observe_step(self, _step: int) -> Iterator[None]:
-        """As ``Observer``."""
-        if self._steps + 1 < self._next:
+        """Profile the step if one is due."""
+        if self._steps + 1 < self._next_profile:
             yield
             return
-        with profile_step(self.workload.device) as found:
+        with profile_step(self.workload.device) as profile:
             yield
-        self._breakdown = found.breakdown
+        self._breakdown = profile.breakdown
 
     def on_step_end(self, report: StepReport) -> Advice | None:
-        """As ``Observer``."""
+        """Record the step's metrics. After a profiled step, also compare the ranks and return any advice."""
         self._steps += 1
         self._examples += report.num_examples
         self._seconds += report.seconds
-        self._latest.append(report.seconds)
+        self._step_times.append(report.seconds)
         numbers = self._rates(report.num_examples, report.seconds) | {
             "loss": report.loss,
             "learning_rate": report.learning_rate,
@@ -106,32 +98,31 @@ class TrainingMonitor:
         if self._breakdown is None:
             self._record(Observation(step=report.step, numbers=numbers))
             return None
-        ranks = _gathered(self._own(self._breakdown, report))
+        ranks = _all_gather(self._measure_rank(self._breakdown, report))
         self._breakdown = None
-        self._next = self._steps + self._pause(ranks)
-        self._compared = {
+        self._next_profile = self._steps + self._profile_interval(ranks)
+        self._comparison = {
             "waiting_share": waiting_share(ranks),
             "data_share": data_share(ranks),
             "imbalance": imbalance(ranks),
         }
-        found = find_alerts(ranks, self.settings.straggler_ratio)
-        texts = tuple(alert.text for alert in found)
-        self._record(Observation(step=report.step, numbers=numbers | self._compared, ranks=ranks, alerts=texts))
-        self._alert(found, report.step)
-        return self._advice(ranks, report) if self.settings.adapt else None
+        alerts = find_alerts(ranks, self.settings.straggler_ratio)
+        texts = tuple(alert.text for alert in alerts)
+        self._record(Observation(step=report.step, numbers=numbers | self._comparison, ranks=ranks, alerts=texts))
+        self._alert(alerts, report.step)
+        return self._advise(ranks, report) if self.settings.adapt else None
 
     def summary(self) -> Mapping[str, float]:
-        """What the server is told of the round, if the site wants that: mean rates, a typical step, and shares as they
-        were last compared."""
+        """Return mean throughput, median step time and the latest comparison, or nothing unless ``tell_server``."""
         if not self._seconds or not self.settings.tell_server:
             return {}
-        rates = self._rates(self._examples, self._seconds) | {"step_seconds": median(self._latest)}
-        return rates | self._compared
+        rates = self._rates(self._examples, self._seconds) | {"step_seconds": median(self._step_times)}
+        return rates | self._comparison
 
     def close(self) -> None:
-        """There are no more steps."""
+        """Close the sinks."""
         for sink in self.sinks:
-            _done(sink.close)
+            _try_write(sink.close)
 
     def _rates(self, num_examples: int, seconds: float) -> dict[str, float]:
         if not seconds:
@@ -144,7 +135,7 @@ class TrainingMonitor:
             rates["flops_utilisation"] = reached / (self.workload.peak_flops * self.workload.layout.num_ranks)
         return rates
 
-    def _own(self, breakdown: Breakdown, report: StepReport) -> RankStep:
+    def _measure_rank(self, breakdown: Breakdown, report: StepReport) -> RankStep:
         device = self.workload.device
         return RankStep(
             own_seconds=max(0.0, breakdown.whole - breakdown.waiting - report.data_seconds),
@@ -157,39 +148,39 @@ class TrainingMonitor:
             gpu_share=gpu_share(device),
         )
 
-    def _pause(self, ranks: Sequence[RankStep]) -> int:
-        """Steps until the next close look: the same on all ranks, as it follows from what all of them know."""
+    def _profile_interval(self, ranks: Sequence[RankStep]) -> int:
+        """Return the steps until the next profile. All ranks agree, because it depends only on gathered values."""
         costs = max(rank.overhead_seconds for rank in ranks)
         step = min(r.own_seconds + r.waiting_seconds + r.data_seconds for r in ranks)
         return max(self.settings.every_steps, ceil(costs / (self.settings.max_overhead * step)) if step else 0)
 
-    def _advice(self, ranks: tuple[RankStep, ...], report: StepReport) -> Advice | None:
+    def _advise(self, ranks: tuple[RankStep, ...], report: StepReport) -> Advice | None:
         num_micro_batches = ceil(report.num_examples / self.workload.micro_batch_size)
-        self._seen.append(MeasuredStep(num_micro_batches, ranks))
-        if len(self._seen) < MEASURED_STEPS:
+        self._profiled_steps.append(MeasuredStep(num_micro_batches, ranks))
+        if len(self._profiled_steps) < MEASURED_STEPS:
             return None
-        advice = advise(self._seen, self.workload.layout, self._present, self.workload.gradient_bytes)
-        self._seen.clear()
+        advice = advise(self._profiled_steps, self.workload.layout, self._current_advice, self.workload.gradient_bytes)
+        self._profiled_steps.clear()
         if advice is not None:
-            self._present = advice
-            if _is_first():
+            self._current_advice = advice
+            if _is_rank_0():
                 log_event(log, "work_divided_anew", step=report.step, reason=advice.reason)
         return advice
 
-    def _alert(self, found: Sequence[Alert], step: int) -> None:
-        """Log what was not so the last time."""
-        if _is_first():
-            for alert in found:
-                if alert.kind not in self._told:
+    def _alert(self, alerts: Sequence[Alert], step: int) -> None:
+        """Log the alerts that were absent from the previous profiled step."""
+        if _is_rank_0():
+            for alert in alerts:
+                if alert.kind not in self._active_alerts:
                     log_event(log, "training_slowed", logging.WARNING, step=step, reason=alert.text)
-        self._told = frozenset(alert.kind for alert in found)
+        self._active_alerts = frozenset(alert.kind for alert in alerts)
 
-    def _record(self, seen: Observation) -> None:
-        self.sinks = [sink for sink in self.sinks if _done(partial(sink.write, seen))]
+    def _record(self, observation: Observation) -> None:
+        self.sinks = [sink for sink in self.sinks if _try_write(partial(sink.write, observation))]
 
 
-def _done(write: Callable[[], None]) -> bool:
-    """Whether a sink could be written; training goes on without it."""
+def _try_write(write: Callable[[], None]) -> bool:
+    """Write to a sink and return True on success. A failure is logged and does not stop training."""
     try:
         write()
     except FoedusError as error:
@@ -198,12 +189,12 @@ def _done(write: Callable[[], None]) -> bool:
     return True
 
 
-def _is_first() -> bool:
+def _is_rank_0() -> bool:
     return dist.get_rank() == 0
 
 
-def _gathered(own: RankStep) -> tuple[RankStep, ...]:
-    """What every rank measured, in order of rank; every rank calls it."""
+def _all_gather(own: RankStep) -> tuple[RankStep, ...]:
+    """Gather every rank's measurements in rank order. Collective."""
     table = torch.zeros(dist.get_world_size(), len(own.numbers()), dtype=torch.float64)
     table[dist.get_rank()] = torch.tensor(own.numbers(), dtype=torch.float64)
     dist.all_reduce(table)

@@ -1,1 +1,1 @@
-"""A model over several processes: replicated, sharded, tensor and pipeline parallel, and what they exchange."""
+"""Data parallelism, FSDP2, tensor parallelism and pipeline parallelism."""

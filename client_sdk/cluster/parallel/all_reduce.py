@@ -1,5 +1,8 @@
-"""Sums gradients over replicas, whichever of them got any. DDP would stop where a step's loss does not reach a weight,
-hides weights' names under tensor parallelism, and knows no pipelines, whose backward passes have an own order."""
+"""Bucketed gradient all-reduce for replicated data parallelism.
+
+DDP is not used because it stalls on parameters that the loss does not reach, hides parameter names under tensor
+parallelism, and does not follow the backward order of pipeline schedules.
+"""
 
 from __future__ import annotations
 
@@ -14,107 +17,107 @@ from torch import Tensor, nn
 from .gradient_norm import redistribute_gradients, to_local
 
 BUCKET_BYTES = 25 << 20
-MAX_IN_FLIGHT = 2  # buckets on their way, unless backward passes fill more of them than have arrived
+MAX_IN_FLIGHT = 2  # soft limit on pending buckets; the backward pass exceeds it rather than blocking
 
 
 class GradientReducer:
-    """Sums the gradients of replicas in buckets, each as soon as the last backward passes have filled it.
+    """Reducer that sums gradients across replicas in buckets, overlapped with the last backward pass.
 
-    Every bucket ends with a count of the replicas in which each of its parameters got a gradient, so that one that got
-    none anywhere has none afterwards, as in a single process.
+    Each bucket also counts the replicas that have a gradient for each parameter. A parameter unused on all replicas
+    keeps ``grad = None``, as in a single process.
 
     Args:
-        parameters: those that are trained, in an order that is the same in all replicas.
-        group: this rank's counterparts in all replicas.
-        wire: the dtype that is summed in; None: each gradient's own.
+        parameters: Trainable parameters, in the same order on all replicas.
+        group: Data-parallel process group.
+        wire: Reduction dtype. None uses each gradient's dtype.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], group: dist.ProcessGroup, wire: torch.dtype | None) -> None:
         self._group, self._wire = group, wire
         # The last layer's gradients are ready first.
-        self._buckets = _buckets(list(reversed(parameters)))
+        self._buckets = _make_buckets(list(reversed(parameters)))
         self._bucket_of = {parameter: number for number, bucket in enumerate(self._buckets) for parameter in bucket}
-        self._sent: deque[tuple[list[nn.Parameter], Tensor, dist.Work]] = deque()
-        self._begin()
+        self._in_flight: deque[tuple[list[nn.Parameter], Tensor, dist.Work]] = deque()
+        self._reset()
         for parameter in parameters:
-            parameter.register_post_accumulate_grad_hook(self._filled)  # type: ignore[no-untyped-call]
+            parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
 
     def arm(self, parameters: Iterable[nn.Parameter] | None = None) -> None:
-        """The next backward pass is the step's last for these, or for all: buckets may be sent as it fills them."""
+        """Mark the next backward pass as the step's last for ``parameters`` (default: all), so it may send buckets."""
         self._armed.update(self._bucket_of if parameters is None else parameters)
 
     def mark_ready(self, parameters: Iterable[nn.Parameter]) -> None:
-        """These have got all the gradient that they get in this step, which may be none."""
+        """Mark the parameters' gradients as final for this step, even if they have none."""
         for parameter in parameters:
-            self._final(parameter)
+            self._mark_final(parameter)
 
     def finish(self) -> None:
-        """Send what was not sent, wait for all, and put the sums in place; few buckets are held at once."""
-        while self._num_sent < len(self._buckets) or self._sent:
-            if self._num_sent < len(self._buckets) and len(self._sent) < MAX_IN_FLIGHT:
+        """Reduce the remaining buckets, a few at a time, and write the sums to ``grad``."""
+        while self._num_sent < len(self._buckets) or self._in_flight:
+            if self._num_sent < len(self._buckets) and len(self._in_flight) < MAX_IN_FLIGHT:
                 self._send_next()
             else:
-                self._take_next()
-        self._begin()
+                self._receive_next()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._num_sent = 0
         self._armed: set[nn.Parameter] = set()
-        self._open = set(self._bucket_of)
+        self._pending = set(self._bucket_of)
         self._missing = [len(bucket) for bucket in self._buckets]
 
-    def _filled(self, parameter: nn.Parameter) -> None:
+    def _on_gradient(self, parameter: nn.Parameter) -> None:
         if parameter in self._armed:
-            self._final(parameter)
+            self._mark_final(parameter)
 
-    def _final(self, parameter: nn.Parameter) -> None:
-        if parameter not in self._open:
+    def _mark_final(self, parameter: nn.Parameter) -> None:
+        if parameter not in self._pending:
             return
-        self._open.remove(parameter)
+        self._pending.remove(parameter)
         self._missing[self._bucket_of[parameter]] -= 1
-        # In the buckets' order: replicas that fill them in another order must not send them in another.
+        # Replicas may fill buckets in different orders, but must send them in the same order.
         while self._num_sent < len(self._buckets) and not self._missing[self._num_sent]:
             self._send_next()
-            while len(self._sent) > MAX_IN_FLIGHT and self._sent[0][-1].is_completed():
-                self._take_next()
+            while len(self._in_flight) > MAX_IN_FLIGHT and self._in_flight[0][-1].is_completed():
+                self._receive_next()
 
     @torch.no_grad()
     def _send_next(self) -> None:
         bucket = self._buckets[self._num_sent]
         self._num_sent += 1
         redistribute_gradients(bucket)
-        pieces = [to_local(p.grad) if p.grad is not None else torch.zeros_like(to_local(p)) for p in bucket]
-        counts = torch.tensor([float(p.grad is not None) for p in bucket], dtype=pieces[0].dtype)
-        flat = torch.cat([*(piece.reshape(-1) for piece in pieces), counts.to(pieces[0].device)])
+        shards = [to_local(p.grad) if p.grad is not None else torch.zeros_like(to_local(p)) for p in bucket]
+        counts = torch.tensor([float(p.grad is not None) for p in bucket], dtype=shards[0].dtype)
+        flat = torch.cat([*(shard.reshape(-1) for shard in shards), counts.to(shards[0].device)])
         if self._wire is not None:
             flat = flat.to(self._wire)
         work = cast("dist.Work", dist.all_reduce(flat, group=self._group, async_op=True))
-        self._sent.append((bucket, flat, work))
+        self._in_flight.append((bucket, flat, work))
 
     @torch.no_grad()
-    def _take_next(self) -> None:
-        bucket, flat, work = self._sent.popleft()
+    def _receive_next(self) -> None:
+        bucket, flat, work = self._in_flight.popleft()
         work.wait()
         sizes = [to_local(p).numel() for p in bucket]
         *sums, counts = torch.split(flat, [*sizes, len(bucket)])
-        for place, (parameter, total) in enumerate(zip(bucket, sums, strict=True)):
+        for index, (parameter, total) in enumerate(zip(bucket, sums, strict=True)):
             if parameter.grad is None:
-                if not float(counts[place]):
+                if not float(counts[index]):
                     continue
                 parameter.grad = torch.zeros_like(parameter)
-            piece = to_local(parameter.grad)
-            piece.copy_(total.view(piece.shape))
+            shard = to_local(parameter.grad)
+            shard.copy_(total.view(shard.shape))
 
 
-def _buckets(parameters: Sequence[nn.Parameter]) -> list[list[nn.Parameter]]:
-    """Neighbours of one dtype, about ``BUCKET_BYTES`` together."""
+def _make_buckets(parameters: Sequence[nn.Parameter]) -> list[list[nn.Parameter]]:
+    """Group adjacent parameters of the same dtype into buckets of about ``BUCKET_BYTES``."""
     buckets: list[list[nn.Parameter]] = []
     filled = 0
     for parameter in parameters:
-        piece = to_local(parameter)
+        shard = to_local(parameter)
         if not buckets or filled >= BUCKET_BYTES or buckets[-1][0].dtype != parameter.dtype:
             buckets.append([])
             filled = 0
         buckets[-1].append(parameter)
-        filled += piece.numel() * piece.element_size()
+        filled += shard.numel() * shard.element_size()
     return buckets

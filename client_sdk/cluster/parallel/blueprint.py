@@ -1,4 +1,4 @@
-"""All that is decided of how a model is laid over the ranks, before it is."""
+"""Parallelisation decisions shared by the single-stage and pipeline builders."""
 
 from __future__ import annotations
 
@@ -25,17 +25,13 @@ from .tensor_check import TensorParallelConfig
 
 @dataclass(frozen=True, slots=True)
 class Blueprint:
-    """How a task's model is laid over the ranks.
+    """Specification for parallelising a task's model.
 
     Attributes:
-        task: whose model.
-        mesh: the layout over the ranks.
-        settings: the site's.
-        device: where this rank computes.
-        sample: a batch on the CPU to try the model on.
-        blocks: the names of the model's blocks, if it is a sequence of blocks.
-        aliases: further names of tied weights, and the first of each.
-        sharing: how layers are shared over ``tp``.
+        sample: A CPU batch for trial runs.
+        blocks: Block names, if known.
+        aliases: Map from each additional name of a tied weight to its first name.
+        tp_config: Validated tensor-parallel configuration.
     """
 
     task: TorchTask
@@ -48,7 +44,7 @@ class Blueprint:
     tp_config: TensorParallelConfig
 
     def apply_tp(self, module: nn.Module) -> None:
-        """Replace the layers that are shared over ``tp`` by this rank's part of them."""
+        """Apply the tensor-parallel plan, if there is one, to the module in place."""
         if self.tp_config.plan:
             tp = self.mesh.axis("tp")
             apply_tensor_parallel(
@@ -56,17 +52,17 @@ class Blueprint:
             )
 
     def recompute(self, block: nn.Module, randomness: BlockRandomness) -> None:
-        """Let the block be computed again in the backward pass, if the settings say so."""
+        """Apply activation checkpointing to the block if ``cluster.recompute`` is set."""
         if self.settings.recompute:
             recompute_block(block, lambda: partial(self._dropout, _constant(randomness.block())))
 
     def step_context(self) -> AbstractContextManager[Any]:
-        """The context of a whole step's passes."""
+        """Return the context for all forward and backward passes of a step."""
         return loss_parallel() if self.tp_config.spread_output else nullcontext()
 
     @contextmanager
     def forward_context(self, randomness: BlockRandomness) -> Iterator[None]:
-        """The context of one forward pass."""
+        """Enable autocast and tensor-parallel dropout for one forward pass."""
         with autocast(self.settings, self.device), self._dropout(randomness.block):
             yield
 

@@ -1,9 +1,9 @@
-"""Sums of clipped gradients where no rank has the whole of any example's gradient.
+"""Per-sample gradient clipping for DP-SGD under tensor parallelism and FSDP2.
 
-A shared layer is seen before torch puts the ranks' outputs together. Each rank adds to an example's squared norm what
-it alone holds; what all of them hold is counted by the first, and what each has only a part of, as the gradient of a
-norm that works on a piece of the sequence, is put together before it is squared. One sum of a vector [B] over the
-ranks that share layers gives the norms; ranks with other examples take no part in it.
+Hooks capture a tensor-parallel layer before torch combines the ranks' outputs. Each rank adds its own shards to an
+example's squared norm. Replicated parameters are counted only on TP rank 0, and partial gradients, such as those of a
+sequence-parallel norm layer, are summed before squaring. One all-reduce of a [B] vector over the TP group then gives
+the norms. Other replicas have different examples and do not take part.
 """
 
 from __future__ import annotations
@@ -27,31 +27,28 @@ from .gradient_norm import to_local
 
 @dataclass(frozen=True, slots=True)
 class ShardedClipper:
-    """A ``Clipper`` of a model whose layers are shared or whose weights are sharded; all its ranks call it together.
+    """A ``Clipper`` for tensor-parallel or FSDP2 models. Calls are collective.
 
-    Its sums are this rank's pieces of them: of sharded weights over all replicas, of others over this one's examples.
+    It returns local shards of the clipped sums. Under FSDP2 they are summed over all replicas; otherwise they cover
+    only this replica's examples.
     """
 
     model: nn.Module
     mesh: Mesh
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        """As ``Clipper``.
-
-        Raises:
-            ConfigError: as ``captured``.
-        """
+        """Clip each example's gradient to ``bound`` and return the sums."""
         parameters = trainable_parameters(self.model)
-        found = capture_gradients(self.model, losses, size, TensorParallelView(self.mesh))
-        parts = {name: self._part(parameter, found.get(name), size) for name, parameter in parameters.items()}
+        per_sample = capture_gradients(self.model, losses, size, TensorParallelView(self.mesh))
+        parts = {name: self._part(parameter, per_sample.get(name), size) for name, parameter in parameters.items()}
         return clip_and_sum(parameters, parts, size, bound, self._total)
 
-    def _part(self, parameter: nn.Parameter, here: PerSampleGradient | None, size: int) -> _Part:
+    def _part(self, parameter: nn.Parameter, local: PerSampleGradient | None, size: int) -> _GradientShard:
         dim, shape = tp_shard_dim(parameter), list(parameter.shape)
         if dim is not None:
             shape[dim] = len(_chunk(shape[dim], self.mesh))
-        return _Part(
-            here or ZeroGradient(upcast_half(to_local(parameter)).new_zeros(size), tuple(shape)),
+        return _GradientShard(
+            local or ZeroGradient(upcast_half(to_local(parameter)).new_zeros(size), tuple(shape)),
             is_counted=dim is not None or self.mesh.rank("tp") == 0,
             replicas=self.mesh.dp_group if self.mesh.layout.shard else None,
         )
@@ -64,7 +61,7 @@ class ShardedClipper:
 
 @dataclass(frozen=True, slots=True)
 class TensorParallelView:
-    """A ``View`` of layers that the ranks on ``tp`` share."""
+    """Adapter that lets the per-sample gradient hooks work on the local shards of tensor-parallel layers."""
 
     mesh: Mesh
 
@@ -74,49 +71,49 @@ class TensorParallelView:
     def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> PerSampleGradient:
         if isinstance(grad, DTensor) and any(placement.is_partial() for placement in grad.placements):
             grad = grad.redistribute(placements=[Replicate()] * len(grad.placements))
-        found = layer_gradient(module, own, upcast_half(input_B), upcast_half(to_local(grad)))
+        per_sample = layer_gradient(module, own, upcast_half(input_B), upcast_half(to_local(grad)))
         parameter = module.get_parameter(own)
         if tp_shard_dim(parameter) is None:
             if isinstance(grad, DTensor) and any(placement.is_shard() for placement in grad.placements):
-                whole_BP = found.materialise().contiguous()
-                dist.all_reduce(whole_BP, group=self.mesh.group("tp"))
-                return DenseGradient(whole_BP)
-        elif isinstance(found, EmbeddingGradient):
-            return found.slice_rows(_chunk(found.num_rows, self.mesh))
-        return found
+                full_BP = per_sample.materialise().contiguous()
+                dist.all_reduce(full_BP, group=self.mesh.group("tp"))
+                return DenseGradient(full_BP)
+        elif isinstance(per_sample, EmbeddingGradient):
+            return per_sample.slice_rows(_chunk(per_sample.num_rows, self.mesh))
+        return per_sample
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
-    """A ``Gradient``: what this rank has of one parameter's.
+class _GradientShard:
+    """This rank's part of one parameter's per-sample gradient.
 
     Attributes:
-        here: as this rank computes it.
-        is_counted: whether it adds to the examples' norms, or another rank does.
-        replicas: those over which the parameter is sharded; None if each has it whole.
+        local: The locally computed gradient.
+        is_counted: This rank adds the part to the per-sample norms.
+        replicas: The FSDP group that shards the parameter, or None if it is replicated.
     """
 
-    here: PerSampleGradient
+    local: PerSampleGradient
     is_counted: bool
     replicas: dist.ProcessGroup | None
 
     def materialise(self) -> Tensor:
-        return self.here.materialise()
+        return self.local.materialise()
 
     def squared_norms(self) -> Tensor:
-        squared_B = self.here.squared_norms()
+        squared_B = self.local.squared_norms()
         return squared_B if self.is_counted else torch.zeros_like(squared_B)
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
-        sums = self.here.weighted_sum(factors_B)
-        return sums if self.replicas is None else _scattered(sums, self.replicas)
+        sums = self.local.weighted_sum(factors_B)
+        return sums if self.replicas is None else _reduce_scatter(sums, self.replicas)
 
-    def select(self, kept_B: Tensor) -> _Part:
-        return replace(self, here=self.here.select(kept_B))
+    def select(self, kept_B: Tensor) -> _GradientShard:
+        return replace(self, local=self.local.select(kept_B))
 
 
 def tp_shard_dim(parameter: Tensor) -> int | None:
-    """Over which dimension the ranks on ``tp`` share a parameter; None if each has all that the others have."""
+    """Return the dimension along which tensor parallelism shards a parameter, or None if it does not."""
     if not isinstance(parameter, DTensor):
         return None
     axes = parameter.device_mesh.mesh_dim_names or ()
@@ -125,17 +122,17 @@ def tp_shard_dim(parameter: Tensor) -> int | None:
 
 
 def _chunk(size: int, mesh: Mesh) -> range:
-    """What this rank has of a dimension that the ranks on ``tp`` share, as ``torch.chunk`` divides."""
+    """Return this rank's indices of a TP-sharded dimension, following ``torch.chunk``."""
     chunk = -(-size // mesh.layout.tp)
     first = min(mesh.rank("tp") * chunk, size)
     return range(first, min(first + chunk, size))
 
 
-def _scattered(sums: Tensor, replicas: dist.ProcessGroup) -> Tensor:
-    """This rank's rows of the sum over all replicas, as FSDP2 divides a weight."""
+def _reduce_scatter(sums: Tensor, replicas: dist.ProcessGroup) -> Tensor:
+    """Sum over the replicas and return this rank's rows, matching FSDP2's sharding."""
     size, rows = dist.get_world_size(replicas), len(sums)
     chunk = -(-rows // size)
     padded = torch.cat([sums, sums.new_zeros(chunk * size - rows, *sums.shape[1:])])
-    piece = torch.empty_like(padded[:chunk])
-    dist.reduce_scatter(piece, list(torch.split(padded, max(1, chunk))), group=replicas)
-    return piece[: max(0, rows - dist.get_rank(replicas) * chunk)]
+    shard = torch.empty_like(padded[:chunk])
+    dist.reduce_scatter(shard, list(torch.split(padded, max(1, chunk))), group=replicas)
+    return shard[: max(0, rows - dist.get_rank(replicas) * chunk)]

@@ -1,4 +1,4 @@
-"""Weights, gradients and optimizer state in parts, one on each replica (FSDP2)."""
+"""Shard weights, gradients and optimizer state across replicas with FSDP2."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ def apply_fsdp(
     wire: torch.dtype | None = None,
     half: torch.dtype | None = None,
 ) -> None:
-    """Shard each unit by itself and the rest together; what several units use is part of the rest.
+    """Apply ``fully_shard`` to each unit and then to the root, which also takes the units with tied weights.
 
-    One unit after the other goes to the mesh's device and is cut there, so that the module may be larger than that.
-    A unit's weights are gathered when its forward or backward pass begins, in ``half``, since copies that autocast
-    makes would stay until the backward pass. All inside the module is then in half. Gradients are averaged in
-    ``wire``; None: in float32 where weights are gathered in half, else in their own dtype.
+    Units move to the device and are sharded one at a time, so the full module need not fit on it.
+
+    Args:
+        wire: Gradient reduction dtype. None means float32 if ``half`` is set, and otherwise the gradients' dtype.
+        half: Dtype for gathered weights and all computation. Autocast alone would retain its unsharded weight copies
+            until the backward pass.
     """
     reduce = wire if wire is not None or half is None else torch.float32
     policy = MixedPrecisionPolicy(param_dtype=half, reduce_dtype=reduce)
@@ -34,13 +36,16 @@ def apply_fsdp(
     for unit in units:
         parameters = list(unit.parameters())
         if parameters and all(users[parameter] == 1 for parameter in parameters):
-            unit.register_forward_hook(_own_output)
+            unit.register_forward_hook(_clone_views)
             fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
-    # The loss, or the next stage, gets what it gets where autocast alone narrows.
+    # Return float32 to the loss or the next stage, to match training with autocast alone.
     policy = MixedPrecisionPolicy(half, reduce, None if half is None else torch.float32)
     fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
 
 
-def _own_output(_module: nn.Module, _inputs: Any, output: Any) -> Any:
-    """A view is copied: were it changed in place, FSDP would not gather the unit's weights for the backward pass."""
+def _clone_views(_module: nn.Module, _inputs: Any, output: Any) -> Any:
+    """Clone output views.
+
+    After an in-place change to a view, FSDP would not gather the weights for the backward pass.
+    """
     return tree_map_only(Tensor, lambda tensor: tensor.clone() if tensor._is_view() else tensor, output)

@@ -1,4 +1,4 @@
-"""The norm of the whole model's gradient, though no rank has all of it."""
+"""Global gradient norm and related helpers for sharded gradients."""
 
 from __future__ import annotations
 
@@ -14,22 +14,19 @@ from ..mesh import Mesh
 
 
 def local_gradients(parameters: Iterable[nn.Parameter]) -> list[Tensor]:
-    """This rank's pieces of the gradients, which share their memory; those that have one."""
+    """Return views of this rank's gradient shards, skipping parameters without a gradient."""
     with torch.no_grad():
         return [to_local(parameter.grad) for parameter in parameters if parameter.grad is not None]
 
 
 def to_local(tensor: Tensor) -> Tensor:
-    """This rank's piece of a tensor, which shares its memory."""
+    """Return a view of a DTensor's local shard, or a plain tensor unchanged."""
     with torch.no_grad():
         return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def redistribute_gradients(parameters: Iterable[nn.Parameter]) -> None:
-    """Lay each gradient out as its parameter is. Under tensor parallelism torch leaves some as parts yet to be summed.
-
-    A collective of the ranks that share the parameters.
-    """
+    """Give each gradient its parameter's placements, reducing ``Partial`` tensor-parallel gradients. Collective."""
     with torch.no_grad():
         for parameter in parameters:
             gradient = parameter.grad
@@ -40,25 +37,25 @@ def redistribute_gradients(parameters: Iterable[nn.Parameter]) -> None:
 
 
 def squared_norm(parameters: Iterable[nn.Parameter], mesh: Mesh, copies: Mapping[nn.Parameter, int]) -> Tensor:
-    """This rank's part of the squared norm: float64 [], the parts of all ranks sum to the whole model's.
+    """Return this rank's contribution to the global squared gradient norm, as a float64 scalar.
 
-    A piece that several ranks hold is divided among them; ``copies`` says in how many stages a tied weight is.
+    Replicated shards are divided by their number of holders. ``copies`` gives the number of stages per tied weight.
     """
-    pieces: dict[int, list[Tensor]] = defaultdict(list)
+    by_owners: dict[int, list[Tensor]] = defaultdict(list)
     holders = mesh.layout.dp * mesh.layout.tp
     for parameter in parameters:
         if parameter.grad is not None:
             owners = holders // _num_shards(parameter.grad) * copies.get(parameter, 1)
-            pieces[owners].append(to_local(parameter.grad))
+            by_owners[owners].append(to_local(parameter.grad))
     total: Tensor | None = None
-    for owners, group in pieces.items():
+    for owners, group in by_owners.items():
         part = get_total_norm(group).double().square() / owners
         total = part if total is None else total + part
     return torch.zeros((), dtype=torch.float64) if total is None else total
 
 
 def _num_shards(gradient: Tensor) -> int:
-    """Over how many ranks the pieces of a tensor are spread."""
+    """Return the number of distinct shards of a tensor."""
     if not isinstance(gradient, DTensor):
         return 1
     shards = 1

@@ -1,4 +1,4 @@
-"""A task's model laid over the ranks of a layout, and what trains it."""
+"""``ShardedModel``, one rank's part of a parallelised model, and the ``Engine`` interface that runs it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .tied import TiedWeights
 
 @dataclass(frozen=True, slots=True)
 class LoadedMicroBatch:
-    """One micro-batch to go through the model: its examples as a batch, and the seed of what is random in it."""
+    """A micro-batch with its collated examples and the seed for its forward pass."""
 
     batch: Any
     micro_batch: MicroBatch
@@ -27,42 +27,37 @@ class LoadedMicroBatch:
 
 
 class Engine(Protocol):
-    """Carries out the forward and backward passes of a step on this rank, together with the other ranks."""
+    """Executor of a step's forward and backward passes. All methods are collective."""
 
-    def run(self, works: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
-        """Leave in every ``grad`` the gradient of ``scale`` times the step's mean loss.
+    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
+        """Accumulate in ``grad`` the gradient of ``scale`` times the step's mean loss.
 
         Args:
-            works: this replica's micro-batches, at least one; each is asked for when it is needed.
-            scale: of the loss.
-            once_per_step: whether gradients are exchanged once; else, where that saves memory, after each micro-batch.
+            batches: This replica's micro-batches (at least one), which may be loaded lazily.
+            once_per_step: Reduce gradients once. Otherwise FSDP reduces after each micro-batch to save memory.
 
         Returns:
-            This rank's part of that mean loss, unscaled, float64 []; the parts of all ranks sum to it.
+            This rank's additive contribution to the unscaled mean loss, as a float64 scalar.
         """
         ...
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """The whole model's output for the whole batch on every rank; all ranks call it with the same inputs."""
+        """Return the model's output on every rank. All ranks must pass the same inputs."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ShardedModel:
-    """What one rank holds of a model, its mesh, and what moves it.
+    """One rank's part of a parallelised model, with its optimizers and engine.
 
     Attributes:
-        mesh: the layout over the ranks, and this rank's place.
-        device: where this rank computes.
-        parts: one module without pipeline, else one for each stage of this rank, none of them wrapped. The names in
-            their ``state_dict`` are the task's own; parameters may be DTensors.
-        aliases: every further name of a weight that the model uses in several places, and the one that the task's
-            layout has.
-        optimizers: one for each part, None for a part without anything to train.
-        engine: does the passes of a step.
-        tied: weights that several stages have a copy of.
-        loss_scale: of float16, or None.
-        low_rank: what PowerSGD remembers on this rank, or None.
+        parts: One unwrapped module per local pipeline stage, or the whole model without a pipeline. State dict keys
+            match the task's model, and parameters may be DTensors.
+        aliases: Map from each additional name of a tied weight to its first name.
+        optimizers: One per part, or None for a part without trainable parameters.
+        tied: Weights with copies in several stages.
+        loss_scale: Loss scale, for float16 training only.
+        low_rank: This rank's PowerSGD state, if enabled.
     """
 
     mesh: Mesh

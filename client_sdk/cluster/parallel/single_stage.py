@@ -1,4 +1,4 @@
-"""The passes of a step where every rank runs the model from end to end: replicas, sharded weights, shared layers."""
+"""Engine for layouts without pipeline parallelism, in which every rank runs all layers."""
 
 from __future__ import annotations
 
@@ -22,17 +22,15 @@ from .sharded import LoadedMicroBatch
 
 @dataclass(frozen=True, slots=True)
 class SingleStageEngine:
-    """An ``Engine``: one micro-batch after the other, forward and backward.
+    """An ``Engine`` that accumulates gradients over micro-batches, one at a time.
 
     Attributes:
-        module: what is called: the model, sharded or not, or DDP around it under PowerSGD.
-        loss: the task's.
-        randomness: of the model's blocks.
-        around: the context of a whole step's passes.
-        inside: the context of one forward pass.
-        num_averaged: over how many ranks DDP or FSDP average the gradients; 1 where they are summed, or stay.
-        num_same: how many ranks share a replica, and so compute the same loss.
-        exchange: what sums them instead, if anything does.
+        module: The model, which is wrapped in DDP only for PowerSGD.
+        step_context: Context for all forward and backward passes of a step.
+        forward_context: Context for one forward pass.
+        num_averaged: Number of ranks over which DDP or FSDP averages gradients, or 1 if neither is used.
+        tp_size: Number of tensor-parallel ranks, which all compute the same loss.
+        reducer: Gradient reducer for replicated data parallelism, if used.
     """
 
     module: nn.Module
@@ -44,40 +42,40 @@ class SingleStageEngine:
     tp_size: int
     reducer: GradientReducer | None
 
-    def run(self, works: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
-        """As ``Engine.run``."""
+    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
+        """Run a step's passes. See ``Engine.run``."""
         total = torch.zeros((), dtype=torch.float64)
-        waiting = iter(works)
-        work: LoadedMicroBatch | None = next(waiting)
+        remaining = iter(batches)
+        loaded: LoadedMicroBatch | None = next(remaining)
         with self.step_context():
-            while work is not None:
-                following = next(waiting, None)
-                part = self._pass(work, scale, following is None, once_per_step)
+            while loaded is not None:
+                following = next(remaining, None)
+                part = self._forward_backward(loaded, scale, following is None, once_per_step)
                 total = total.to(part.device) + part
-                work = following
+                loaded = following
         if self.reducer is not None:
             self.reducer.finish()
         return total / self.tp_size
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """As ``Engine.forward``."""
+        """Run an unseeded forward pass. See ``Engine.forward``."""
         self.randomness.begin(None)
         with self.forward_context():
             return self.module(*args, **kwargs)
 
-    def _pass(self, work: LoadedMicroBatch, scale: float, is_last: bool, once_per_step: bool) -> Tensor:
-        weight = work.micro_batch.weight
+    def _forward_backward(self, loaded: LoadedMicroBatch, scale: float, is_last: bool, once_per_step: bool) -> Tensor:
+        weight = loaded.micro_batch.weight
         if is_last and self.reducer is not None:
             self.reducer.arm()
-        self.randomness.begin(work.seed)
+        self.randomness.begin(loaded.seed)
         keep = nullcontext() if weight else preserve_buffers(self.module)
-        with self._synchronized(is_last, once_per_step), keep:
+        with self._sync_context(is_last, once_per_step), keep:
             with self.forward_context():
-                value = to_scalar_loss(self.loss(self.module, work.batch))
+                value = to_scalar_loss(self.loss(self.module, loaded.batch))
             (value * (weight * scale * self.num_averaged)).backward()  # type: ignore[no-untyped-call]
         return value.detach().double() * weight
 
-    def _synchronized(self, is_last: bool, once_per_step: bool) -> AbstractContextManager[Any]:
+    def _sync_context(self, is_last: bool, once_per_step: bool) -> AbstractContextManager[Any]:
         if isinstance(self.module, DistributedDataParallel) and not is_last:
             return self.module.no_sync()
         if isinstance(self.module, FSDPModule):

@@ -1,7 +1,4 @@
-"""One pipeline stage: consecutive blocks of the model, under the names that they have in it.
-
-torch's pipeline stage, which in addition says when its last backward pass begins and is over.
-"""
+"""Pipeline stages: consecutive blocks of a model that keep their original parameter names."""
 
 from __future__ import annotations
 
@@ -24,30 +21,27 @@ from .sharded import LoadedMicroBatch
 
 
 class StageModule(nn.Module):
-    """What a stage holds of the model, under the model's own names; it has no other attribute that could bear one."""
+    """Container for a stage's submodules. It adds no public attribute that could collide with their names."""
 
     def __init__(self, run: Callable[..., Any]) -> None:
         super().__init__()
         self.__run = run
 
     def forward(self, *received: Any, **named: Any) -> Any:
-        """As ``Stage.run``; whoever wraps modules wraps this."""
+        """Call ``Stage.run`` through this module, so that FSDP's hooks apply."""
         return self.__run(*received, **named)
 
 
 class Stage:
-    """Blocks one after the other. The first stage begins at the task's batch, the last one ends at its loss.
+    """A sequence of blocks. The first stage reads the task's batch, and the last one computes the loss.
 
-    What comes in from the stage before and goes out to the next are tensors, or tuples of tensors. Which micro-batch it
-    is comes along as a number; its examples wait in ``works``.
+    Stages exchange tensors or tuples of tensors. The schedule passes each micro-batch as an index into ``batches``.
 
     Args:
-        model: the whole model, of which the stage keeps its blocks only.
-        names: of all blocks, in order.
-        mine: the places of this stage's blocks among them.
-        loss: the task's.
-        inside: the context of a forward pass.
-        device: where the stage computes.
+        model: The full model. The stage keeps only its own blocks.
+        names: Names of all blocks in order.
+        mine: Positions of this stage's blocks in ``names``.
+        inside: Context for one forward pass.
     """
 
     def __init__(
@@ -60,41 +54,41 @@ class Stage:
         device: torch.device,
     ) -> None:
         self.module = StageModule(self.run)
-        for name in (names[place] for place in mine):
+        for name in (names[index] for index in mine):
             _register(self.module, name, model.get_submodule(name))
         self.is_first, self.is_last = mine.start == 0, mine.stop == len(names)
         if self.is_first:
-            _adopt(self.module, model, names)
-        self.blocks = tuple(self.module.get_submodule(names[place]) for place in mine)
+            _register_unused(self.module, model, names)
+        self.blocks = tuple(self.module.get_submodule(names[index]) for index in mine)
         self.randomness = BlockRandomness(self.blocks, mine.start, device)
         self.batches: Sequence[LoadedMicroBatch] = ()
         self.scale = 1.0
         self.in_last_pass = False
-        self.loss, self._inside = loss, inside
+        self.loss, self._forward_context = loss, inside
 
     def run(self, *received: Any, micro_batch: Tensor | None = None, **named: Any) -> Any:
-        """What goes to the next stage; from the last, one micro-batch's part of the step's loss, scaled.
+        """Return the activations for the next stage or, on the last stage, the weighted and scaled loss.
 
-        Without ``micro_batch`` nothing is seeded and there is no loss: what comes in goes through the blocks.
+        Without ``micro_batch``, only apply the blocks to the inputs, with no seeding or loss.
         """
         if micro_batch is None:
             self.randomness.begin(None)
-            with self._inside(self.randomness):
+            with self._forward_context(self.randomness):
                 output = compose(self.blocks, ModelInputs(received, named))
             return tree_map_only(DTensor, lambda tensor: tensor.full_tensor(), output)
-        work = self.batches[int(micro_batch)]
-        weight = work.micro_batch.weight
-        self.randomness.begin(work.seed)
-        inputs = capture_inputs(self.loss, work.batch) if self.is_first else ModelInputs(received, {})
-        with nullcontext() if weight else preserve_buffers(self.module), self._inside(self.randomness):
+        loaded = self.batches[int(micro_batch)]
+        weight = loaded.micro_batch.weight
+        self.randomness.begin(loaded.seed)
+        inputs = capture_inputs(self.loss, loaded.batch) if self.is_first else ModelInputs(received, {})
+        with nullcontext() if weight else preserve_buffers(self.module), self._forward_context(self.randomness):
             output = compose(self.blocks, inputs)
             if self.is_last:
-                output = to_scalar_loss(loss_from_output(self.loss, output, work.batch)) * (weight * self.scale)
-            return tree_map_only(Tensor, lambda tensor: _leaving(tensor, received), output)
+                output = to_scalar_loss(loss_from_output(self.loss, output, loaded.batch)) * (weight * self.scale)
+            return tree_map_only(Tensor, lambda tensor: _prepare_output(tensor, received), output)
 
 
 def untie_stages(stages: Iterable[nn.Module]) -> None:
-    """Give each stage of this rank its own copy of a weight that an earlier one has too."""
+    """Give each local stage its own copy of any weight that it shares with an earlier local stage."""
     taken: set[nn.Parameter] = set()
     for stage in stages:
         copies: dict[nn.Parameter, nn.Parameter] = {}
@@ -106,8 +100,8 @@ def untie_stages(stages: Iterable[nn.Module]) -> None:
         taken.update(stage.parameters())
 
 
-class _Joined(torch.autograd.Function):
-    """A tensor that for autograd has come from others too, to which no gradient goes."""
+class _LinkToInputs(torch.autograd.Function):
+    """Identity that adds autograd edges to other tensors without sending them gradients."""
 
     @staticmethod
     def forward(_context: Any, tensor: Tensor, *_others: Tensor) -> Tensor:
@@ -118,15 +112,15 @@ class _Joined(torch.autograd.Function):
         return gradient, *(None for _ in context.needs_input_grad[1:])
 
 
-def _leaving(tensor: Tensor, received: Sequence[Any]) -> Tensor:
-    """What leaves a stage so that torch's split backward passes are right.
+def _prepare_output(tensor: Tensor, received: Sequence[Any]) -> Tensor:
+    """Make a stage output safe for torch's split backward pass.
 
-    They detach it in place, which no view and no input allows. And they find the weights whose gradients they put off
-    where a path back from an output meets one to an input: others would silently get none.
+    That pass detaches outputs in place, which views and inputs do not allow. It also finds deferred weight gradients
+    only where a path from an output meets a path to an input, and silently skips other weights.
     """
     if not tensor.is_floating_point():
         return tensor.detach()
-    return _Joined.apply(tensor, *(other for other in received if other.is_floating_point()))  # type: ignore[no-any-return,no-untyped-call]
+    return _LinkToInputs.apply(tensor, *(other for other in received if other.is_floating_point()))  # type: ignore[no-any-return,no-untyped-call]
 
 
 def _register(root: nn.Module, name: str, module: nn.Module) -> None:
@@ -138,38 +132,32 @@ def _register(root: nn.Module, name: str, module: nn.Module) -> None:
     root.add_module(last, module)
 
 
-def _adopt(stage: nn.Module, model: nn.Module, names: Sequence[str]) -> None:
-    """Keep what belongs to no block, which the composition does not use, so that it is still part of the model."""
+def _register_unused(stage: nn.Module, model: nn.Module, names: Sequence[str]) -> None:
+    """Register the parameters and buffers outside all blocks, so that they stay in the model although unused."""
     persistent = model.state_dict().keys()
-    for module_name, module in _outside(model, names):
+    for module_name, module in _modules_outside_blocks(model, names):
         for name, parameter in module.named_parameters(recurse=False):
-            _owner(stage, module_name).register_parameter(name, parameter)
+            _ensure_module(stage, module_name).register_parameter(name, parameter)
         for name, buffer in module.named_buffers(recurse=False):
             full = f"{module_name}.{name}" if module_name else name
-            _owner(stage, module_name).register_buffer(name, buffer, persistent=full in persistent)
+            _ensure_module(stage, module_name).register_buffer(name, buffer, persistent=full in persistent)
 
 
-def _outside(model: nn.Module, names: Sequence[str]) -> Iterator[tuple[str, nn.Module]]:
+def _modules_outside_blocks(model: nn.Module, names: Sequence[str]) -> Iterator[tuple[str, nn.Module]]:
     blocks = {id(part) for name in names for part in model.get_submodule(name).modules()}
     for name, module in model.named_modules():
         if id(module) not in blocks:
             yield name, module
 
 
-def _owner(stage: nn.Module, name: str) -> nn.Module:
+def _ensure_module(stage: nn.Module, name: str) -> nn.Module:
     if name and name not in dict(stage.named_modules()):
         _register(stage, name, nn.Module())
     return stage.get_submodule(name)
 
 
 class HookedPipelineStage(PipelineStage):
-    """A stage in one of torch's schedules.
-
-    Args:
-        arguments: as ``PipelineStage``'s.
-        around_last: the context of the stage's last backward pass in a step of the schedule.
-        options: as ``PipelineStage``'s.
-    """
+    """A ``PipelineStage`` that enters ``around_last()`` for its last backward pass in a schedule step."""
 
     def __init__(
         self, *arguments: Any, around_last: Callable[[], AbstractContextManager[None]], **options: Any
@@ -180,11 +168,10 @@ class HookedPipelineStage(PipelineStage):
     def backward_one_chunk(
         self, bwd_chunk_id: int, loss: Any = None, full_backward: bool = True, last_backward: bool = False
     ) -> None:
-        """As torch's."""
         with self._around_last() if last_backward else nullcontext():
             super().backward_one_chunk(bwd_chunk_id, loss, full_backward, last_backward)
 
     def backward_weight_one_chunk(self, bwd_chunk_id: int, last_backward: bool = False) -> None:
-        """As torch's: the second half of a backward pass that is split."""
+        """Compute the weight gradients, the second half of a split backward pass."""
         with self._around_last() if last_backward else nullcontext():
             super().backward_weight_one_chunk(bwd_chunk_id, last_backward)

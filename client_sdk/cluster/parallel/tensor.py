@@ -1,4 +1,4 @@
-"""Layers shared by the ranks of a tensor-parallel group."""
+"""Apply a tensor-parallel plan with ``torch.distributed.tensor.parallel``."""
 
 from __future__ import annotations
 
@@ -27,27 +27,29 @@ SEQUENCE_DIM = 1
 def apply_tensor_parallel(
     module: nn.Module, plan: TensorPlan, aliases: Mapping[str, str], mesh: DeviceMesh, *, spread_output: bool
 ) -> None:
-    """Replace the layers that the plan names, where the module has them, by this rank's part of them.
+    """Shard in place the layers that ``plan`` names and ``module`` contains.
 
     Args:
-        module: the model or a stage of it; every rank of the group has the same.
-        plan: the style of each layer.
-        aliases: other names of tied weights, which stay tied.
-        mesh: the group.
-        spread_output: whether a last layer over the vocabulary leaves its output spread, for ``loss_parallel``.
+        module: The model or one pipeline stage, identical on all ranks of ``mesh``.
+        aliases: Additional names of tied weights, which stay tied.
+        spread_output: Leave the logits sharded over the vocabulary, for ``loss_parallel``.
 
     Raises:
-        ConfigError: tied weights would be divided in different ways.
+        ConfigError: If tied weights would be sharded differently.
     """
     names = dict(module.named_modules())
-    tied = [(other, first) for other, first in aliases.items() if _has(module, other) and _has(module, first)]
+    tied = [
+        (other, first)
+        for other, first in aliases.items()
+        if _has_parameter(module, other) and _has_parameter(module, first)
+    ]
     frozen = {name for name, p in module.named_parameters(remove_duplicate=False) if not p.requires_grad}
-    spreads = [name for name, style in plan.items() if style == "sequence"]
+    sequence_modules = [name for name, style in plan.items() if style == "sequence"]
     for name, style in plan.items():
         if name in names:
-            # What is inside a module that spreads its output over the sequence has the whole sequence.
-            by_sequence = bool(spreads) and not any(name.startswith(f"{outer}.") for outer in spreads)
-            for path, parallel in _styles(name, names[name], style, by_sequence, spread_output).items():
+            # Layers inside a module whose output is sequence-sharded still see the full sequence.
+            by_sequence = bool(sequence_modules) and not any(name.startswith(f"{outer}.") for outer in sequence_modules)
+            for path, parallel in _resolve_styles(name, names[name], style, by_sequence, spread_output).items():
                 _check_lengths(names[path], parallel, mesh.size())
                 parallelize_module(names[path], mesh, parallel, src_data_rank=None)
     for other, first in tied:
@@ -56,10 +58,10 @@ def apply_tensor_parallel(
         parameter.requires_grad_(name not in frozen)
 
 
-def _styles(
+def _resolve_styles(
     name: str, module: nn.Module, style: TensorStyle, by_sequence: bool, spread_output: bool
 ) -> dict[str, ParallelStyle]:
-    """The torch style of each layer that one entry of the plan stands for."""
+    """Translate one plan entry into a ``ParallelStyle`` for each affected submodule."""
     outside = Shard(SEQUENCE_DIM) if by_sequence else Replicate()
     layer = unwrap_adapter(module)
     if style == "sequence":
@@ -77,19 +79,19 @@ def _styles(
     parallel: ParallelStyle = (
         ColwiseParallel(input_layouts=outside) if style == "colwise" else RowwiseParallel(output_layouts=outside)
     )
-    # An adapter's inner layers stay whole but for the one that meets what is spread.
+    # Shard only the LoRA matrix that touches the sharded features; the other stays replicated.
     prefix = "lora_B" if style == "colwise" else "lora_A"
     adapters = [f"{name}.{path}" for path, m in module.named_modules() if isinstance(m, nn.Linear) and prefix in path]
     return {path: parallel} | dict.fromkeys(adapters, parallel)
 
 
 def _check_lengths(module: nn.Module, parallel: ParallelStyle, tp: int) -> None:
-    """Where the sequence is spread, it must be divisible: torch does not notice, and the ranks would wait for ever."""
+    """Add a hook that rejects sequence lengths not divisible by ``tp``, on which torch would hang."""
 
     def check(_module: nn.Module, _args: Any, output: Tensor) -> None:
         if output.dim() <= SEQUENCE_DIM or output.shape[SEQUENCE_DIM] % tp:
             raise ConfigError(
-                f"the sequence of {tuple(output.shape)} cannot be spread evenly over tp = {tp}",
+                f"the sequence dimension of shape {tuple(output.shape)} is not divisible by tp = {tp}",
                 hint="pad sequences to a multiple of tp, or leave 'sequence' out of tensor_parallel",
             )
 
@@ -101,7 +103,7 @@ def _tie(module: nn.Module, other: str, first: str) -> None:
     kept, replaced = module.get_parameter(first), module.get_parameter(other)
     if _placements(kept) != _placements(replaced):
         raise ConfigError(
-            f"the tied weights {first!r} and {other!r} would be shared by the ranks in different ways",
+            f"the tied weights {first!r} and {other!r} would be sharded in different ways",
             hint="give both modules the style 'vocabulary' in tensor_parallel, or neither",
         )
     path, _, name = other.rpartition(".")
@@ -112,7 +114,7 @@ def _placements(parameter: Tensor) -> Any:
     return parameter.placements if isinstance(parameter, DTensor) else None
 
 
-def _has(module: nn.Module, name: str) -> bool:
+def _has_parameter(module: nn.Module, name: str) -> bool:
     path, _, last = name.rpartition(".")
     try:
         return last in dict(module.get_submodule(path).named_parameters(recurse=False))

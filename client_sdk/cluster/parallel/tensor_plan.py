@@ -1,9 +1,9 @@
-"""Which layers the ranks of a tensor-parallel group share, and how: given by the task, or by transformers' usual names.
+"""Tensor-parallel plans, either declared by the task or inferred from common transformer layer names.
 
-Colwise layers give each rank a part of the output features, and rowwise ones take such parts and add up; between the
-two, every rank works on its own heads or hidden units (Shoeybi et al. 2019). ``vocabulary`` spreads an embedding or the
-last layer over the vocabulary. ``sequence`` lets a norm work on a part of the sequence, and any other module pass on
-such a part of its output (Korthikanti et al. 2022).
+A ``colwise`` layer shards its output features, and the following ``rowwise`` layer all-reduces its output, so each rank
+works on its own heads or hidden units (Megatron-LM, Shoeybi et al. 2019). ``vocabulary`` shards an embedding or output
+head over the vocabulary. ``sequence`` makes a norm layer sequence-parallel, or shards any other module's output along
+the sequence (Korthikanti et al. 2022).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ...tasks.torch_task import TensorStyle
 
 TensorPlan = Mapping[str, TensorStyle]
 
-# (into the spread part, out of it): modules of one parent, all of the first and one of the second
+# (colwise names, rowwise names): a parent module must have all of the first and one of the second.
 _ATTENTION = (
     (("q", "k", "v"), ("o", "out")),
     (("q_proj", "k_proj", "v_proj"), ("o_proj", "out_proj")),
@@ -44,31 +44,31 @@ _HEADS = frozenset({"head", "lm_head", "output", "unembed"})
 
 
 def resolve_tp_plan(model: nn.Module, patterns: Mapping[str, TensorStyle], tp: int) -> dict[str, TensorStyle]:
-    """The style of each module whose name matches a pattern.
+    """Expand the task's glob patterns into a style per module.
 
     Raises:
-        ConfigError: a pattern matches nothing, or a layer cannot be divided by ``tp``.
+        ConfigError: If a pattern matches nothing, or a layer cannot be sharded over ``tp`` ranks.
     """
     plan: dict[str, TensorStyle] = {}
     modules = dict(model.named_modules())
     for pattern, style in patterns.items():
-        found = [name for name in modules if fnmatchcase(name, pattern)]
-        if not found:
+        matches = [name for name in modules if fnmatchcase(name, pattern)]
+        if not matches:
             raise ConfigError(f"the task's tensor_parallel pattern {pattern!r} matches no module of its model")
-        for name in found:
+        for name in matches:
             plan.setdefault(name, style)
     for name, style in plan.items():
-        fault = _fault(modules[name], style, tp)
-        if fault:
-            raise ConfigError(f"module {name!r} cannot be {style} over tp = {tp}: {fault}")
+        problem = _check_style(modules[name], style, tp)
+        if problem:
+            raise ConfigError(f"module {name!r} cannot be {style} over tp = {tp}: {problem}")
     return plan
 
 
 def infer_tp_plans(model: nn.Module, tp: int) -> Iterator[dict[str, TensorStyle]]:
-    """Plans by the usual names, the most that is shared first; the next ones leave attention whole."""
-    vocabulary = _vocabulary(model, tp)
-    feed_forward = _pairs(model, _FEED_FORWARD, tp)
-    attention = _pairs(model, _ATTENTION, tp)
+    """Yield candidate plans from common layer names, first with sharded attention and then without."""
+    vocabulary = _match_vocabulary(model, tp)
+    feed_forward = _match_pairs(model, _FEED_FORWARD, tp)
+    attention = _match_pairs(model, _ATTENTION, tp)
     if attention:
         yield {**vocabulary, **feed_forward, **attention}
     if feed_forward or vocabulary:
@@ -76,23 +76,23 @@ def infer_tp_plans(model: nn.Module, tp: int) -> Iterator[dict[str, TensorStyle]
 
 
 def unwrap_adapter(module: nn.Module) -> nn.Module:
-    """The layer that an adapter wraps, as peft names it; else the module itself."""
+    """Return the base layer of a PEFT adapter, or the module itself."""
     base = getattr(module, "base_layer", None)
     return base if isinstance(base, nn.Module) else module
 
 
-def _pairs(
+def _match_pairs(
     model: nn.Module, families: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...], tp: int
 ) -> dict[str, TensorStyle]:
     plan: dict[str, TensorStyle] = {}
     for prefix, parent in model.named_modules():
         children = dict(parent.named_children())
-        for into, out in families:
-            last = [name for name in out if name in children]
-            if not last or not all(name in children for name in into) or not _divides_heads(parent, tp):
+        for colwise, rowwise in families:
+            last = [name for name in rowwise if name in children]
+            if not last or not all(name in children for name in colwise) or not _divides_heads(parent, tp):
                 continue
-            styles: dict[str, TensorStyle] = {**dict.fromkeys(into, _COLWISE), last[0]: "rowwise"}
-            if any(_fault(children[name], style, tp) for name, style in styles.items()):
+            styles: dict[str, TensorStyle] = {**dict.fromkeys(colwise, _COLWISE), last[0]: "rowwise"}
+            if any(_check_style(children[name], style, tp) for name, style in styles.items()):
                 continue
             dot = f"{prefix}." if prefix else ""
             plan.update((f"{dot}{name}", style) for name, style in styles.items())
@@ -100,13 +100,13 @@ def _pairs(
     return plan
 
 
-def _vocabulary(model: nn.Module, tp: int) -> dict[str, TensorStyle]:
+def _match_vocabulary(model: nn.Module, tp: int) -> dict[str, TensorStyle]:
     plan: dict[str, TensorStyle] = {}
     for name, module in model.named_modules():
         last = name.rpartition(".")[2]
         is_embedding = isinstance(module, nn.Embedding) and last in _EMBEDDINGS
         is_head = isinstance(module, nn.Linear) and last in _HEADS and "." not in name
-        if (is_embedding or is_head) and _fault(module, "vocabulary", tp) is None:
+        if (is_embedding or is_head) and _check_style(module, "vocabulary", tp) is None:
             plan[name] = "vocabulary"
     return plan
 
@@ -119,8 +119,8 @@ def _divides_heads(parent: nn.Module, tp: int) -> bool:
     return all(count % tp == 0 for count in counts if isinstance(count, int))
 
 
-def _fault(module: nn.Module, style: TensorStyle, tp: int) -> str | None:
-    """Why a module cannot have a style, or None."""
+def _check_style(module: nn.Module, style: TensorStyle, tp: int) -> str | None:
+    """Return the reason why a module cannot use a style, or None if it can."""
     layer = unwrap_adapter(module)
     if style == "sequence":
         return None

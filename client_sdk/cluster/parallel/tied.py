@@ -1,6 +1,6 @@
-"""Weights that a model uses in several places, where the places are in different pipeline stages.
+"""Weights tied across pipeline stages.
 
-Each such stage has a copy. All copies get the sum of all their gradients and take the same steps, so they stay equal.
+Each stage holds a copy. All copies receive the summed gradient and the same optimizer step, so they stay equal.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ from .gradient_norm import redistribute_gradients, to_local
 
 @dataclass(frozen=True, slots=True)
 class TiedWeight:
-    """One weight, as this rank sees it.
+    """This rank's view of one tied weight.
 
     Attributes:
-        mine: this rank's copies.
-        num_copies: how many stages of the pipeline have one.
-        group: the ranks of this pipeline with a copy; None if all copies are here.
-        owner: the global rank that has the first copy.
+        num_copies: Number of stages that hold a copy.
+        group: Ranks of this pipeline that hold a copy, or None if all copies are local.
+        owner: Global rank that holds the first copy.
     """
 
     local_copies: tuple[nn.Parameter, ...]
@@ -34,18 +33,18 @@ class TiedWeight:
 
 @dataclass(frozen=True, slots=True)
 class TiedWeights:
-    """All that this rank has a copy of, in the same order on every rank."""
+    """Tied weights with a copy on this rank, in the same order on every rank."""
 
     weights: tuple[TiedWeight, ...] = ()
 
     @property
     def copies(self) -> Mapping[nn.Parameter, int]:
-        """In how many stages each of this rank's tied parameters is."""
+        """Number of stages that hold each local tied parameter."""
         return {parameter: weight.num_copies for weight in self.weights for parameter in weight.local_copies}
 
     @torch.no_grad()
     def broadcast(self) -> None:
-        """Set every copy to the first one, which is what the federation knows."""
+        """Set every copy to the first one, which is the copy that the federation exchanges."""
         for weight in self.weights:
             first = to_local(weight.local_copies[0])
             if weight.group is not None:
@@ -55,7 +54,7 @@ class TiedWeights:
 
     @torch.no_grad()
     def reduce_gradients(self) -> None:
-        """Give every copy the sum of the gradients of all."""
+        """Sum the gradients across all copies."""
         for weight in self.weights:
             for copy in weight.local_copies:
                 if copy.grad is None:

@@ -1,1 +1,1 @@
-"""Which layout trains a model fastest on given machines: closed formulas and a search over them; needs no torch."""
+"""Layout planner: an analytical cost model and a search for the fastest layout. Does not import torch."""

@@ -1,4 +1,4 @@
-"""How long a step takes and how much memory it needs under one layout."""
+"""Estimate the step time and peak memory of a layout."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from .model import Block, CostModel, ParameterBytes
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """One way to train.
+    """A layout with its micro-batch and activation checkpointing settings.
 
     Attributes:
-        dp: replicas; with ``shard`` each holds a part of the weights.
-        tp: ranks that share each layer; ``pp`` pipeline stages, ``virtual`` of them on each rank.
-        micro: examples in a micro-batch.
-        recompute: keep a block's input only.
+        dp, tp, pp, shard: See ``ParallelLayout``.
+        micro: Micro-batch size.
+        recompute: Use activation checkpointing.
+        virtual: Virtual pipeline stages per rank.
     """
 
     dp: int
@@ -32,18 +32,21 @@ class Candidate:
 
     @property
     def num_ranks(self) -> int:
-        """How many devices that takes."""
+        """World size of the layout."""
         return self.dp * self.tp * self.pp
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimate:
-    """A step under one candidate, on its slowest and its fullest rank.
+    """Estimated step time of the slowest rank, in seconds, and memory of the fullest rank.
 
     Attributes:
-        memory_bytes: weights, optimizer and activations; ``state_bytes`` of them are not activations.
-        compute: seconds of matrix products and the like; ``tp``, ``pp`` and ``dp`` seconds of communication that
-            nothing hides; ``bubble`` seconds of waiting for other stages; ``update`` seconds of the optimizer.
+        memory_bytes: Total memory, including activations.
+        state_bytes: Memory for weights, gradients and optimizer state.
+        compute: Forward and backward time.
+        tp, pp, dp: Exposed communication time on each axis.
+        bubble: Pipeline idle time.
+        update: Optimizer time.
     """
 
     candidate: Candidate
@@ -58,19 +61,19 @@ class Estimate:
 
     @property
     def seconds(self) -> float:
-        """Of the whole step."""
+        """Total step time."""
         return self.compute + self.tp + self.pp + self.bubble + self.dp + self.update
 
 
 @dataclass(frozen=True, slots=True)
 class PipelinePart:
-    """What one pipeline rank has, and every other rank that has the same.
+    """Combined cost of the blocks on one pipeline rank, representing all ranks with the same cost.
 
     Attributes:
-        place: the rank, from 0; of equal ones the first, which holds most micro-batches.
-        count: how many ranks are like this.
-        blocks: the sum of its blocks, with ``exchanged_bytes`` of each exchange.
-        widest: parameters of its largest block; ``deepest`` the kept bytes of its largest block.
+        place: The lowest such rank, which has the most micro-batches in flight.
+        count: Number of such ranks.
+        blocks: Sum of the rank's blocks.
+        widest, deepest: Largest parameter count and largest saved activation size of any one block.
     """
 
     place: int
@@ -81,19 +84,19 @@ class PipelinePart:
 
 
 def split_pipeline(blocks: Sequence[Block], pp: int, virtual: int) -> tuple[PipelinePart, ...]:
-    """The blocks of each pipeline rank, balanced by their time; rank r of p has stages r, r + p, and so on."""
+    """Assign blocks to pipeline ranks, balanced by time. Rank r gets stages r, r + pp, and so on."""
     stages = balance_stages([block.seconds for block in blocks], pp * virtual)
-    found: dict[tuple[Block, float, float], PipelinePart] = {}
+    parts: dict[tuple[Block, float, float], PipelinePart] = {}
     for rank in range(pp):
         own = [blocks[i] for stage in stages[rank::pp] for i in stage]
         key = (_sum(own), max(b.parameters for b in own), max(b.kept_bytes for b in own))
-        place, count = (found[key].place, found[key].count) if key in found else (rank, 0)
-        found[key] = PipelinePart(place, count + 1, *key)
-    return tuple(found.values())
+        place, count = (parts[key].place, parts[key].count) if key in parts else (rank, 0)
+        parts[key] = PipelinePart(place, count + 1, *key)
+    return tuple(parts.values())
 
 
 def _sum(blocks: Sequence[Block]) -> Block:
-    """All of them as one; the bytes of an exchange are those of the largest."""
+    """Sum the blocks' costs, taking the maximum of ``exchanged_bytes``."""
 
     def total(name: str) -> float:
         return float(sum(getattr(block, name) for block in blocks))
@@ -116,7 +119,7 @@ def _sum(blocks: Sequence[Block]) -> Block:
 def estimate(
     model: CostModel, hardware: Hardware, batch: int, numbers: ParameterBytes, candidate: Candidate
 ) -> Estimate:
-    """A step of ``batch`` examples of ``model`` under ``candidate``; see ``estimate_parts``."""
+    """Estimate a step of ``batch`` examples under ``candidate``. See ``estimate_parts``."""
     blocks = model.blocks(candidate.tp)
     hop = max(block.output_bytes for block in blocks)
     return estimate_parts(
@@ -132,22 +135,21 @@ def estimate_parts(
     numbers: ParameterBytes,
     candidate: Candidate,
 ) -> Estimate:
-    """A step of ``batch`` examples, of which one hands at most ``hop_bytes`` from stage to stage.
+    """Estimate a step of ``batch`` examples, each sending at most ``hop_bytes`` between stages.
 
-    The slowest replica has the most micro-batches, the slowest stage sets the pace; the first micro-batch's way
-    through the others is the bubble, (p-1)/(m+p-1) of the step where all are equal; ``virtual`` stages a rank divide
-    it (arXiv 2104.04473, section 2.2). Gradients of replicas are summed while the last micro-batch goes back, as far as
-    ``hardware.overlap`` allows; sharded weights are gathered twice and their gradients spread once for each
-    micro-batch, during all computing.
+    The step time is set by the slowest stage of the replica with the most micro-batches. With p equal stages and m
+    micro-batches the bubble is (p-1)/(m+p-1) of the step, and virtual stages divide it (arXiv 2104.04473, section 2.2).
+    The gradient all-reduce overlaps with the last micro-batch as far as ``hardware.overlap`` allows. FSDP needs two
+    all-gathers and one reduce-scatter per micro-batch, which overlap with all computation.
     """
     c = candidate
     micro = min(c.micro, batch)
     m = ceil(ceil(batch / micro) / c.dp)
-    ranks = [_rank(part, hardware, numbers, c, micro, m) for part in pipeline]
+    ranks = [_estimate_rank(part, hardware, numbers, c, micro, m) for part in pipeline]
     slowest = max(ranks, key=lambda rank: rank.pace)
     hop = hardware.link(c.tp * c.pp).send(micro * hop_bytes) if c.pp > 1 else 0.0
     waiting = sum(part.count * rank.pace for part, rank in zip(pipeline, ranks, strict=True)) - slowest.pace
-    traffic = max(_traffic(part.blocks, hardware, numbers, c, m) for part in pipeline)
+    traffic = max(_dp_seconds(part.blocks, hardware, numbers, c, m) for part in pipeline)
     hidden = hardware.overlap * slowest.pace * (m if c.shard else 1)
     fullest = max(ranks, key=lambda rank: rank.state + rank.activations)
     return Estimate(
@@ -164,8 +166,8 @@ def estimate_parts(
 
 
 @dataclass(frozen=True, slots=True)
-class _Rank:
-    """Seconds of one micro-batch on a pipeline rank and of the step's update, and the bytes it holds at most."""
+class _RankCost:
+    """Cost of one pipeline rank: seconds per micro-batch, seconds per optimizer step and peak bytes."""
 
     compute: float
     tp: float
@@ -178,28 +180,28 @@ class _Rank:
         return self.compute + self.tp
 
 
-def _rank(
+def _estimate_rank(
     part: PipelinePart, hardware: Hardware, numbers: ParameterBytes, c: Candidate, micro: int, num_micro: int
-) -> _Rank:
+) -> _RankCost:
     b = part.blocks
     passes = 3 if c.recompute else 2
-    again = b.forward_seconds if c.recompute else 0.0
+    recomputation = b.forward_seconds if c.recompute else 0.0
     state = b.trained * numbers.trained + (b.parameters - b.trained) * numbers.frozen
     kept = _in_flight(part.place, num_micro, c) / c.virtual * (b.output_bytes if c.recompute else b.kept_bytes)
     replicas = c.dp if c.shard else 1
-    sharing = hardware.sharing_seconds if c.tp > 1 else 0.0
+    dtensor = hardware.sharing_seconds if c.tp > 1 else 0.0
     gathered = 2 * part.widest * numbers.gathered if c.shard else 0.0
-    return _Rank(
-        compute=(micro * (b.seconds + again) + b.call_seconds) * hardware.slowdown(c.num_ranks),
-        tp=passes * b.exchanges * (hardware.link(c.tp).all_reduce(c.tp, micro * b.exchanged_bytes) + sharing / 2),
+    return _RankCost(
+        compute=(micro * (b.seconds + recomputation) + b.call_seconds) * hardware.slowdown(c.num_ranks),
+        tp=passes * b.exchanges * (hardware.link(c.tp).all_reduce(c.tp, micro * b.exchanged_bytes) + dtensor / 2),
         update=hardware.update(b.trained_tensors, b.trained / replicas) * hardware.slowdown(c.num_ranks),
         state=state / replicas + gathered,
         activations=micro * (kept + (part.deepest if c.recompute else 0.0)),
     )
 
 
-def _traffic(b: Block, hardware: Hardware, numbers: ParameterBytes, c: Candidate, num_micro: int) -> float:
-    """Seconds in which replicas exchange gradients, or gather weights and spread gradients."""
+def _dp_seconds(b: Block, hardware: Hardware, numbers: ParameterBytes, c: Candidate, num_micro: int) -> float:
+    """Return the data-parallel communication time per step, before overlap."""
     gradients = hardware.all_reduce(c.dp, c.tp * c.pp, b.trained * numbers.exchanged)
     if not c.shard:
         return gradients
@@ -208,7 +210,7 @@ def _traffic(b: Block, hardware: Hardware, numbers: ParameterBytes, c: Candidate
 
 
 def _in_flight(place: int, num_micro: int, c: Candidate) -> float:
-    """How many of its stages' micro-batches a pipeline rank holds at most (arXiv 2104.04473, section 2.2)."""
+    """Return the peak number of in-flight micro-batches on a pipeline rank (arXiv 2104.04473, section 2.2)."""
     if c.virtual == 1:
         return min(num_micro, c.pp - place)
     return min(num_micro * c.virtual, 2 * (c.pp - place - 1) + (c.virtual - 1) * c.pp + 1)

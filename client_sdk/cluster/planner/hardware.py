@@ -1,4 +1,4 @@
-"""Devices and the links between them."""
+"""Cost model of devices and their interconnects."""
 
 from __future__ import annotations
 
@@ -7,24 +7,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """What connects two devices.
-
-    Attributes:
-        bandwidth: bytes per second in one direction.
-        latency: seconds until the first byte is there.
-    """
+    """An interconnect, with one-way ``bandwidth`` in bytes per second and ``latency`` in seconds."""
 
     bandwidth: float
     latency: float
 
     def send(self, num_bytes: float) -> float:
-        """Seconds to hand over ``num_bytes``."""
+        """Return the seconds needed for a point-to-point transfer."""
         return num_bytes / self.bandwidth + self.latency
 
     def all_reduce(self, num_ranks: int, num_bytes: float) -> float:
-        """Seconds of a ring all-reduce: 2(p-1)/p of the bytes in 2(p-1) messages (Patarasuk and Yuan 2009).
+        """Return the seconds for a ring all-reduce: 2(p-1)/p of the bytes in 2(p-1) messages (Patarasuk and Yuan 2009).
 
-        An all-gather or a reduce-scatter is half of it.
+        An all-gather or a reduce-scatter takes half as long.
         """
         if num_ranks == 1:
             return 0.0
@@ -32,10 +27,10 @@ class Link:
 
 
 def fit_link(num_ranks: int, small: tuple[float, float], large: tuple[float, float]) -> Link:
-    """The link on which ring all-reduces of two sizes take as long as was measured.
+    """Fit a link to two measured ring all-reduces, each given as (bytes, seconds).
 
-    ``small`` and ``large`` are pairs of bytes and seconds. Where the measured times do not rise with the bytes, as on
-    a busy machine, all of the time is counted as latency of the small one and as bandwidth of the large one.
+    If the larger one was not slower, as can happen on a busy machine, latency comes from ``small`` alone and bandwidth
+    from ``large`` alone.
     """
     messages = 2 * (num_ranks - 1)
     (few, quick), (many, slow) = small, large
@@ -47,20 +42,17 @@ def fit_link(num_ranks: int, small: tuple[float, float], large: tuple[float, flo
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hardware:
-    """Equal devices in equal machines.
+    """A homogeneous cluster with one rank per device.
 
     Attributes:
-        num_devices: how many processes can train, one on each device.
-        per_machine: how many of them share a machine.
-        memory_bytes: what one process may fill.
-        inside: the link between two devices of a machine.
-        between: a device's share of the link between machines.
-        overlap: which share of its computing time a device can also communicate in: about half on a GPU, nothing
-            where the same cores compute and communicate.
-        cores: how many processes of a machine compute at full speed at the same time; more share it.
-        tensor_update_seconds: of the optimizer for each tensor; ``parameter_update_seconds`` for each parameter.
-        sharing_seconds: of the processor for layers that tensor-parallel ranks share, for each sum in a forward pass
-            and for the backward pass that belongs to it, beside products and traffic.
+        per_machine: Devices per machine.
+        memory_bytes: Memory budget of one rank.
+        inside: Link between two devices in one machine.
+        between: One device's share of the link between machines.
+        overlap: Fraction of compute time that can hide communication: about 0.5 on GPUs and 0 on CPUs.
+        cores: Number of ranks per machine that can compute at full speed simultaneously.
+        tensor_update_seconds, parameter_update_seconds: Optimizer time per tensor and per parameter.
+        sharing_seconds: DTensor overhead per tensor-parallel all-reduce, for the forward and backward pass together.
     """
 
     num_devices: int
@@ -75,23 +67,23 @@ class Hardware:
     sharing_seconds: float = 0.0
 
     def update(self, num_tensors: float, num_parameters: float) -> float:
-        """Seconds in which the optimizer updates so much on one device."""
+        """Return the seconds for an optimizer step on one device."""
         return num_tensors * self.tensor_update_seconds + num_parameters * self.parameter_update_seconds
 
     def slowdown(self, num_ranks: int) -> float:
-        """How much longer a rank computes when so many do than when it is alone."""
+        """Return the compute slowdown factor when ``num_ranks`` ranks run at once."""
         return max(1.0, min(num_ranks, self.per_machine) / self.cores)
 
     def link(self, num_ranks: int) -> Link:
-        """The slowest link among so many neighbouring ranks."""
+        """Return the slowest link among ``num_ranks`` adjacent ranks."""
         return self.inside if num_ranks <= self.per_machine else self.between
 
-    def all_reduce(self, num_replicas: int, ranks_a_replica: int, num_bytes: float) -> float:
-        """Seconds to sum ``num_bytes`` over replicas, each of so many neighbouring ranks, hierarchically.
+    def all_reduce(self, num_replicas: int, ranks_per_replica: int, num_bytes: float) -> float:
+        """Return the seconds for a hierarchical all-reduce across replicas that each consist of adjacent ranks.
 
-        Reduce-scatter inside a machine, all-reduce of the piece between machines, all-gather inside.
+        It reduce-scatters within each machine, all-reduces between machines, and all-gathers within each machine.
         """
-        within = max(1, min(num_replicas, self.per_machine // ranks_a_replica))
+        within = max(1, min(num_replicas, self.per_machine // ranks_per_replica))
         while num_replicas % within:
             within -= 1
         outside = num_replicas // within
@@ -99,5 +91,5 @@ class Hardware:
 
 
 def usable_bytes(device_bytes: float) -> float:
-    """What is left of a GPU's memory for training: 92 % less 1.5 GB for the context, NCCL's buffers, fragmentation."""
+    """Return 92% of GPU memory minus 1.5 GB, allowing for the CUDA context, NCCL buffers and fragmentation."""
     return max(0.0, 0.92 * device_bytes - 1.5e9)

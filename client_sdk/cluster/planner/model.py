@@ -1,4 +1,4 @@
-"""What a model costs, block by block."""
+"""Per-block cost model of a neural network."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Block:
-    """What one block of a model costs on each of the ranks that share it.
+    """Cost of one block on each of its tensor-parallel ranks.
 
     Attributes:
-        name: of the submodule.
-        parameters: how many it has; ``trained`` of them get gradients, in ``trained_tensors`` tensors.
-        forward_seconds: for one example; ``backward_seconds`` likewise.
-        call_seconds: for each forward and backward pass together, however small the micro-batch.
-        kept_bytes: activations of one example that wait for the backward pass.
-        output_bytes: what one example hands to the next block.
-        exchanges: how often tensor-parallel ranks sum ``exchanged_bytes`` for one example in a forward pass.
+        parameters: Number of parameters.
+        trained, trained_tensors: Number of trainable parameters, and of tensors that hold them.
+        forward_seconds, backward_seconds: Time per example.
+        call_seconds: Fixed time per forward and backward pass.
+        kept_bytes: Activations saved for the backward pass, per example.
+        output_bytes: Output size per example.
+        exchanges: Tensor-parallel all-reduces per forward pass, each of ``exchanged_bytes`` per example.
     """
 
     name: str
@@ -35,30 +35,30 @@ class Block:
 
     @property
     def seconds(self) -> float:
-        """Forward and backward of one example."""
+        """Forward plus backward time per example."""
         return self.forward_seconds + self.backward_seconds
 
 
 class CostModel(Protocol):
-    """A sequence of blocks that tensor parallelism may divide."""
+    """Block costs as a function of the tensor-parallel degree."""
 
     def blocks(self, tp: int) -> Sequence[Block]:
-        """The blocks as each of ``tp`` ranks has them."""
+        """Return the per-rank block costs at degree ``tp``."""
         ...
 
     def refusal(self, tp: int) -> str:
-        """Why ``tp`` ranks cannot share its layers; "" if they can."""
+        """Return the reason why degree ``tp`` is unsupported, or "" if it is supported."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredModel:
-    """A model whose blocks were measured whole, on one device.
+    """A ``CostModel`` built from blocks measured on a single device.
 
     Attributes:
-        measured: each block as one rank has it, with the sums that tensor parallelism would need.
-        divisible: for each block which share of its work and weights tensor parallelism divides.
-        degrees: over how many ranks that was found to work.
+        measured: Unsharded block costs, with the all-reduces that tensor parallelism would need.
+        divisible: Fraction of each block's compute and weights that tensor parallelism shards.
+        degrees: Tensor-parallel degrees that passed validation.
     """
 
     measured: tuple[Block, ...]
@@ -66,17 +66,15 @@ class MeasuredModel:
     degrees: tuple[int, ...] = ()
 
     def blocks(self, tp: int) -> Sequence[Block]:
-        """Each block with its divisible share divided by ``tp``."""
-        return [_divided(b, tp, share) for b, share in zip(self.measured, self.divisible, strict=True)]
+        return [_shard_block(b, tp, share) for b, share in zip(self.measured, self.divisible, strict=True)]
 
     def refusal(self, tp: int) -> str:
-        """Why not ``tp``."""
         if tp == 1 or tp in self.degrees:
             return ""
-        return "no way to share the layers gave what one process gives; the task may say one: tensor_parallel"
+        return "no tensor-parallel plan reproduces the single-process result; set the task's tensor_parallel"
 
 
-def _divided(block: Block, tp: int, share: float) -> Block:
+def _shard_block(block: Block, tp: int, share: float) -> Block:
     part = 1 - share + share / tp
     return replace(
         block,
@@ -90,13 +88,13 @@ def _divided(block: Block, tp: int, share: float) -> Block:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParameterBytes:
-    """How many bytes a parameter takes where.
+    """Bytes per parameter.
 
     Attributes:
-        trained: with its gradient, its optimizer's state and any copy in a shorter format.
-        frozen: without any of these.
-        gathered: while the whole of a sharded block is there.
-        exchanged: of its gradient between replicas.
+        trained: For a trainable parameter, including its gradient, optimizer state and any half-precision copy.
+        frozen: For a frozen parameter, which has no gradient or optimizer state.
+        gathered: For a parameter that FSDP has all-gathered.
+        exchanged: For a gradient during reduction.
     """
 
     trained: float
@@ -105,7 +103,7 @@ class ParameterBytes:
     exchanged: float
 
 
-# bf16 weight 2, and where trained float32 gradient 4, master weight 4, Adam's moments 8.
+# 2 bytes for the bf16 weight; if trainable, also 4 (gradient) + 4 (master weight) + 8 (Adam moments).
 MIXED_ADAM = ParameterBytes(trained=18, frozen=2, gathered=2, exchanged=4)
 OPTIMIZER_SLOTS = {"sgd": 0, "momentum": 1, "adam": 2, "adamw": 2}
 
@@ -113,10 +111,9 @@ OPTIMIZER_SLOTS = {"sgd": 0, "momentum": 1, "adam": 2, "adamw": 2}
 def parameter_bytes(
     item_bytes: int, optimizer: str, *, half: bool = False, half_exchange: bool = False
 ) -> ParameterBytes:
-    """For weights of so many bytes each, trained by a key of ``OPTIMIZER_SLOTS``.
+    """Compute the bytes per parameter for an element size and a key of ``OPTIMIZER_SLOTS``.
 
-    With ``half``, matrices are multiplied in 16 bits from a copy of the weights; with ``half_exchange`` gradients
-    travel in 16 bits.
+    ``half`` adds a 16-bit copy of the weights for mixed precision, and ``half_exchange`` reduces gradients in 16 bits.
     """
     copy = 2 if half and item_bytes > 2 else 0
     return ParameterBytes(

@@ -1,4 +1,4 @@
-"""The fastest layout that fits."""
+"""Search for the fastest layout that fits in memory."""
 
 from __future__ import annotations
 
@@ -14,20 +14,13 @@ from .model import Block, CostModel, ParameterBytes
 
 T = TypeVar("T")
 
-SLOWDOWN_TOLERANCE = 1.03  # so little slower, a simpler layout is better
-FEW_DEVICES = 16  # so many may stay idle where they do not help
+SLOWDOWN_TOLERANCE = 1.03  # prefer a simpler layout that is at most 3% slower
+FEW_DEVICES = 16  # up to this many replicas, also try layouts that leave devices idle
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SearchLimits:
-    """What is settled already; None: to be found.
-
-    Attributes:
-        micro: examples in a micro-batch.
-        shard, recompute: whether.
-        virtual: stages a rank.
-        max_pp: how many pipeline stages there can be at most.
-    """
+    """Fixed values for ``Candidate`` fields, and an upper bound on ``pp``. None leaves the choice to the search."""
 
     micro: int | None = None
     shard: bool | None = None
@@ -38,13 +31,13 @@ class SearchLimits:
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """What a search found.
+    """Result of a layout search.
 
     Attributes:
-        chosen: the fastest that fits, or one within 3 % of it that is simpler.
-        considered: the fastest that fits of each (dp, tp, pp, shard), or the smallest where none does; fastest first.
-        alone: what one process would need at the least, all by itself.
-        refused: degrees of tensor parallelism that cannot be, and why.
+        chosen: The simplest candidate within 3% of the fastest one that fits.
+        considered: For each (dp, tp, pp, shard), the fastest candidate that fits or else the smallest. Best first.
+        alone: The single-process candidate that needs the least memory.
+        refused: Unsupported tensor-parallel degrees, with reasons.
     """
 
     chosen: Estimate
@@ -56,44 +49,40 @@ class SearchResult:
 def search(
     model: CostModel, hardware: Hardware, batch: int, numbers: ParameterBytes, limits: SearchLimits = SearchLimits()
 ) -> SearchResult:
-    """Try all layouts of ``hardware`` for steps of ``batch`` examples.
-
-    Raises:
-        ConfigError: none fits the memory.
-    """
+    """Estimate all layouts for a batch size and choose one. Raise ``ConfigError`` if none fits in memory."""
     best: dict[tuple[int, int, int, bool], Estimate] = {}
     fits: list[Estimate] = []
     for blocks, tp, pp, virtual in _pipelines(model, hardware, limits):
         pipeline, hop = split_pipeline(blocks, pp, virtual), max(block.output_bytes for block in blocks)
         for c in _candidates(hardware, batch, limits, tp, pp, virtual):
-            found = estimate_parts(pipeline, hop, hardware, batch, numbers, c)
-            if found.memory_bytes <= hardware.memory_bytes:
-                fits.append(found)
+            result = estimate_parts(pipeline, hop, hardware, batch, numbers, c)
+            if result.memory_bytes <= hardware.memory_bytes:
+                fits.append(result)
             key = (c.dp, c.tp, c.pp, c.shard)
-            best[key] = min(best.get(key, found), found, key=lambda e: _order(e, hardware))
+            best[key] = min(best.get(key, result), result, key=lambda e: _sort_key(e, hardware))
     if not fits:
         least = min(best.values(), key=lambda e: e.memory_bytes)
         raise ConfigError(
-            f"no layout fits: the least that a process needs is {least.memory_bytes / 1e9:.1f} GB, "
-            f"it may fill {hardware.memory_bytes / 1e9:.1f} GB",
+            f"no layout fits: the smallest needs {least.memory_bytes / 1e9:.1f} GB per process, but only "
+            f"{hardware.memory_bytes / 1e9:.1f} GB is available",
             hint="use more devices, smaller micro-batches or shorter inputs, or train adapters only",
         )
     fastest = min(e.seconds for e in fits)
     chosen = min((e for e in fits if e.seconds <= SLOWDOWN_TOLERANCE * fastest), key=_simplicity)
-    considered = sorted(best.values(), key=lambda e: _order(e, hardware))
+    considered = sorted(best.values(), key=lambda e: _sort_key(e, hardware))
     single = Candidate(dp=1, tp=1, pp=1, micro=min(limits.micro or 1, batch), recompute=limits.recompute is not False)
     alone = estimate(model, hardware, batch, numbers, single)
-    return SearchResult(chosen, tuple(considered), alone, tuple(_refused(model, hardware)))
+    return SearchResult(chosen, tuple(considered), alone, tuple(_unsupported_tp(model, hardware)))
 
 
-def _order(found: Estimate, hardware: Hardware) -> tuple[bool, float]:
-    over = found.memory_bytes > hardware.memory_bytes
-    return over, found.memory_bytes if over else found.seconds
+def _sort_key(result: Estimate, hardware: Hardware) -> tuple[bool, float]:
+    over = result.memory_bytes > hardware.memory_bytes
+    return over, result.memory_bytes if over else result.seconds
 
 
-def _simplicity(found: Estimate) -> tuple[int, bool, bool, int, int, float]:
-    c = found.candidate
-    return (c.tp > 1) + 2 * (c.pp > 1), c.recompute, c.shard, c.virtual, c.num_ranks, found.seconds
+def _simplicity(result: Estimate) -> tuple[int, bool, bool, int, int, float]:
+    c = result.candidate
+    return (c.tp > 1) + 2 * (c.pp > 1), c.recompute, c.shard, c.virtual, c.num_ranks, result.seconds
 
 
 def _pipelines(
@@ -127,7 +116,7 @@ def _tp_degrees(hardware: Hardware) -> Iterator[int]:
     return (tp for tp in range(1, within + 1) if hardware.num_devices % tp == 0 and hardware.per_machine % tp == 0)
 
 
-def _refused(model: CostModel, hardware: Hardware) -> Iterator[tuple[int, str]]:
+def _unsupported_tp(model: CostModel, hardware: Hardware) -> Iterator[tuple[int, str]]:
     return ((tp, reason) for tp in _tp_degrees(hardware) if (reason := model.refusal(tp)))
 
 
@@ -136,12 +125,12 @@ def _dp_degrees(most: int) -> Sequence[int]:
 
 
 def _micro_batches(batch: int, dp: int, pp: int, limits: SearchLimits) -> Sequence[int]:
-    """Powers of two below a replica's share of a step, and the share itself."""
+    """Return the sizes to try: powers of two, one replica's share of the batch, and that share divided by ``pp``."""
     if limits.micro is not None:
         return (min(limits.micro, batch),)
     share = -(-batch // dp)
     return sorted({*(1 << power for power in range(share.bit_length())), share, -(-share // pp)})
 
 
-def _one_of(settled: T | None, choices: Sequence[T]) -> Sequence[T]:
-    return choices if settled is None else (settled,)
+def _one_of(fixed: T | None, choices: Sequence[T]) -> Sequence[T]:
+    return choices if fixed is None else (fixed,)

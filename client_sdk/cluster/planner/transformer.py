@@ -1,6 +1,7 @@
-"""The cost of a standard transformer by closed formula.
+"""Analytical cost model of a standard transformer.
 
-h hidden width, l layers, s sequence length, V vocabulary, B batch, a heads, t tensor-parallel ranks.
+Notation: h hidden size, l layers, s sequence length, V vocabulary size, B batch size, a heads, t tensor-parallel
+degree.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ SECONDS_PER_DAY = 86_400
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transformer:
-    """A decoder with MLPs of width 4h and tied embeddings, in 16-bit activations, on devices of one kind.
+    """A ``CostModel`` of a decoder with MLP width 4h, tied embeddings and 16-bit activations.
 
     Attributes:
-        flops_per_second: what a device reaches in matrix products of this width, well below its peak: measure it.
-        trainable: the share of the parameters that get gradients: adapters are far below 1.
-        flash: attention keeps no s x s matrix.
+        flops_per_second: Measured matrix multiplication throughput of one device, which is well below its peak.
+        trainable: Fraction of trainable parameters, far below 1 for adapters.
+        flash: Use FlashAttention, which stores no s x s matrix.
     """
 
     layers: int
@@ -35,30 +36,30 @@ class Transformer:
 
     @property
     def num_parameters(self) -> float:
-        """12lh²(1 + 13/12h + (V+s)/12lh) (Narayanan et al. 2021, arXiv 2104.04473, eq. 2)."""
+        """Parameter count: 12lh²(1 + 13/12h + (V+s)/12lh) (Narayanan et al. 2021, arXiv 2104.04473, eq. 2)."""
         return self.layers * _layer_parameters(self.hidden) + (self.vocabulary + self.sequence) * self.hidden
 
     def step_flops(self, batch: int) -> float:
-        """FLOPs of the model in one step, nothing recomputed: 72Bslh²(1 + s/6h + V/12lh).
+        """Return the FLOPs per step without recomputation: 72Bslh²(1 + s/6h + V/12lh).
 
-        Three quarters of arXiv 2104.04473, eq. 3, which counts one more forward pass.
+        This is three quarters of arXiv 2104.04473, eq. 3, which counts a second forward pass.
         """
         layer = 24 * self.sequence * self.hidden**2 + 4 * self.sequence**2 * self.hidden
         return 3 * batch * (self.layers * layer + self._head_flops)
 
     def utilisation(self, batch: int, seconds: float, num_devices: int, peak: float) -> float:
-        """Model FLOPs utilisation, MFU: the share of the devices' ``peak`` FLOP/s that the step made use of."""
+        """Return the model FLOPs utilisation (MFU), given the ``peak`` FLOP/s of one device."""
         return self.step_flops(batch) / (seconds * num_devices * peak)
 
     def refusal(self, tp: int) -> str:
-        """Ranks share attention by whole heads."""
+        """Return the reason why ``tp`` is unsupported, or "". Each rank needs whole attention heads."""
         return f"{self.heads} heads are not divisible by tp {tp}" if self.heads % tp else ""
 
     def blocks(self, tp: int) -> Sequence[Block]:
-        """Embedding, layers, head.
+        """Return the costs of the embedding, the layers and the head, whose weights are tied to the embedding.
 
-        A layer keeps sh(34 + 5as/h)/t bytes, without the second term under flash attention (Korthikanti et al. 2022,
-        arXiv 2205.05198, eq. 4), sums 2sh bytes twice; the head keeps 6sV/t. Its weights are the embedding's.
+        A layer saves sh(34 + 5as/h)/t activation bytes, without the second term under FlashAttention (Korthikanti et
+        al. 2022, arXiv 2205.05198, eq. 4), and all-reduces 2sh bytes twice. The head saves 6sV/t bytes.
         """
         h, s = self.hidden, self.sequence
         rate = tp * self.flops_per_second
@@ -92,13 +93,9 @@ class Transformer:
 
 
 def training_days(tokens: float, parameters: float, num_devices: int, flops_per_second: float) -> float:
-    """8TP/(nX): days to train P parameters on T tokens with n devices at X FLOP/s (arXiv 2104.04473, eq. 4).
-
-    Raises:
-        ConfigError: there are no devices, or they do nothing.
-    """
+    """Return the days to train P parameters on T tokens, n devices and X FLOP/s: 8TP/(nX) (arXiv 2104.04473, eq. 4)."""
     if num_devices < 1 or flops_per_second <= 0:
-        raise ConfigError(f"{num_devices} devices at {flops_per_second:g} FLOP/s never finish")
+        raise ConfigError(f"num_devices ({num_devices}) and flops_per_second ({flops_per_second:g}) must be positive")
     return 8 * tokens * parameters / (num_devices * flops_per_second) / SECONDS_PER_DAY
 
 

@@ -1,1 +1,1 @@
-"""What training has come to: from the ranks to the client, and to checkpoints and back."""
+"""Sharded training state: distributed checkpoints and model transfer between the client and the ranks."""

@@ -1,12 +1,11 @@
-"""Checkpoints of training that all ranks make together: complete on every rank, or not there.
+"""Asynchronous distributed checkpoints with a two-phase commit.
 
-Each rank writes its own pieces through ``torch.distributed.checkpoint``, in the background, into a folder that does
-not count yet (prepare). Once all have voted that theirs are on the disk, rank 0 writes a signed manifest with the size
-and SHA-256 of every file, and lets the folder count (commit). torch's own end of a save is no commit: a save that died
-under a used name is loaded as a mixture of two steps, and a flipped bit is loaded as it is.
+Prepare: each rank writes its shards to an uncommitted folder with ``torch.distributed.checkpoint``, in the background.
+Commit: once all shards are durable, rank 0 writes a signed manifest with the size and SHA-256 of every file. torch
+alone is not enough: it loads an interrupted overwrite as a mixture of two steps, and does not detect corruption.
 
-What is trusted: the key that signs manifests, and the site's own machines. What lies in the storage is not: before
-torch reads any of it, the manifest's signature and the digest of every file have been checked.
+The signing key and the site's machines are trusted, but the storage is not. The manifest's signature and all file
+digests are verified before torch reads anything.
 """
 
 from __future__ import annotations
@@ -39,69 +38,57 @@ T = TypeVar("T")
 
 
 class CheckpointManager:
-    """One job's checkpoints. Every method is called by all ranks together, from the thread that trains.
+    """Manager of one job's checkpoints. All methods are collective and must be called from the training thread.
 
-    One save is under way at a time. What goes wrong in it is raised by the next ``save``, ``wait`` or ``close``, on
-    every rank.
+    Only one save runs at a time. If it fails, the next ``save``, ``wait`` or ``close`` raises the error on every rank.
     """
 
     def __init__(
         self, storage: Storage, *, job: str, arrangement: str, key: bytes, keep: int = 2, timeout_seconds: float = 600.0
     ) -> None:
-        """Remove what saves that died and other jobs have left in the storage.
+        """Open the storage, and remove incomplete checkpoints and those of other jobs.
 
         Args:
-            storage: where to; the same place on every rank, and no other training's.
-            job: the hex digest of the job; checkpoints of any other are never read.
-            arrangement: of ranks and layout; ranks find their own random state only in the same one.
-            key: what manifests are signed with, ``manifest.KEY_BYTES`` long, the same on every rank.
-            keep: how many committed checkpoints stay.
-            timeout_seconds: how long a rank waits in a save for the others.
-
-        Raises:
-            StoreError: on every rank: the storage failed.
+            storage: A location shared by all ranks and used by no other running job.
+            job: Hex digest of the job. Checkpoints with another digest are never loaded.
+            arrangement: The serialised layout. Per-rank state, such as RNG state, is restored only if it matches.
+            key: Manifest signing key of ``manifest.KEY_BYTES`` bytes, identical on all ranks.
+            keep: Number of committed checkpoints to retain.
+            timeout_seconds: Timeout for the collectives of a save.
         """
         self._storage, self._job, self._arrangement, self._key, self._keep = storage, job, arrangement, key, keep
-        # Its own group: what saves say to each other must not mix with what training says.
+        # A separate group keeps background collectives from interleaving with those of training.
         self._group = cast(
             "dist.ProcessGroup", dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_seconds))
         )
         self._snapshot = Snapshot()
         self._thread: threading.Thread | None = None
         self._error: FoedusError | None = None
-        self._passed_over: set[str] = set()
-        self._attempt = self._from_rank_0(self._tidied, "tidying checkpoints")
+        self._corrupt: set[str] = set()
+        self._attempt = self._run_on_rank_0(self._remove_stale, "removing stale checkpoints")
 
     def save(self, state: TrainState, progress: Progress) -> None:
-        """Copy the state, and write it while training goes on. A save under way is waited for first.
-
-        Raises:
-            FoedusError: the save before did not commit.
-        """
+        """Wait for the previous save, then snapshot the state and write it in the background."""
         self.wait()
-        pieces: ShardDict = {}
+        shards: ShardDict = {}
         error: FoedusError | None = None
         try:
-            pieces = self._snapshot.take(state.to_shards())
-        except FoedusError as wrong:
-            error = wrong  # told to the others in the background, so that nobody waits here
-        # Never a name twice, not even by an attempt that came to the same step.
+            shards = self._snapshot.take(state.to_shards())
+        except FoedusError as exc:
+            error = exc  # propagated in the background thread, so that no rank blocks here
+        # The attempt ID keeps names unique even if a restarted job reaches the same step.
         name = f"step-{progress.num_steps:010d}-{self._attempt}"
-        arguments = (name, pieces, error, progress)
+        arguments = (name, shards, error, progress)
         self._thread = threading.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()
 
     @property
     def is_saving(self) -> bool:
-        """Whether this rank is still writing the last save."""
+        """True while this rank is writing a checkpoint."""
         return self._thread is not None and self._thread.is_alive()
 
     def wait(self) -> None:
-        """Return once the save under way, if any, has committed.
-
-        Raises:
-            StoreError: it did not; what was committed before still counts.
-        """
+        """Wait for the pending save and raise its error, if any. Earlier checkpoints remain valid after a failure."""
         if self._thread is not None:
             self._thread.join()
             self._thread = None
@@ -110,21 +97,20 @@ class CheckpointManager:
             raise error
 
     def restore(self, state: TrainState) -> Progress | None:
-        """Put the newest checkpoint that is whole into the state, whatever ranks and layout wrote it.
+        """Load the newest intact checkpoint, resharding it if needed. Return None if there is none.
 
-        One that is damaged is passed over with a word in the log. None: there is no other; nothing was changed.
-        A save under way is waited for first.
+        Any pending save finishes first. Corrupt checkpoints are logged and skipped without changing ``state``.
 
         Raises:
-            StoreError: on every rank: a checkpoint that was whole could not be read; the state is then of no use.
+            StoreError: On every rank, if a verified checkpoint could not be read. ``state`` is then invalid.
         """
         self.wait()
-        for name in reversed(self._from_rank_0(self._storage.committed, "looking for checkpoints")):
+        for name in reversed(self._run_on_rank_0(self._storage.committed, "looking for checkpoints")):
             try:
-                manifest = self._verified(name)
+                manifest = self._verify(name)
             except (Corrupt, NotFound) as error:
                 log_event(log, "checkpoint_passed_over", logging.WARNING, checkpoint=name, reason=str(error))
-                self._passed_over.add(name)
+                self._corrupt.add(name)
                 continue
             same_arrangement = manifest.arrangement == self._arrangement
             self._read(name, state, same_arrangement)
@@ -134,27 +120,19 @@ class CheckpointManager:
         return None
 
     def discard(self) -> None:
-        """Remove every checkpoint of the job: it is done.
-
-        Raises:
-            StoreError: on every rank: the last save did not commit, or the storage failed.
-        """
+        """Wait for the pending save, then remove all of the job's checkpoints."""
         self.wait()
-        self._from_rank_0(self._remove_all, "removing checkpoints")
+        self._run_on_rank_0(self._remove_all, "removing checkpoints")
 
     def close(self) -> None:
-        """Wait for the save under way, and let go of the group.
-
-        Raises:
-            StoreError: it did not commit.
-        """
+        """Wait for the pending save and destroy the process group."""
         try:
             self.wait()
         finally:
             dist.destroy_process_group(self._group)
 
-    def _tidied(self) -> str:
-        """Remove what is of no use, and return a word that names this attempt at the job."""
+    def _remove_stale(self) -> str:
+        """Remove unusable checkpoints and return a random ID for this attempt at the job."""
         for name in self._storage.unfinished():
             self._storage.remove(name)
         for name in self._storage.committed():
@@ -168,54 +146,54 @@ class CheckpointManager:
                 self._storage.remove(name)
         return secrets.token_hex(4)
 
-    def _write(self, name: str, pieces: ShardDict, error: FoedusError | None, progress: Progress) -> None:
-        """The background's part of a save."""
+    def _write(self, name: str, shards: ShardDict, error: FoedusError | None, progress: Progress) -> None:
+        """Prepare and commit a checkpoint. This runs in the background thread."""
         try:
             raise_on_all_ranks(error, self._group)
-            self._prepare(name, pieces)
+            self._prepare(name, shards)
             self._commit(name, progress)
-        except FoedusError as wrong:  # on every rank
-            self._error = wrong
+        except FoedusError as exc:  # on every rank
+            self._error = exc
             self._abandon(name)
-        except Exception as wrong:  # noqa: BLE001  (a lost rank; nothing must end this thread without a word)
-            self._error = StoreError(f"the checkpoint {name} was not made: {type(wrong).__name__}: {wrong}")
+        except Exception as exc:  # noqa: BLE001  (for example a lost rank; the thread must not fail silently)
+            self._error = StoreError(f"the checkpoint {name} was not saved: {type(exc).__name__}: {exc}")
 
-    def _prepare(self, name: str, pieces: ShardDict) -> None:
+    def _prepare(self, name: str, shards: ShardDict) -> None:
         writer = run_on_all_ranks(lambda: self._storage.writer(name), f"writing the checkpoint {name}", self._group)
-        write_shards(pieces, writer, self._group)
+        write_shards(shards, writer, self._group)
 
     def _commit(self, name: str, progress: Progress) -> None:
         rank = dist.get_rank(self._group)
-        mine = run_on_all_ranks(
+        local_files = run_on_all_ranks(
             lambda: self._storage.seal(name, f"__{rank}_"), f"syncing the checkpoint {name}", self._group
         )
-        everyone: list[dict[str, StoredFile]] | None = [{}] * dist.get_world_size(self._group) if rank == 0 else None
-        dist.gather_object(mine, everyone, dst=0, group=self._group)
+        gathered: list[dict[str, StoredFile]] | None = [{}] * dist.get_world_size(self._group) if rank == 0 else None
+        dist.gather_object(local_files, gathered, dst=0, group=self._group)
 
         def commit() -> None:
             files = self._storage.seal(name, INDEX)
-            for found in everyone or ():
-                files |= found
+            for rank_files in gathered or ():
+                files |= rank_files
             manifest = Manifest(job=self._job, arrangement=self._arrangement, files=files, **asdict(progress))
             self._storage.commit(name, sign_manifest(manifest, self._key))
 
-        self._from_rank_0(commit, f"committing the checkpoint {name}")
+        self._run_on_rank_0(commit, f"committing the checkpoint {name}")
         log_event(log, "checkpoint_committed", logging.DEBUG, checkpoint=name)
         if rank == 0:
-            self._retain()
+            self._prune()
 
     def _abandon(self, name: str) -> None:
-        """Remove what a failed save has written; if that fails too, the next attempt at the job does."""
+        """Remove a failed save's files. If that fails too, the next attempt at the job removes them."""
         if dist.get_rank(self._group) == 0:
             with suppress(FoedusError):
                 self._storage.remove(name)
 
-    def _retain(self) -> None:
-        """Remove the oldest; it is no failed save if that fails."""
+    def _prune(self) -> None:
+        """Remove old and corrupt checkpoints. A failure here does not fail the save."""
         try:
             names = self._storage.committed()
-            whole = [name for name in names if name not in self._passed_over]
-            for name in [*self._passed_over.intersection(names), *whole[: -self._keep]]:
+            intact = [name for name in names if name not in self._corrupt]
+            for name in [*self._corrupt.intersection(names), *intact[: -self._keep]]:
                 self._storage.remove(name)
         except FoedusError as error:
             log_event(log, "checkpoint_not_removed", logging.WARNING, error)
@@ -224,10 +202,10 @@ class CheckpointManager:
         for name in self._storage.committed():
             self._storage.remove(name)
 
-    def _verified(self, name: str) -> Manifest:
-        """The manifest, once every file has been read by one of the ranks."""
+    def _verify(self, name: str) -> Manifest:
+        """Verify a checkpoint, dividing its files among the ranks, and return its manifest."""
         manifest = verify_manifest(
-            self._from_rank_0(lambda: self._storage.manifest(name), f"reading the checkpoint {name}"), self._key
+            self._run_on_rank_0(lambda: self._storage.manifest(name), f"reading the checkpoint {name}"), self._key
         )
         rank, num_ranks = dist.get_rank(self._group), dist.get_world_size(self._group)
         if manifest.job != self._job:
@@ -244,8 +222,8 @@ class CheckpointManager:
         reader = self._storage.reader(name)
         index = run_on_all_ranks(reader.read_metadata, f"reading the checkpoint {name}", self._group)
         state.restore(
-            list_stored_tensors(index), same_arrangement, lambda pieces: read_shards(pieces, reader, self._group)
+            list_stored_tensors(index), same_arrangement, lambda shards: read_shards(shards, reader, self._group)
         )
 
-    def _from_rank_0(self, action: Callable[[], T], doing: str) -> T:
+    def _run_on_rank_0(self, action: Callable[[], T], doing: str) -> T:
         return run_on_rank_0(action, doing, self._group)

@@ -1,4 +1,4 @@
-"""Checkpoints in a folder: written under another name, they appear by rename."""
+"""Checkpoint storage on a file system, committed by an atomic rename."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PARTIAL = ".partial"
 
 
 class LocalFolder:
-    """A folder that only its owner may enter; ranks on several machines need one that all of them share."""
+    """A ``Storage`` in an owner-only folder. With several machines, it must be on a shared file system."""
 
     def __init__(self, path: Path) -> None:
         self._path = private_folder(path)
@@ -33,20 +33,20 @@ class LocalFolder:
             return sorted(path.stem for path in self._path.iterdir() if path.suffix == PARTIAL)
 
     def writer(self, name: str) -> StorageWriter:
-        # Its own syncing comes before its buffers are flushed; ``seal`` does that.
+        # The writer would fsync before flushing its buffers, so ``seal`` syncs instead.
         return FileSystemWriter(private_folder(self._partial(name)), sync_files=False)
 
     def reader(self, name: str) -> StorageReader:
         return FileSystemReader(self._path / name)
 
     def seal(self, name: str, prefix: str) -> dict[str, StoredFile]:
-        found: dict[str, StoredFile] = {}
+        files: dict[str, StoredFile] = {}
         for path in self._partial(name).iterdir():
             if path.name.startswith(prefix):
                 sync_file(path)
                 with path.open("rb") as file:
-                    found[path.name] = StoredFile.from_file(file)
-        return found
+                    files[path.name] = StoredFile.from_file(file)
+        return files
 
     def commit(self, name: str, manifest: bytes) -> None:
         partial = self._partial(name)
@@ -72,7 +72,7 @@ class LocalFolder:
             raise Corrupt(f"its file {file} cannot be read: {error.strerror}") from None
 
     def remove(self, name: str) -> None:
-        # Renamed first, lest half of it is ever found under its name.
+        # Rename first, so that a half-deleted checkpoint never looks committed.
         with storage_errors(f"removing the checkpoint {name}"):
             if (self._path / name).is_symlink():
                 (self._path / name).unlink()
@@ -85,7 +85,7 @@ class LocalFolder:
         return self._path / f"{name}{PARTIAL}"
 
     def _open(self, name: str, file: str) -> BinaryIO:
-        """Open an ordinary file of an ordinary folder: a link could lead out of the folder that is ours."""
+        """Open a regular file without following symlinks, which could point outside the storage."""
         folder = os.open(self._path / name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             descriptor = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)
@@ -93,5 +93,5 @@ class LocalFolder:
             os.close(folder)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
-            raise Corrupt(f"its file {file} is no ordinary file")
+            raise Corrupt(f"its file {file} is not a regular file")
         return cast("BinaryIO", os.fdopen(descriptor, "rb"))

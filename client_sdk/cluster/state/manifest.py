@@ -1,4 +1,4 @@
-"""What makes a checkpoint count: a signed list of its files. Needs no torch."""
+"""Checkpoint manifest: a signed list of files that marks a checkpoint as committed. Does not import torch."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from ....core.configuration import Settings, validate_json
 from ....errors import ConfigError, Corrupt
 
 KEY_BYTES = 32
-MANIFEST = "manifest"  # the name of the file
+MANIFEST = "manifest"  # file name
 BLOCK_BYTES = 1 << 20
-_PLAIN = re.compile(r"[A-Za-z0-9._-]+")
+_FILE_NAME = re.compile(r"[A-Za-z0-9._-]+")
 
 Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
@@ -29,7 +29,7 @@ class StoredFile(Settings):
 
     @staticmethod
     def from_file(file: BinaryIO) -> StoredFile:
-        """Of what an open file holds."""
+        """Compute the size and digest of an open file."""
         digest, size = hashlib.sha256(), 0
         while block := file.read(BLOCK_BYTES):
             digest.update(block)
@@ -37,23 +37,23 @@ class StoredFile(Settings):
         return StoredFile(size=size, sha256=digest.hexdigest())
 
     def require(self, file: BinaryIO, name: str) -> None:
-        """Raise Corrupt unless an open file holds just this."""
-        found = StoredFile.from_file(file)
-        if found != self:
+        """Raise ``Corrupt`` unless the open file has this size and digest."""
+        actual = StoredFile.from_file(file)
+        if actual != self:
             raise Corrupt(
-                f"its file {name} has {found.size} bytes with SHA-256 {found.sha256[:12]}…, "
+                f"its file {name} has {actual.size} bytes with SHA-256 {actual.sha256[:12]}…, "
                 f"not {self.size} with {self.sha256[:12]}…"
             )
 
 
 class Manifest(Settings):
-    """A checkpoint's own description.
+    """Metadata of a checkpoint.
 
     Attributes:
-        job: the digest of the job that it belongs to.
-        arrangement: of the ranks that wrote it.
-        num_steps, num_seen, loss_sum, elapsed_seconds, clip_norm: as in ``Progress``.
-        files: every file beside the manifest, by name.
+        job: Digest of the job that wrote it.
+        arrangement: Serialised layout of the ranks that wrote it.
+        num_steps, num_seen, loss_sum, elapsed_seconds, clip_norm: See ``Progress``.
+        files: All files except the manifest, by name.
     """
 
     job: Sha256
@@ -67,21 +67,17 @@ class Manifest(Settings):
 
 
 def sign_manifest(manifest: Manifest, key: bytes) -> bytes:
-    """The manifest as JSON, after a line with its HMAC-SHA-256.
+    """Serialise the manifest as a line with its HMAC-SHA-256, followed by JSON.
 
-    The key is the site's and does not lie beside the checkpoints: whoever can write there, but does not have it,
-    cannot make ranks read what they have not written. That matters, since torch reads its own index with pickle.
+    torch unpickles the checkpoint index, so forged files must never reach it. The key is stored separately, which means
+    that write access to the storage is not enough to forge a checkpoint.
     """
     body = manifest.model_dump_json().encode()
     return _mac(body, key).encode() + b"\n" + body
 
 
 def verify_manifest(raw: bytes, key: bytes) -> Manifest:
-    """Read what ``signed`` made.
-
-    Raises:
-        Corrupt: it was changed, or signed with another key.
-    """
+    """Verify and parse a signed manifest. Raise ``Corrupt`` if it was modified or signed with another key."""
     mac, _, body = raw.partition(b"\n")
     if not hmac.compare_digest(mac, _mac(body, key).encode()):
         raise Corrupt("its manifest is not signed with this site's key")
@@ -90,8 +86,8 @@ def verify_manifest(raw: bytes, key: bytes) -> Manifest:
     except (ConfigError, UnicodeDecodeError) as error:
         raise Corrupt(f"its manifest is malformed: {error}") from None
     for name in manifest.files:
-        if not _PLAIN.fullmatch(name) or name in {".", ".."}:
-            raise Corrupt(f"its manifest names a file {name[:80]!r}")
+        if not _FILE_NAME.fullmatch(name) or name in {".", ".."}:
+            raise Corrupt(f"its manifest contains the invalid file name {name[:80]!r}")
     return manifest
 
 

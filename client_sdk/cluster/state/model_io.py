@@ -1,6 +1,6 @@
-"""The hand-over: from one model file into every rank's shards, and from the shards into one file.
+"""Load a model file into the ranks' shards, and gather the shards back into a file.
 
-Rank 0 alone touches files. Both ways go through one tensor at a time, so that no rank ever holds a second model.
+Only rank 0 accesses files. Tensors are transferred one at a time, so no rank holds a second copy of the model.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ BLOCK = 1 << 20
 
 @torch.no_grad()
 def load_into_shards(holdings: ShardMap, received: ModelFile | None) -> None:
-    """Copy a model file into every shard in place, each in its own dtype. A collective.
+    """Copy a model file into every shard in place, keeping each shard's dtype. Collective.
 
-    ``received`` is read on rank 0; the others may pass None. Buffers that are in no state dict stay as they were
-    built. After an error some tensors are the file's and some are not: the model is then of no use.
+    Only rank 0 needs ``received``. Non-persistent buffers are unchanged. After an error, the model may be partly loaded
+    and must be discarded.
 
     Raises:
-        LayoutMismatch: on every rank: the file is not a model of this task.
-        StoreError: on every rank: it could not be read.
+        LayoutMismatch: On every rank, if the file does not match the task's model.
+        StoreError: On every rank, if the file cannot be read.
     """
     error: FoedusError | None = None
     try:
         if received is not None:
             received.layout.require(holdings.layout, "the task at this site")
-    except FoedusError as wrong:
-        error = wrong
+    except FoedusError as exc:
+        error = exc
     raise_on_all_ranks(error)
     offsets = received.offsets() if received is not None else {}
-    # One buffer for all: gloo lets go of what it has sent some time later.
+    # Reuse one buffer, because gloo releases sent tensors with a delay.
     buffer = torch.empty(max(stored_bytes(tensor) for tensor in holdings.layout.tensors), dtype=torch.uint8)
     for tensor in holdings.layout.tensors:
         if not tensor.size:
@@ -54,26 +54,25 @@ def load_into_shards(holdings: ShardMap, received: ModelFile | None) -> None:
         if received is not None and error is None:
             try:
                 read_exactly(received.path, offsets[tensor.name], content.numpy().data)
-            except FoedusError as wrong:
-                error = wrong  # the others are already waiting for this tensor and all that follow
+            except FoedusError as exc:
+                error = exc  # keep broadcasting: the other ranks are waiting for the remaining tensors
         dist.broadcast(content, src=0)
         full = content.view(getattr(torch, stored_dtype(tensor))).reshape(tensor.shape)
-        for piece in holdings.shards.get(tensor.name, ()):
-            piece.tensor.copy_(full[piece.region.slices])
+        for shard in holdings.shards.get(tensor.name, ()):
+            shard.tensor.copy_(full[shard.region.slices])
     raise_on_all_ranks(error)
 
 
 @torch.no_grad()
 def write_trained(path: Path, holdings: ShardMap, received: ModelFile | None) -> None:
-    """Write what training has moved as a model file, whole or not at all. A collective.
+    """Gather all non-frozen tensors and write them atomically to a model file on rank 0. Collective.
 
-    ``path`` and ``received``, the model that training started from, are used on rank 0. The file holds trainable
-    tensors, buffers and counters, not the frozen tensors: ``trained.read_trained`` puts them beside. Trainable
-    float16 and bfloat16 come back as ``torch_module.model_of_module`` says: received + (trained - rounded received).
+    ``received`` is the model that training started from. Trainable float16 and bfloat16 tensors are written as received
+    + (trained - rounded received), as in single-process training. ``read_trained`` adds the frozen tensors back.
 
     Raises:
-        InvalidUpdate: on every rank: a trainable value or a buffer is not finite.
-        StoreError: on every rank: the file could not be written, or ``received`` not read.
+        InvalidUpdate: On every rank, if a trainable value or a buffer is not finite.
+        StoreError: On every rank, if the file cannot be written or ``received`` cannot be read.
     """
     error: FoedusError | None = None
     tensors = gather_tensors(holdings)
@@ -82,10 +81,10 @@ def write_trained(path: Path, holdings: ShardMap, received: ModelFile | None) ->
             with atomic_write(path) as file:
                 file.write(header(drop_frozen(holdings.layout)))
                 _write(file, tensors, received)
-        except FoedusError as wrong:
-            error = wrong
+        except FoedusError as exc:
+            error = exc
     for _ in tensors:
-        pass  # the other ranks' part; and on rank 0, after an error, what they go on sending
+        pass  # other ranks send their shards here; after an error, rank 0 drains the rest
     raise_on_all_ranks(error)
 
 

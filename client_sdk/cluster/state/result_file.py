@@ -1,4 +1,4 @@
-"""The file in which a trained model comes back from the ranks; needs no torch."""
+"""Read the trained model that the ranks return. Does not import torch."""
 
 from __future__ import annotations
 
@@ -9,18 +9,16 @@ from ....modelfile import Model, ModelFile
 
 
 def drop_frozen(layout: Layout) -> Layout:
-    """The layout without its frozen tensors, which no training changes."""
+    """Return the layout without its frozen tensors."""
     return Layout(tuple(tensor for tensor in layout.tensors if tensor.role is not Role.FROZEN))
 
 
 def read_trained(path: Path, received: Model) -> Model:
-    """The trained model: vectors mapped from the file, not read; frozen tensors those of ``received``.
-
-    The file must stay as it is while the model is in use.
+    """Memory-map the trained model and add the frozen tensors of ``received``. The file must not change while in use.
 
     Raises:
-        LayoutMismatch: it was trained from another model.
-        ConfigError: the file is missing, cut off, or no model file.
+        LayoutMismatch: If the file does not match ``received``.
+        ConfigError: If the file is missing, truncated or not a model file.
     """
     file = ModelFile.open(path)
     file.layout.require(drop_frozen(received.layout), "the trained model")

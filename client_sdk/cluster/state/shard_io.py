@@ -1,7 +1,6 @@
-"""How ``torch.distributed.checkpoint`` writes and reads pieces: its planners, told of our boxes.
+"""``torch.distributed.checkpoint`` planners that save and load shards with explicit offsets.
 
-Handing it DTensors would leave the boxes to it: under two-axis sharding of uneven shapes it derives them wrongly
-(pytorch#168134).
+DTensors are not passed directly, because torch derives wrong offsets for uneven 2D sharding (pytorch#168134).
 """
 
 from __future__ import annotations
@@ -39,32 +38,31 @@ from .shards import LocalShard
 from .train_state import ShardDict, StoredTensor
 
 
-def write_shards(pieces: ShardDict, writer: StorageWriter, group: dist.ProcessGroup) -> None:
-    """Write every rank's pieces, what several ranks hold once, and rank 0 an index. A collective.
+def write_shards(shards: ShardDict, writer: StorageWriter, group: dist.ProcessGroup) -> None:
+    """Write all ranks' shards without duplicates, and the index on rank 0. Collective.
 
     Raises:
-        StoreError: on every rank: it failed on one, or what the ranks hold together leaves gaps.
+        StoreError: On every rank, if any rank failed or the shards do not cover a tensor.
     """
     try:
-        save(cast("Any", pieces), storage_writer=writer, planner=_SavePieces(), process_group=group)
+        save(cast("Any", shards), storage_writer=writer, planner=_ShardSavePlanner(), process_group=group)
     except CheckpointException as failed:
         raise _store_error(failed, "writing a checkpoint") from None
 
 
-def read_shards(pieces: ShardDict, reader: StorageReader, group: dist.ProcessGroup) -> None:
-    """Fill every rank's pieces in place, whatever boxes were written. A collective.
+def read_shards(shards: ShardDict, reader: StorageReader, group: dist.ProcessGroup) -> None:
+    """Load each rank's shards in place, resharding as needed.
 
-    Raises:
-        StoreError: on every rank: it failed on one.
+    Collective; a failure raises ``StoreError`` everywhere.
     """
     try:
-        load(cast("Any", pieces), storage_reader=reader, planner=_LoadPieces(), process_group=group)
+        load(cast("Any", shards), storage_reader=reader, planner=_ShardLoadPlanner(), process_group=group)
     except CheckpointException as failed:
         raise _store_error(failed, "reading a checkpoint") from None
 
 
 def list_stored_tensors(index: Metadata) -> dict[str, StoredTensor]:
-    """What a checkpoint holds, by key."""
+    """Return the shape and dtype of each tensor in a checkpoint, by key."""
     return {
         key: StoredTensor(tuple(tensor.size), tensor.properties.dtype)
         for key, tensor in index.state_dict_metadata.items()
@@ -72,12 +70,12 @@ def list_stored_tensors(index: Metadata) -> dict[str, StoredTensor]:
     }
 
 
-class _SavePieces(DefaultSavePlanner):
+class _ShardSavePlanner(DefaultSavePlanner):
     def __init__(self) -> None:
         super().__init__(flatten_state_dict=False, flatten_sharded_tensors=False)
 
     def create_local_plan(self) -> SavePlan:
-        items = [_write_item(key, piece) for key, piece in self.state_dict.items() if _holds_something(piece)]
+        items = [_write_item(key, shard) for key, shard in self.state_dict.items() if _is_stored(shard)]
         self.plan = SavePlan(items)
         return self.plan
 
@@ -85,7 +83,7 @@ class _SavePieces(DefaultSavePlanner):
         return cast("Tensor", self.state_dict[index.fqn].tensor)
 
 
-class _LoadPieces(DefaultLoadPlanner):
+class _ShardLoadPlanner(DefaultLoadPlanner):
     def __init__(self) -> None:
         super().__init__(flatten_state_dict=False, flatten_sharded_tensors=False)
 
@@ -97,10 +95,10 @@ class _LoadPieces(DefaultLoadPlanner):
     def create_local_plan(self) -> LoadPlan:
         index = cast("Metadata", self.metadata).state_dict_metadata
         items: list[ReadItem] = []
-        for key, piece in self.state_dict.items():
-            if _holds_something(piece):
+        for key, shard in self.state_dict.items():
+            if _is_stored(shard):
                 items += create_read_items_for_chunk_list(
-                    key, cast("TensorStorageMetadata", index[key]), [_chunk(piece)]
+                    key, cast("TensorStorageMetadata", index[key]), [_chunk(shard)]
                 )
         return LoadPlan(items)
 
@@ -108,24 +106,24 @@ class _LoadPieces(DefaultLoadPlanner):
         return cast("Tensor", self.state_dict[index.fqn].tensor)
 
 
-def _write_item(key: str, piece: LocalShard) -> WriteItem:
-    data = TensorWriteData(_chunk(piece), TensorProperties.create_from_tensor(piece.tensor), torch.Size(piece.shape))
+def _write_item(key: str, shard: LocalShard) -> WriteItem:
+    data = TensorWriteData(_chunk(shard), TensorProperties.create_from_tensor(shard.tensor), torch.Size(shard.shape))
     return WriteItem(
-        index=MetadataIndex(key, torch.Size(piece.region.offsets)), type=WriteItemType.SHARD, tensor_data=data
+        index=MetadataIndex(key, torch.Size(shard.region.offsets)), type=WriteItemType.SHARD, tensor_data=data
     )
 
 
-def _chunk(piece: LocalShard) -> ChunkStorageMetadata:
-    return ChunkStorageMetadata(torch.Size(piece.region.offsets), torch.Size(piece.region.sizes))
+def _chunk(shard: LocalShard) -> ChunkStorageMetadata:
+    return ChunkStorageMetadata(torch.Size(shard.region.offsets), torch.Size(shard.region.sizes))
 
 
-def _holds_something(piece: LocalShard) -> bool:
-    # Of a tensor without values there is nothing to read, yet it must be known.
-    return piece.region.size > 0 or 0 in piece.shape
+def _is_stored(shard: LocalShard) -> bool:
+    # Skip empty shards, but keep zero-element tensors, which must appear in the index.
+    return shard.region.size > 0 or 0 in shard.shape
 
 
 def _store_error(failed: CheckpointException, doing: str) -> StoreError:
-    """What the lowest rank that failed has to say."""
+    """Convert the lowest failing rank's exception to a ``StoreError``."""
     failure = failed.failures[min(failed.failures)][0]
     if isinstance(failure, OSError):
         return store_error(failure, doing)

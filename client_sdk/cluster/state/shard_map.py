@@ -1,4 +1,4 @@
-"""Who holds what of the model, checked against the federation's layout, and full tensors out of it."""
+"""Map tensor shards to ranks, validate them against the model's layout, and gather full tensors."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ MUTABLE_ROLES = (Role.TRAINABLE, Role.BUFFER, Role.COUNTER)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ShardMap:
-    """Every rank's boxes of the tensors of a layout.
+    """Location of every shard of a model's tensors.
 
     Attributes:
-        layout: what the federation knows of the model.
-        pieces: what this rank holds, by name; of a tied weight perhaps several.
-        boxes: what every rank holds, in order of rank.
+        layout: Tensor layout of the unsharded model.
+        shards: This rank's shards by tensor name. A tied weight may have several.
+        regions: Regions held by each rank, in rank order.
     """
 
     layout: Layout
@@ -33,86 +33,80 @@ class ShardMap:
     regions: tuple[Mapping[str, tuple[Region, ...]], ...]
 
     def cover(self, tensor: TensorSpec) -> list[tuple[int, Region]]:
-        """The fewest boxes, each with the lowest rank that holds it, that together are the whole tensor.
-
-        Raises:
-            LayoutMismatch: nobody holds the tensor, or what is held has gaps.
-        """
+        """Return the fewest (lowest holding rank, region) pairs that cover a tensor, or raise ``LayoutMismatch``."""
         first: dict[Region, int] = {}
-        for rank, boxes in enumerate(self.regions):
-            for box in boxes.get(tensor.name, ()):
-                first.setdefault(box, rank)
+        for rank, held in enumerate(self.regions):
+            for region in held.get(tensor.name, ()):
+                first.setdefault(region, rank)
         if not first:
             raise LayoutMismatch(
                 f"no rank holds tensor {tensor.name!r} of the task's model",
-                hint="the way the model was spread over the ranks has lost or renamed it",
+                hint="the tensor was dropped or renamed when the model was parallelised",
             )
-        whole = [(rank, box) for box, rank in first.items() if box.sizes == tensor.shape]
-        found = whole[:1] or [(rank, box) for box, rank in first.items() if box.size]
-        if sum(box.size for _, box in found) != tensor.size:
-            raise LayoutMismatch(f"the ranks hold boxes of tensor {tensor.name!r} that do not make up the whole of it")
-        return found
+        whole = [(rank, region) for region, rank in first.items() if region.sizes == tensor.shape]
+        covering = whole[:1] or [(rank, region) for region, rank in first.items() if region.size]
+        if sum(region.size for _, region in covering) != tensor.size:
+            raise LayoutMismatch(f"the ranks' shards do not cover all of tensor {tensor.name!r}")
+        return covering
 
 
 def build_shard_map(parts: Sequence[nn.Module], layout: Layout, aliases: Mapping[str, str] | None = None) -> ShardMap:
-    """Ask every rank what its parts hold, and compare it with the layout. A collective.
+    """Gather every rank's shard regions and validate them against ``layout``. Collective.
 
-    The layout is the task's own, taken from the model before it was spread: a model's own list of names is no
-    witness, since torch's gather loses pipeline stages and DDP over tensor parallelism drops names after the first
-    step, both silently.
+    ``layout`` must come from the model before parallelisation. The parallelised model's names are unreliable: torch's
+    gather silently omits pipeline stages, and DDP over tensor parallelism drops names after the first step.
 
     Raises:
-        LayoutMismatch: on every rank: a tensor is missing, unknown, or has another shape, dtype or role.
-        ConfigError: on every rank: a tensor holds what its placements do not say.
+        LayoutMismatch: On every rank, if a tensor is missing or unknown, or has the wrong shape, dtype or role.
+        ConfigError: On every rank, if a local shard contradicts its placements.
     """
-    wanted = {tensor.name: tensor for tensor in layout.tensors}
-    pieces: dict[str, tuple[LocalShard, ...]] = {}
+    expected = {tensor.name: tensor for tensor in layout.tensors}
+    shards: dict[str, tuple[LocalShard, ...]] = {}
     error: FoedusError | None = None
     try:
-        for own in iter_named_tensors(parts, aliases or {}):
-            if own.persistent:
-                piece = _checked(own, wanted.get(own.name))
-                pieces[own.name] = (*pieces.get(own.name, ()), piece)
-    except FoedusError as wrong:
-        error = wrong
+        for named in iter_named_tensors(parts, aliases or {}):
+            if named.persistent:
+                shard = _validate_shard(named, expected.get(named.name))
+                shards[named.name] = (*shards.get(named.name, ()), shard)
+    except FoedusError as exc:
+        error = exc
     raise_on_all_ranks(error)
-    mine = {name: tuple(piece.region for piece in found) for name, found in pieces.items()}
-    boxes: list[Mapping[str, tuple[Region, ...]]] = [{}] * dist.get_world_size()
-    dist.all_gather_object(boxes, mine)
-    holdings = ShardMap(layout, pieces, tuple(boxes))
+    local_regions = {name: tuple(shard.region for shard in copies) for name, copies in shards.items()}
+    gathered: list[Mapping[str, tuple[Region, ...]]] = [{}] * dist.get_world_size()
+    dist.all_gather_object(gathered, local_regions)
+    shard_map = ShardMap(layout, shards, tuple(gathered))
     for tensor in layout.tensors:
-        holdings.cover(tensor)  # the same answer on every rank
-    return holdings
+        shard_map.cover(tensor)  # raises on all ranks or on none
+    return shard_map
 
 
 def gather_tensors(holdings: ShardMap) -> Iterator[tuple[TensorSpec, Tensor]]:
-    """Each tensor that training may have moved, whole, on the CPU, in the layout's order; frozen ones stay.
+    """Yield each non-frozen tensor in full on rank 0, on the CPU, in its own dtype and in layout order.
 
-    Yields on rank 0 alone, one tensor at a time, in its own dtype; it must not be kept or changed, as it may be the
-    live one. A collective: every rank must exhaust the iterator.
+    Collective: every rank must exhaust the iterator. Do not keep or modify a yielded tensor, which may be the live one.
     """
     rank = dist.get_rank()
-    moving = [tensor for tensor in holdings.layout.tensors if tensor.role in MUTABLE_ROLES]
-    # One buffer for all: gloo lets go of what it has received some time later.
+    mutable = [tensor for tensor in holdings.layout.tensors if tensor.role in MUTABLE_ROLES]
+    # Reuse one buffer, because gloo releases received tensors with a delay.
     buffer = torch.empty(0, dtype=torch.uint8)
-    for tensor in moving:
+    for tensor in mutable:
         sources = holdings.cover(tensor)
-        if rank == 0 and _is_whole_here(tensor, sources):
-            yield tensor, _own(holdings, tensor, sources[0][1])
+        if rank == 0 and _is_full_on_rank_0(tensor, sources):
+            yield tensor, _local_values(holdings, tensor, sources[0][1])
         elif rank == 0:
             if not buffer.numel():
-                buffer = torch.empty(max(_dtype(one).itemsize * one.size for one in moving), dtype=torch.uint8)
+                buffer = torch.empty(max(_dtype(spec).itemsize * spec.size for spec in mutable), dtype=torch.uint8)
             content = buffer[: _dtype(tensor).itemsize * tensor.size]
             full = content.view(_dtype(tensor)).reshape(tensor.shape)
             _assemble(full, holdings, tensor, sources)
             yield tensor, full
-        for source, box in sources:
+        for source, region in sources:
             if rank == source != 0:
-                dist.send(as_bytes(_own(holdings, tensor, box)), dst=0)
+                dist.send(as_bytes(_local_values(holdings, tensor, region)), dst=0)
 
 
 def as_bytes(value: Tensor) -> Tensor:
-    """A contiguous CPU tensor as flat bytes, shared: any dtype can then cross any backend."""
+    """View a contiguous CPU tensor as flat bytes, so that any backend can transfer any dtype."""
     return value.reshape(-1).view(torch.uint8)
 
 
@@ -120,38 +114,38 @@ def _dtype(tensor: TensorSpec) -> torch.dtype:
     return cast("torch.dtype", getattr(torch, tensor.dtype))
 
 
-def _is_whole_here(tensor: TensorSpec, sources: list[tuple[int, Region]]) -> bool:
+def _is_full_on_rank_0(tensor: TensorSpec, sources: list[tuple[int, Region]]) -> bool:
     return len(sources) == 1 and sources[0][0] == 0 and sources[0][1].sizes == tensor.shape
 
 
-def _assemble(full: Tensor, holdings: ShardMap, tensor: TensorSpec, sources: list[tuple[int, Region]]) -> None:
-    for source, box in sources:
-        place = full[box.slices]
+def _assemble(full: Tensor, shard_map: ShardMap, tensor: TensorSpec, sources: list[tuple[int, Region]]) -> None:
+    for source, region in sources:
+        target = full[region.slices]
         if source == 0:
-            place.copy_(_own(holdings, tensor, box))
+            target.copy_(_local_values(shard_map, tensor, region))
             continue
-        arrived = place if place.is_contiguous() else torch.empty_like(place, memory_format=torch.contiguous_format)
+        arrived = target if target.is_contiguous() else torch.empty_like(target, memory_format=torch.contiguous_format)
         dist.recv(as_bytes(arrived), src=source)
-        if arrived is not place:
-            place.copy_(arrived)
+        if arrived is not target:
+            target.copy_(arrived)
 
 
-def _own(holdings: ShardMap, tensor: TensorSpec, box: Region) -> Tensor:
-    piece = next(piece for piece in holdings.shards[tensor.name] if piece.region == box)
-    return piece.tensor.cpu().contiguous()
+def _local_values(shard_map: ShardMap, tensor: TensorSpec, region: Region) -> Tensor:
+    shard = next(shard for shard in shard_map.shards[tensor.name] if shard.region == region)
+    return shard.tensor.cpu().contiguous()
 
 
-def _checked(own: NamedTensor, wanted: TensorSpec | None) -> LocalShard:
-    if wanted is None:
+def _validate_shard(named: NamedTensor, expected: TensorSpec | None) -> LocalShard:
+    if expected is None:
         raise LayoutMismatch(
-            f"the spread model has a tensor {own.name!r} that the task's model has not",
+            f"the parallelised model has a tensor {named.name!r} that is not in the task's model",
             hint="parts must keep the names of the whole model",
         )
-    piece = to_shard(own.name, own.value)
-    found = TensorSpec(own.name, piece.shape, str(piece.tensor.dtype).removeprefix("torch."), own.role)
-    if found != wanted:
+    shard = to_shard(named.name, named.value)
+    actual = TensorSpec(named.name, shard.shape, str(shard.tensor.dtype).removeprefix("torch."), named.role)
+    if actual != expected:
         raise LayoutMismatch(
-            f"tensor {own.name!r} is {found.role} {found.dtype}{list(found.shape)} where the model is spread, "
-            f"{wanted.role} {wanted.dtype}{list(wanted.shape)} in the task's model"
+            f"tensor {named.name!r} is {actual.role} {actual.dtype}{list(actual.shape)} in the parallelised model, but "
+            f"{expected.role} {expected.dtype}{list(expected.shape)} in the task's model"
         )
-    return piece
+    return shard

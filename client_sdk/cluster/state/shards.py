@@ -1,4 +1,4 @@
-"""What one rank holds of a model: of each tensor a box, whatever way it was divided."""
+"""Represent a rank's part of any tensor as a rectangular shard, independent of the type of parallelism."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ....layout import Role
 
 @dataclass(frozen=True, slots=True)
 class Region:
-    """A rectangular region of a tensor: where it starts and how far it reaches along each dimension."""
+    """A rectangular region of a tensor, given by an offset and a size per dimension."""
 
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
@@ -27,18 +27,18 @@ class Region:
 
     @property
     def slices(self) -> tuple[slice, ...]:
-        """The region as an index into the whole tensor."""
+        """Index that selects the region from the full tensor."""
         return tuple(slice(at, at + size) for at, size in zip(self.offsets, self.sizes, strict=True))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LocalShard:
-    """This rank's box of one tensor, and the memory that holds it.
+    """This rank's shard of a tensor.
 
     Attributes:
-        tensor: the values, on whatever device; the live ones, unless the piece was copied.
-        box: where they belong in the whole tensor.
-        shape: of the whole tensor.
+        tensor: Local values, which share memory with the live tensor unless the shard is a snapshot.
+        region: Position within the full tensor.
+        shape: Shape of the full tensor.
     """
 
     tensor: Tensor
@@ -47,27 +47,28 @@ class LocalShard:
 
 
 def to_shard(name: str, value: Tensor) -> LocalShard:
-    """The piece behind a plain tensor (all of it) or a DTensor.
+    """Return the local shard of a DTensor, or a plain tensor as a single full shard.
 
     Raises:
-        ConfigError: a DTensor holds unreduced sums, or other rows than its placements say.
+        ConfigError: If a DTensor is ``Partial`` or its local shape contradicts its placements.
     """
     value = value.detach()
     shape = tuple(value.shape)
     if not isinstance(value, DTensor):
         return LocalShard(value, Region((0,) * len(shape), shape), shape)
     local = value.to_local()
-    box = _box(name, value)
-    if tuple(local.shape) != box.sizes:
-        raise ConfigError(f"this rank holds {tuple(local.shape)} values of {name!r}, its placements say {box.sizes}")
-    return LocalShard(local, box, shape)
+    region = _local_region(name, value)
+    if tuple(local.shape) != region.sizes:
+        raise ConfigError(
+            f"the local shard of {name!r} has shape {tuple(local.shape)}, but its placements imply {region.sizes}"
+        )
+    return LocalShard(local, region, shape)
 
 
-def _box(name: str, value: DTensor) -> Region:
-    """Divide as ``torch.chunk`` does, one mesh axis after the other.
+def _local_region(name: str, value: DTensor) -> Region:
+    """Compute the local region by applying ``torch.chunk`` along each mesh axis.
 
-    Axes divide from left to right, but an axis that FSDP2 laid over tensor parallelism (a strided shard) divides what
-    the axes to its right have left.
+    Axes apply from left to right, except that a strided shard (FSDP2 over TP) applies after the axes to its right.
     """
     offsets, sizes = [0] * value.dim(), list(value.shape)
     coordinate = value.device_mesh.get_coordinate()
@@ -77,7 +78,7 @@ def _box(name: str, value: DTensor) -> Region:
     strided: list[int] = []
     for axis, placement in enumerate(value.placements):
         if placement.is_partial():
-            raise ConfigError(f"tensor {name!r} holds unreduced partial sums, which are no value")
+            raise ConfigError(f"tensor {name!r} holds unreduced partial sums and cannot be saved or loaded")
         if not placement.is_replicate():
             (strided if hasattr(placement, "split_factor") else plain).append(axis)
     for axis in [*plain, *reversed(strided)]:
@@ -91,10 +92,7 @@ def _box(name: str, value: DTensor) -> Region:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class NamedTensor:
-    """A tensor of a part under its name in the whole model.
-
-    ``persistent`` is False for a buffer that is in no state dict.
-    """
+    """A parameter or buffer with its name in the full model. Non-persistent buffers are not in the state dict."""
 
     name: str
     value: Tensor
@@ -103,13 +101,13 @@ class NamedTensor:
 
 
 def iter_named_tensors(parts: Sequence[nn.Module], aliases: Mapping[str, str]) -> Iterator[NamedTensor]:
-    """Every parameter and buffer of this rank's parts.
+    """Yield every parameter and buffer of this rank's parts.
 
-    Tied weights come once for each part; ``aliases`` maps the name under which a part knows one to the name under
-    which the whole model does (the last pipeline stage's ``head.weight`` may be ``embed.weight``).
+    A tied weight is yielded once per part, under the name that ``aliases`` maps it to. For example, the last stage's
+    ``head.weight`` may become ``embed.weight``.
     """
     for part in parts:
-        # Taking the state dict also puts sharded weights back in place that FSDP2 had gathered.
+        # Calling state_dict() also reshards any weights that FSDP2 has gathered.
         persistent = part.state_dict().keys()
         for name, parameter in part.named_parameters():
             role = Role.TRAINABLE if parameter.requires_grad else Role.FROZEN

@@ -1,4 +1,4 @@
-"""Where checkpoints lie: a folder, or a URL. One is a folder of files that counts as soon as it has a manifest."""
+"""Checkpoint storage interface. A checkpoint is a folder of files that is committed with a manifest."""
 
 from __future__ import annotations
 
@@ -12,63 +12,51 @@ from .manifest import StoredFile
 
 
 class Storage(Protocol):
-    """Named folders of files. All ranks see the same ones; each method is called by whichever rank needs it.
-
-    Raises:
-        StoreError: (every method) the storage failed.
-    """
+    """Checkpoint folders visible to all ranks. Methods are not collective, and raise ``StoreError`` on failure."""
 
     def committed(self) -> list[str]:
-        """Names of the folders that have a manifest, sorted."""
+        """List the committed checkpoints, sorted by name."""
         ...
 
     def unfinished(self) -> list[str]:
-        """Names of those without one, left by a save that died or still under way."""
+        """List the checkpoints whose save is in progress or was interrupted."""
         ...
 
     def writer(self, name: str) -> StorageWriter:
-        """What torch writes a new folder's files with. The name must never have been used before."""
+        """Return a writer for a new checkpoint. The name must never have been used."""
         ...
 
     def reader(self, name: str) -> StorageReader:
-        """What torch reads a committed folder's files with."""
+        """Return a reader for a committed checkpoint."""
         ...
 
     def seal(self, name: str, prefix: str) -> dict[str, StoredFile]:
-        """Make an unfinished folder's files with this prefix durable, and say what is in them."""
+        """Make an uncommitted checkpoint's files with this prefix durable, and return their sizes and digests."""
         ...
 
     def commit(self, name: str, manifest: bytes) -> None:
-        """Let an unfinished folder count from now on, with all its files or not at all."""
+        """Commit a checkpoint atomically."""
         ...
 
     def manifest(self, name: str) -> bytes:
-        """A committed folder's manifest.
-
-        Raises:
-            NotFound: it has gone.
-        """
+        """Read a committed checkpoint's manifest, raising ``NotFound`` if it is missing."""
         ...
 
     def check(self, name: str, file: str, expected: StoredFile) -> None:
-        """Read a committed folder's file and compare.
-
-        Raises:
-            Corrupt: it is missing, no ordinary file, or not as expected.
-        """
+        """Raise ``Corrupt`` if a committed file is missing, is not a regular file, or differs from ``expected``."""
         ...
 
     def remove(self, name: str) -> None:
-        """Remove a folder, committed or not; none with this name is no error."""
+        """Remove a committed or uncommitted checkpoint, if it exists."""
         ...
 
 
 def open_storage(place: str, *below: str) -> Storage:
-    """The storage at a path or URL, in a folder ``below`` it.
+    """Open the subfolder ``below`` of a path or fsspec URL.
 
     Raises:
-        ConfigError: nothing installed here knows this kind of URL.
-        StoreError: the folder cannot be made.
+        ConfigError: If no installed package supports the URL scheme.
+        StoreError: If the folder cannot be created.
     """
     if "://" not in place:
         return LocalFolder(Path(place, *below))

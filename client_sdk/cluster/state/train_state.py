@@ -1,8 +1,10 @@
-"""The state of training as named pieces: what a checkpoint keeps, and how it is put back.
+"""Convert training state to and from the named shards of a checkpoint.
 
-Keys: ``model/TENSOR`` trainable weights and buffers, ``optimizer/TENSOR/KEY`` its moments, ``rate/TENSOR`` its learning
-rate, ``local/RANK/BUFFER`` buffers that are in no state dict, ``shared`` what is the same on every rank, ``own/RANK``
-what is not. Frozen weights are not among them: they come with the received model.
+Keys:
+    ``model/TENSOR``: Trainable weights and buffers. Frozen weights come from the received model instead.
+    ``optimizer/TENSOR/KEY``, ``rate/TENSOR``: Optimizer state and learning rate.
+    ``local/RANK/BUFFER``: Non-persistent buffers.
+    ``shared``, ``own/RANK``: Other replicated and per-rank state.
 """
 
 from __future__ import annotations
@@ -28,15 +30,11 @@ ShardDict = dict[str, LocalShard]
 
 
 class Stateful(Protocol):
-    """Something beside the optimizer that moves with the steps; its state is tensors, numbers, text and collections."""
+    """An object with checkpointed state, which may contain tensors, numbers, strings and collections."""
 
-    def state_dict(self) -> dict[str, Any]:
-        """What is to be kept."""
-        ...
+    def state_dict(self) -> dict[str, Any]: ...
 
-    def load_state_dict(self, state: dict[str, Any], /) -> None:
-        """Go on from it."""
-        ...
+    def load_state_dict(self, state: dict[str, Any], /) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +47,12 @@ class StoredTensor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainState:
-    """Everything of this rank that a step changes.
+    """All state on this rank that a training step changes.
 
     Attributes:
-        parts: the modules, unwrapped, with the task's own names.
-        optimizers: what moves their parameters; None where a part has none to move.
-        aliases: as in ``pieces.held``.
-        shared: by name, what is the same on every rank, such as a learning rate's schedule or a loss scale.
-        own: by name, what each rank has for itself, such as errors fed back into compressed gradients. It is dropped
-            when a checkpoint is read over another arrangement of ranks, where it has no meaning.
+        parts, optimizers, aliases: See ``ShardedModel``.
+        shared: State that is identical on all ranks, such as the loss scale.
+        own: Per-rank state, such as PowerSGD error feedback. It is dropped when resuming with a different layout.
     """
 
     parts: Sequence[nn.Module]
@@ -67,69 +62,64 @@ class TrainState:
     own: Mapping[str, Stateful] = field(default_factory=dict)
 
     def to_shards(self) -> ShardDict:
-        """The live state by key.
-
-        Raises:
-            ConfigError: an optimizer keeps something of a divided weight that cannot be told apart by rank.
-        """
+        """Return the live state by key. Raise ``ConfigError`` if optimizer state cannot be sharded like its weight."""
         rank = dist.get_rank()
-        everything = tuple(iter_named_tensors(self.parts, self.aliases))
-        found = dict(_model(everything, lambda name: f"local/{rank}/{name}"))
-        for name, parameter, group, optimizer in self._moved(everything):
+        tensors = tuple(iter_named_tensors(self.parts, self.aliases))
+        shards = dict(_model_shards(tensors, lambda name: f"local/{rank}/{name}"))
+        for name, parameter, group, optimizer in self._list_optimized(tensors):
             rate = torch.tensor(float(group["lr"]), dtype=torch.float64)
-            found[f"rate/{name}"] = to_shard(name, rate)
+            shards[f"rate/{name}"] = to_shard(name, rate)
             for key, value in optimizer.state.get(parameter, {}).items():
                 if isinstance(value, Tensor):
-                    found[f"optimizer/{name}/{key}"] = _moment(name, key, value, parameter)
+                    shards[f"optimizer/{name}/{key}"] = _shard_moment(name, key, value, parameter)
         if rank == 0:
-            found["shared"] = _packed({name: one.state_dict() for name, one in self.shared.items()})
-        own = {name: one.state_dict() for name, one in self.own.items()}
-        found[f"own/{rank}"] = _packed({"random": random_state(), "own": own})
-        return found
+            shards["shared"] = _pack({name: item.state_dict() for name, item in self.shared.items()})
+        own = {name: item.state_dict() for name, item in self.own.items()}
+        shards[f"own/{rank}"] = _pack({"random": random_state(), "own": own})
+        return shards
 
     def restore(
         self, stored: Mapping[str, StoredTensor], same_arrangement: bool, read: Callable[[ShardDict], None]
     ) -> None:
-        """Put a checkpoint's state in place of the live one.
+        """Replace the live state with a checkpoint's. Collective.
 
         Args:
-            stored: what the checkpoint holds.
-            same_arrangement: whether ranks and layout are those that wrote it, so that each rank finds its own
-                random state again.
-            read: fills pieces from the checkpoint, whatever boxes they were written as. A collective.
+            stored: Shapes and dtypes of the checkpoint's tensors.
+            same_arrangement: The layout is unchanged, so RNG and other per-rank state can be restored.
+            read: A collective that fills shards from the checkpoint, resharding as needed.
 
         Raises:
-            Corrupt: on every rank: the checkpoint lacks a key, or holds a tensor of another shape.
+            Corrupt: On every rank, if a key is missing or a tensor has the wrong shape.
         """
         rank = dist.get_rank()
         error: FoedusError | None = None
-        everything = tuple(iter_named_tensors(self.parts, self.aliases))
-        moved = self._moved(everything)
+        tensors = tuple(iter_named_tensors(self.parts, self.aliases))
+        optimized = self._list_optimized(tensors)
         packed = ["shared", f"own/{rank}"] if same_arrangement else ["shared"]
         try:
-            model = _model(everything, _locals(stored, rank if same_arrangement else None))
-            memory = _memory(stored, moved)
-            memory |= {key: torch.zeros(_of(stored, key).shape, dtype=torch.uint8) for key in packed}
+            model = _model_shards(tensors, _local_buffer_keys(stored, rank if same_arrangement else None))
+            memory = _allocate_state(stored, optimized)
+            memory |= {key: torch.zeros(_lookup(stored, key).shape, dtype=torch.uint8) for key in packed}
             wanted = dict(model) | {key: to_shard(key, value) for key, value in memory.items()}
-            for key, piece in wanted.items():
-                if _of(stored, key).shape != piece.shape:
-                    raise Corrupt(f"the checkpoint holds {key!r} as {_of(stored, key).shape}, not as {piece.shape}")
-        except FoedusError as wrong:
-            error = wrong
+            for key, shard in wanted.items():
+                if _lookup(stored, key).shape != shard.shape:
+                    raise Corrupt(f"the checkpoint holds {key!r} as {_lookup(stored, key).shape}, not as {shard.shape}")
+        except FoedusError as exc:
+            error = exc
         raise_on_all_ranks(error)
         read(wanted)
         for key, twin in model:
             if twin is not wanted[key]:
                 twin.tensor.copy_(wanted[key].tensor)
-        self._put_back(memory, moved)
-        _give(self.shared, _unpacked(memory["shared"]))
+        self._load_optimizers(memory, optimized)
+        _load_states(self.shared, _unpack(memory["shared"]))
         if same_arrangement:
-            mine = _unpacked(memory[f"own/{rank}"])
-            _give(self.own, mine["own"])
-            set_random_state(mine["random"])
+            rank_state = _unpack(memory[f"own/{rank}"])
+            _load_states(self.own, rank_state["own"])
+            set_random_state(rank_state["random"])
 
-    def _moved(self, everything: Sequence[NamedTensor]) -> list[OptimizedParameter]:
-        names = {one.value: one.name for one in everything}
+    def _list_optimized(self, tensors: Sequence[NamedTensor]) -> list[OptimizedParameter]:
+        names = {item.value: item.name for item in tensors}
         return [
             OptimizedParameter(names[parameter], parameter, group, optimizer)
             for optimizer in self.optimizers
@@ -138,32 +128,32 @@ class TrainState:
             for parameter in group["params"]
         ]
 
-    def _put_back(self, memory: Mapping[str, Tensor], moved: Sequence[OptimizedParameter]) -> None:
-        """Give each optimizer its moments and rates, through its own door: it may want them on another device."""
-        moments = _moments(memory)
-        given: set[str] = set()
+    def _load_optimizers(self, memory: Mapping[str, Tensor], optimized: Sequence[OptimizedParameter]) -> None:
+        """Restore optimizer state and learning rates through ``load_state_dict``, which handles device placement."""
+        moments = _group_moments(memory)
+        assigned: set[str] = set()
         for optimizer in self.optimizers:
             if optimizer is None:
                 continue
-            mine = [one for one in moved if one.optimizer is optimizer]
+            parameters = [item for item in optimized if item.optimizer is optimizer]
             state = optimizer.state_dict()
             numbers = [number for group in state["param_groups"] for number in group["params"]]
             state["state"] = {}
-            for number, one in zip(numbers, mine, strict=True):
-                found = moments.get(one.name)
-                if found and one.name in given:  # a tied weight that another part moves too, with memory of its own
-                    found = {kind: value.clone() for kind, value in found.items()}
-                if found:
-                    state["state"][number] = found
-                    given.add(one.name)
+            for number, item in zip(numbers, parameters, strict=True):
+                entries = moments.get(item.name)
+                if entries and item.name in assigned:  # each copy of a tied weight needs its own optimizer state
+                    entries = {kind: value.clone() for kind, value in entries.items()}
+                if entries:
+                    state["state"][number] = entries
+                    assigned.add(item.name)
             for group, saved in zip(optimizer.param_groups, state["param_groups"], strict=True):
-                name = next(one.name for one in mine if one.group is group)
+                name = next(item.name for item in parameters if item.group is group)
                 saved["lr"] = float(memory[f"rate/{name}"])
             optimizer.load_state_dict(state)
 
 
 class OptimizedParameter(NamedTuple):
-    """A parameter under its name in the whole model, and what moves it."""
+    """A parameter with its name in the full model, its parameter group and its optimizer."""
 
     name: str
     parameter: Tensor
@@ -171,41 +161,41 @@ class OptimizedParameter(NamedTuple):
     optimizer: Optimizer
 
 
-def _model(everything: Sequence[NamedTensor], local: Callable[[str], str | None]) -> list[tuple[str, LocalShard]]:
-    """Weights and buffers with their keys; a tied weight that two parts hold comes twice."""
-    keyed = [(f"model/{one.name}" if one.persistent else local(one.name), one) for one in everything]
-    return [(key, to_shard(one.name, one.value)) for key, one in keyed if key and one.role is not Role.FROZEN]
+def _model_shards(tensors: Sequence[NamedTensor], local: Callable[[str], str | None]) -> list[tuple[str, LocalShard]]:
+    """List (key, shard) pairs for weights and buffers. A weight tied across two parts appears twice."""
+    keyed = [(f"model/{item.name}" if item.persistent else local(item.name), item) for item in tensors]
+    return [(key, to_shard(item.name, item.value)) for key, item in keyed if key and item.role is not Role.FROZEN]
 
 
-def _locals(stored: Mapping[str, StoredTensor], rank: int | None) -> Callable[[str], str | None]:
-    """The key of a buffer that is in no state dict: a rank's own, or (None) that of the lowest rank which had it."""
+def _local_buffer_keys(stored: Mapping[str, StoredTensor], rank: int | None) -> Callable[[str], str | None]:
+    """Return a key lookup for the non-persistent buffers of ``rank``, or if None, of the lowest rank with each."""
     keys: dict[str, str] = {}
-    found = [key.split("/", 2) for key in stored if key.startswith("local/")]
-    for _, number, name in sorted(found, key=lambda key: int(key[1])):
+    split_keys = [key.split("/", 2) for key in stored if key.startswith("local/")]
+    for _, number, name in sorted(split_keys, key=lambda key: int(key[1])):
         if rank is None or int(number) == rank:
             keys.setdefault(name, f"local/{number}/{name}")
     return keys.get
 
 
-def _give(those: Mapping[str, Stateful], states: Mapping[str, dict[str, Any]]) -> None:
-    for name, one in those.items():
+def _load_states(objects: Mapping[str, Stateful], states: Mapping[str, dict[str, Any]]) -> None:
+    for name, item in objects.items():
         if name in states:
-            one.load_state_dict(states[name])
+            item.load_state_dict(states[name])
 
 
-def _memory(stored: Mapping[str, StoredTensor], moved: Sequence[OptimizedParameter]) -> dict[str, Tensor]:
-    """Room for the rate of each parameter and for its stored moments, divided as the parameter is."""
-    kept = _moments(stored)
+def _allocate_state(stored: Mapping[str, StoredTensor], optimized: Sequence[OptimizedParameter]) -> dict[str, Tensor]:
+    """Allocate tensors for each parameter's learning rate and optimizer state, sharded like the parameter."""
+    kept = _group_moments(stored)
     kinds = sorted(set().union(*kept.values()))
     memory: dict[str, Tensor] = {}
-    for name, parameter, _, _ in moved:
+    for name, parameter, _, _ in optimized:
         memory[f"rate/{name}"] = torch.zeros((), dtype=torch.float64)
-        for kind in kinds if name in kept else ():  # no gradient had reached the others
-            like = _of(stored, f"optimizer/{name}/{kind}")
-            divided = like.shape == tuple(parameter.shape) and kind != "step"
+        for kind in kinds if name in kept else ():  # parameters that never had a gradient have no state
+            like = _lookup(stored, f"optimizer/{name}/{kind}")
+            sharded = like.shape == tuple(parameter.shape) and kind != "step"
             memory[f"optimizer/{name}/{kind}"] = (
                 torch.zeros_like(parameter.detach(), dtype=like.dtype)
-                if divided
+                if sharded
                 else torch.zeros(like.shape, dtype=like.dtype)
             )
     return memory
@@ -214,40 +204,41 @@ def _memory(stored: Mapping[str, StoredTensor], moved: Sequence[OptimizedParamet
 T = TypeVar("T")
 
 
-def _moments(by_key: Mapping[str, T]) -> dict[str, dict[str, T]]:
-    """What belongs to ``optimizer/TENSOR/KEY``, by tensor and key."""
-    found: dict[str, dict[str, T]] = {}
+def _group_moments(by_key: Mapping[str, T]) -> dict[str, dict[str, T]]:
+    """Group the ``optimizer/TENSOR/KEY`` entries by tensor and key."""
+    grouped: dict[str, dict[str, T]] = {}
     for key, value in by_key.items():
         kind, _, rest = key.partition("/")
         if kind == "optimizer":
             name, _, moment = rest.rpartition("/")
-            found.setdefault(name, {})[moment] = value
-    return found
+            grouped.setdefault(name, {})[moment] = value
+    return grouped
 
 
-def _moment(name: str, key: str, value: Tensor, parameter: Tensor) -> LocalShard:
-    piece = to_shard(name, value)
+def _shard_moment(name: str, key: str, value: Tensor, parameter: Tensor) -> LocalShard:
+    shard = to_shard(name, value)
     if value.numel() > 1 and tuple(value.shape) != tuple(parameter.shape) and isinstance(parameter, DTensor):
         raise ConfigError(
-            f"the optimizer keeps {key!r} of {name!r} with another shape, {tuple(value.shape)}, than the weight has",
+            f"optimizer state {key!r} of the sharded weight {name!r} has shape {tuple(value.shape)}, which differs "
+            "from the weight's",
             hint="train this task without shard and tp, or with another optimizer",
         )
-    return piece
+    return shard
 
 
-def _of(stored: Mapping[str, StoredTensor], key: str) -> StoredTensor:
+def _lookup(stored: Mapping[str, StoredTensor], key: str) -> StoredTensor:
     if key not in stored:
         raise Corrupt(f"the checkpoint lacks {key!r}")
     return stored[key]
 
 
-def _packed(state: dict[str, Any]) -> LocalShard:
+def _pack(state: dict[str, Any]) -> LocalShard:
     buffer = io.BytesIO()
     torch.save(state, buffer)
     return to_shard("", torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8))
 
 
-def _unpacked(packed: Tensor) -> dict[str, Any]:
+def _unpack(packed: Tensor) -> dict[str, Any]:
     return cast(
         "dict[str, Any]", torch.load(io.BytesIO(packed.numpy().tobytes()), map_location="cpu", weights_only=True)
     )

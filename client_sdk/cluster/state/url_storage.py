@@ -1,4 +1,4 @@
-"""Checkpoints behind a URL: renaming need not be atomic there, so the manifest, written last, makes one count."""
+"""Checkpoint storage at an fsspec URL. Renames may not be atomic there, so writing the manifest is the commit."""
 
 from __future__ import annotations
 
@@ -14,23 +14,18 @@ from .manifest import MANIFEST, StoredFile
 
 
 def open_url_folder(url: str) -> UrlFolder:
-    """The folder behind a URL.
-
-    Raises:
-        ConfigError: nothing installed here knows this kind of URL.
-        StoreError: the folder cannot be made.
-    """
+    """Open or create the folder at a URL, raising ``ConfigError`` if its scheme is unsupported."""
     try:
         filesystem, path = fsspec.core.url_to_fs(url)
     except (ValueError, ImportError) as error:
         raise ConfigError(
-            f"checkpoints cannot be kept at {url!r}: {error}", hint="install the fsspec package for this kind of URL"
+            f"checkpoints cannot be stored at {url!r}: {error}", hint="install the fsspec package for this URL scheme"
         ) from None
     return UrlFolder(filesystem, path)
 
 
 class UrlFolder:
-    """A folder of an fsspec filesystem. Every file is read back before the manifest is written."""
+    """A ``Storage`` on an fsspec file system. Every file is read back before the manifest is written."""
 
     def __init__(self, filesystem: Any, path: str) -> None:
         self._filesystem, self._path = filesystem, path.rstrip("/")
@@ -50,14 +45,14 @@ class UrlFolder:
         return FsspecReader(self._url(name))
 
     def seal(self, name: str, prefix: str) -> dict[str, StoredFile]:
-        found: dict[str, StoredFile] = {}
+        files: dict[str, StoredFile] = {}
         with storage_errors(f"reading back the checkpoint {name}"):
-            for path in self._listed(f"{self._path}/{name}"):
+            for path in self._list(f"{self._path}/{name}"):
                 file = path.rpartition("/")[2]
                 if file.startswith(prefix):
                     with self._filesystem.open(path, "rb") as opened:
-                        found[file] = StoredFile.from_file(opened)
-        return found
+                        files[file] = StoredFile.from_file(opened)
+        return files
 
     def commit(self, name: str, manifest: bytes) -> None:
         with storage_errors(f"committing the checkpoint {name}"):
@@ -80,14 +75,14 @@ class UrlFolder:
         folder = f"{self._path}/{name}"
         with storage_errors(f"removing the checkpoint {name}"):
             if self._filesystem.exists(f"{folder}/{MANIFEST}"):
-                self._filesystem.rm_file(f"{folder}/{MANIFEST}")  # first: without it, the rest does not count
+                self._filesystem.rm_file(f"{folder}/{MANIFEST}")  # uncommit before deleting the other files
             if self._filesystem.exists(folder):
                 self._filesystem.rm(folder, recursive=True)
 
     def _names(self) -> list[str]:
-        return sorted(path.rpartition("/")[2] for path in self._listed(self._path))
+        return sorted(path.rpartition("/")[2] for path in self._list(self._path))
 
-    def _listed(self, folder: str) -> list[str]:
+    def _list(self, folder: str) -> list[str]:
         self._filesystem.invalidate_cache()
         try:
             return [str(path).rstrip("/") for path in self._filesystem.ls(folder, detail=False)]

@@ -1,1 +1,1 @@
-"""Steps and evaluations over all ranks."""
+"""Distributed training and evaluation loops."""

@@ -1,4 +1,4 @@
-"""DP-SGD over all ranks: one sample for the whole group, dealt out; noise once for every weight."""
+"""DP-SGD across ranks: one Poisson sample is split among the replicas, and each weight is noised once."""
 
 from __future__ import annotations
 
@@ -39,29 +39,28 @@ CPU = torch.device("cpu")
 
 
 class ClusterDPSGD:
-    """A ``Method``: each step's gradient is the noised sum of clipped ones, over the public batch size.
+    """A ``ClusterMethod`` that divides the noisy sum of clipped per-sample gradients by the expected batch size.
 
-    All ranks draw the same examples and the same noise from secrets that rank 0 takes from the operating system, anew
-    wherever training begins or goes on; no checkpoint holds them. Replicas are dealt the examples in turn, and one that
-    gets none takes the step all the same. Every rank calls what is here together with the others.
+    Sampling and noise derive from secrets that rank 0 draws from the operating system and broadcasts. They are redrawn
+    on every start or resume and are never checkpointed. Examples are assigned to replicas round-robin, and a replica
+    without examples still takes the step. The constructor is collective.
 
     Args:
-        model: laid over the ranks without pipeline.
-        task: whose.
-        data: the site's examples, the same on every rank.
-        seed: the job's, for all that is random but need not be secret.
-        terms: what the site agreed to.
-        at_once: the largest number of examples in one forward pass on the batched path.
+        model: A model without pipeline stages.
+        data: The site's examples, identical on all ranks.
+        seed: The job's seed, used only for randomness that need not be secret.
+        terms: DP-SGD parameters that the site accepted.
+        at_once: Maximum number of examples per forward pass on the batched path.
 
     Raises:
-        ConfigError: as ``choose_path``.
+        ConfigError: If the model or loss does not support DP-SGD.
     """
 
     def __init__(
         self, model: ShardedModel, task: TorchTask, data: Batches, seed: int, terms: DpSgdParameters, at_once: int
     ) -> None:
         if not isinstance(model.engine, SingleStageEngine):
-            raise AssertionError("pipelines are refused before they are laid out")
+            raise AssertionError("DP-SGD with a pipeline should have been rejected earlier")
         self._engine, self._mesh, self._data, self._seed = model.engine, model.mesh, data, seed
         self._module = model.parts[0]
         sharded = self._mesh.layout.tp > 1 or self._mesh.layout.shard
@@ -78,21 +77,21 @@ class ClusterDPSGD:
         self.data_seconds = 0.0
 
     def steps(self, start: Progress, last: int) -> Iterator[tuple[int, Indices]]:
-        """As ``Method``: a Poisson sample for each step."""
+        """Yield a Poisson sample for each step."""
         if start.clip_norm is not None:
             self._mechanism.clip_norm = start.clip_norm
         return ((step, self._sampler.draw()) for step in range(start.num_steps, last))
 
     def differentiate(self, step: int, indices: Indices, _scale: float) -> Tensor:
-        """As ``Method``; always 0 for the loss, which nothing noises.
+        """Write the private gradient to ``grad``. Return 0, because the loss is not privatised.
 
         Raises:
-            ConfigError: the model writes state that cannot be restored.
+            ConfigError: If the model writes state that cannot be restored.
         """
         sums, within = self._clipped_sums(step, indices)
         deviation = self._mechanism.deviation(sum(parameter.numel() for parameter in self._parameters.values()))
         for name, parameter in self._parameters.items():
-            shard = _shard(parameter, self._mesh)
+            shard = _shard_index(parameter, self._mesh)
             gradient = self._mechanism.gradient(sums[name], deviation, step=step, name=name, shard=shard)
             parameter.grad = torch.zeros_like(parameter)
             to_local(parameter.grad).copy_(gradient)
@@ -100,14 +99,14 @@ class ClusterDPSGD:
         return torch.zeros((), dtype=torch.float64)
 
     def clip_norm(self) -> float:
-        """The bound of the next step."""
+        """Return the clipping norm for the next step."""
         return self._mechanism.clip_norm
 
     def apply_advice(self, _advice: Advice) -> None:
-        """The deal stays even, whoever is slow."""
+        """Ignore the advice, since DP-SGD always splits examples evenly."""
 
     def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:
-        """This rank's pieces of the sums over all replicas; how many gradients were within the bound."""
+        """Return this rank's shards of the global clipped sums, and the number of gradients within the bound."""
         shards = {name: to_local(parameter) for name, parameter in self._parameters.items()}
         parts = self._parts(step, indices)
         sums, count = accumulate(self._module, self._losses, shards, parts, self._clip, self._mechanism.bound)
@@ -115,7 +114,7 @@ class ClusterDPSGD:
         if self._mesh.layout.dp > 1:
             dist.all_reduce(within, group=self._mesh.dp_group)
             if not self._mesh.layout.shard:
-                _add_up(sums.values(), self._mesh.dp_group)
+                _all_reduce(sums.values(), self._mesh.dp_group)
         return sums, int(within)
 
     def _parts(self, step: int, indices: Indices) -> Iterator[MicroBatch]:
@@ -142,19 +141,19 @@ class ClusterDPSGD:
             return self._clipper(partial(self._forward, part.batch, part.size), max(1, part.size), bound)
 
     def _forward(self, batch: Any, size: int) -> Tensor:
-        """The examples' losses or their sum; 0 for an empty part."""
+        """Return the per-example losses or their sum, or 0 for an empty part."""
         with self._engine.forward_context():
             losses = self._losses(self._engine.module, batch, max(1, size))
-        whole = losses.full_tensor() if isinstance(losses, DTensor) else losses
-        return whole if size else whole * 0
+        full = losses.full_tensor() if isinstance(losses, DTensor) else losses
+        return full if size else full * 0
 
 
-def _shard(parameter: nn.Parameter, mesh: Mesh) -> int:
-    """Which piece of a weight this rank has: the same number where the piece is the same."""
+def _shard_index(parameter: nn.Parameter, mesh: Mesh) -> int:
+    """Return the index of this rank's shard. Ranks with the same shard get the same index, and so the same noise."""
     tensor = 0 if tp_shard_dim(parameter) is None else mesh.rank("tp")
     return tensor * mesh.layout.dp + (mesh.dp_rank if mesh.layout.shard else 0)
 
 
-def _add_up(sums: Iterable[Tensor], replicas: dist.ProcessGroup) -> None:
+def _all_reduce(sums: Iterable[Tensor], replicas: dist.ProcessGroup) -> None:
     for work in [dist.all_reduce(value, group=replicas, async_op=True) for value in sums]:
         cast("dist.Work", work).wait()

@@ -1,4 +1,4 @@
-"""Measuring a model that no rank has to itself: all ranks go through the same batches in step."""
+"""Evaluate a parallelised model, with all ranks running the same batches in lockstep."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from ..collective_errors import check_cancelled
 from ..parallel.sharded import Engine, ShardedModel
 
 
-class _Called:
-    """What the task's loss and metrics take for the model: it can be called, and gives the whole output."""
+class _ModelProxy:
+    """Callable that replaces the model in the task's loss and metrics and returns the full output."""
 
     training = False
 
@@ -35,21 +35,18 @@ class _Called:
             raise AttributeError(name)
         raise ConfigError(
             f"the task's metrics use the model's {name!r}, but no process has the whole model in this layout",
-            hint="let them only call the model",
+            hint="do not access model attributes in the metrics; only call the model",
         )
 
 
 def evaluate(
     model: ShardedModel, task: TorchTask, examples: Examples, should_stop: Callable[[], bool] = never_stop
 ) -> Measurement:
-    """The mean loss and the task's own metrics on ``examples``; every rank calls it, and all get the same.
-
-    Each rank computes the metrics of its own copy of the whole output, so those of rank 0 are as good as any. All
-    agree before every batch whether to go on.
+    """Compute the mean loss and the task's metrics. Collective; every rank gets the full output and the same result.
 
     Raises:
-        ConfigError: a metric is called "loss", or the metrics do more with the model than call it.
-        CalledOff: ``should_stop`` was true on a rank.
+        ConfigError: If a metric is named "loss" or accesses model attributes.
+        JobCancelled: If ``should_stop``, checked before each batch, returned True on any rank.
     """
 
     def check() -> None:
@@ -58,4 +55,4 @@ def evaluate(
     with ExitStack() as modes, torch.no_grad():
         for part in model.parts:
             modes.enter_context(module_mode(part, training=False))
-        return task.measured(_Called(model.engine), examples, model.device, check)
+        return task.measured(_ModelProxy(model.engine), examples, model.device, check)

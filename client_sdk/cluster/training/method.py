@@ -1,4 +1,4 @@
-"""How a step gets its examples and its gradient."""
+"""Training methods, which select each step's examples and compute its gradient."""
 
 from __future__ import annotations
 
@@ -19,40 +19,33 @@ from ..parallel.sharded import LoadedMicroBatch, ShardedModel
 
 
 class ClusterMethod(Protocol):
-    """The same on every rank; all call it together."""
+    """Strategy for sampling batches and computing gradients. All ranks call its methods in lockstep."""
 
-    data_seconds: float  # waited for the examples of the latest step
+    data_seconds: float  # data loading time of the latest step
 
     def steps(self, start: Progress, last: int) -> Iterator[tuple[int, Indices]]:
-        """Those from ``start`` on, and before number ``last``, with the indices of their examples."""
+        """Yield (step, example indices) from ``start`` up to but excluding step ``last``."""
         ...
 
     def differentiate(self, step: int, indices: Indices, scale: float) -> Tensor:
-        """Leave the step's gradient, of ``scale`` times the loss, in the parameters' empty ``grad``.
+        """Write the gradient of ``scale`` times the loss to the parameters' cleared ``grad``.
 
         Returns:
-            This rank's part of the mean loss, unscaled, float64 []; the parts of all ranks sum to it.
+            This rank's additive contribution to the unscaled mean loss, as a float64 scalar.
         """
         ...
 
     def clip_norm(self) -> float | None:
-        """As in ``torch_trainer.Method``."""
+        """Return the per-sample clipping norm for the next step, or None without DP-SGD."""
         ...
 
     def apply_advice(self, advice: Advice) -> None:
-        """Divide the work of further steps so."""
+        """Use the advised division of work from the next step on."""
         ...
 
 
 class ClusterDescent:
-    """Plain training: the gradient of the mean loss over batches that visit every example once an epoch.
-
-    Args:
-        model: laid over the ranks.
-        data: the site's examples, the same on every rank.
-        seed: the job's.
-        micro_batch_size: how many examples go through the model at once.
-    """
+    """Standard minibatch training that visits each example once per epoch. All ranks must have the same ``data``."""
 
     def __init__(self, model: ShardedModel, data: Batches, seed: int, micro_batch_size: int) -> None:
         self._model, self._data, self._seed, self._size = model, data, seed, micro_batch_size
@@ -63,34 +56,33 @@ class ClusterDescent:
         self.data_seconds = 0.0
 
     def steps(self, start: Progress, last: int) -> Iterator[tuple[int, Indices]]:
-        """As ``Method``; a function of the job's seed."""
+        """Yield batches in an order determined by the job's seed."""
         return batches(self._seed, len(self._data.examples), self._data.batch_size, start.num_steps, last)
 
     def differentiate(self, step: int, indices: Indices, scale: float) -> Tensor:
-        """As ``Method``."""
+        """Compute the gradient and synchronise the buffers."""
         self._statistics.begin()
-        loss = self._model.engine.run(self._works(step, indices), scale, self._once_per_step)
+        loss = self._model.engine.run(self._load_micro_batches(step, indices), scale, self._once_per_step)
         self._statistics.finish(idle=self._idle)
         return loss
 
     def clip_norm(self) -> None:
-        """Nothing is clipped by example."""
+        """Return None, since there is no per-sample clipping."""
 
     def apply_advice(self, advice: Advice) -> None:
-        """As ``Method``."""
         self._speeds, self._once_per_step = advice.speeds, advice.once_per_step
 
-    def _works(self, step: int, indices: Indices) -> Iterator[LoadedMicroBatch]:
-        """This replica's part of a step."""
+    def _load_micro_batches(self, step: int, indices: Indices) -> Iterator[LoadedMicroBatch]:
+        """Load this replica's micro-batches lazily."""
         mesh = self._model.mesh
         self.data_seconds = 0.0
-        mine = assign_micro_batches(
+        assigned = assign_micro_batches(
             split_batch(len(indices), self._size), self._speeds, mesh.dp_rank, even=mesh.layout.shard
         )
-        self._idle = not any(micro.weight for micro in mine)
-        for micro in mine:
+        self._idle = not any(micro.weight for micro in assigned)
+        for micro in assigned:
             began = time.perf_counter()
-            # The site's code may draw where it loads examples: the same, whichever rank loads them.
+            # Data loading may be random, so seed it independently of the rank.
             seed_process(micro_seed(self._seed, step, micro.number, "data"), self._model.device)
             batch = self._data.batch(indices[micro.first : micro.first + micro.size].tolist())
             self.data_seconds += time.perf_counter() - began

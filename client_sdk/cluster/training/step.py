@@ -1,4 +1,4 @@
-"""From a step's gradients to its weights, with all that the ranks have to agree on in one exchange of a few numbers."""
+"""Distributed optimizer step. One all-reduce combines the loss, the gradient norm and the ranks' requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..parallel.sharded import ShardedModel
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """What all ranks know of a step: the mean loss, the gradient's norm if it was computed, and who asked for what."""
+    """Global result of a step. ``asked[i]`` is True if any rank made request i."""
 
     loss: float
     gradient_norm: float | None
@@ -27,12 +27,9 @@ class StepResult:
 
 @dataclass(frozen=True, slots=True)
 class WeightUpdater:
-    """Moves a model's weights by its gradients, as one process with the whole model would.
+    """Optimizer step that matches single-process training.
 
-    Attributes:
-        model: the model.
-        training: the plan's.
-        anchors: the weights received, one for each trainable parameter in order; empty without proximal term.
+    ``anchors`` holds the received value of each trainable parameter for the FedProx term, or is empty without it.
     """
 
     model: ShardedModel
@@ -45,24 +42,24 @@ class WeightUpdater:
 
     @property
     def scale(self) -> float:
-        """By what the loss is to be multiplied before the backward pass."""
+        """Loss scale for the next backward pass."""
         return self.model.loss_scale.scale if self.model.loss_scale else 1.0
 
     def clear(self) -> None:
-        """Forget the gradients of the step before."""
+        """Clear the previous step's gradients."""
         for parameter in self.parameters:
             parameter.grad = None
 
-    def step(self, loss: Tensor, rate: float, asks: Sequence[bool]) -> StepResult:
-        """Update the weights, unless the loss is not finite, or a float16 gradient is not.
+    def step(self, loss: Tensor, rate: float, requests: Sequence[bool]) -> StepResult:
+        """Update the weights, unless the loss or a float16 gradient is not finite.
 
         Args:
-            loss: this rank's part of the step's loss, float64 [].
-            rate: the learning rate.
-            asks: what this rank asks for; an ask of any rank counts.
+            loss: This rank's contribution to the loss, as a float64 scalar.
+            rate: Learning rate.
+            requests: Flags to combine across ranks with a logical OR.
 
         Raises:
-            InvalidUpdate: on all ranks: float16 gradients are not finite whatever the loss is scaled by.
+            InvalidUpdate: On every rank, if float16 gradients are not finite at any loss scale.
         """
         redistribute_gradients(self.parameters)
         gradients = local_gradients(self.parameters)
@@ -70,20 +67,20 @@ class WeightUpdater:
         if self.training.proximal_mu:
             add_proximal_gradient(self.parameters, self.anchors, self.training.proximal_mu)
             gradients = local_gradients(self.parameters)
-        outcome = self._agreed(loss, asks)
-        finite = outcome.gradient_norm is None or math.isfinite(outcome.gradient_norm)
-        self._remember(finite)
-        if math.isfinite(outcome.loss) and (finite or not self.model.loss_scale):
-            if self.training.max_gradient_norm and outcome.gradient_norm is not None:
-                scale_gradients(gradients, clip_factor(outcome.gradient_norm, self.training.max_gradient_norm))
+        result = self._all_reduce(loss, requests)
+        finite = result.gradient_norm is None or math.isfinite(result.gradient_norm)
+        self._update_scale(finite)
+        if math.isfinite(result.loss) and (finite or not self.model.loss_scale):
+            if self.training.max_gradient_norm and result.gradient_norm is not None:
+                scale_gradients(gradients, clip_factor(result.gradient_norm, self.training.max_gradient_norm))
             for optimizer in self.model.optimizers:
                 if optimizer is not None:
                     set_learning_rate(optimizer, rate)
                     optimizer.step()
-        return outcome
+        return result
 
-    def _remember(self, finite: bool) -> None:
-        """Adapt what is carried on beside weights and moments to a step's gradients."""
+    def _update_scale(self, finite: bool) -> None:
+        """Update the loss scale and the PowerSGD state."""
         before = self.scale
         if self.model.loss_scale:
             self.model.loss_scale.update(finite)
@@ -92,13 +89,13 @@ class WeightUpdater:
         elif self.model.low_rank:
             self.model.low_rank.reset()
 
-    def _agreed(self, loss: Tensor, asks: Sequence[bool]) -> StepResult:
+    def _all_reduce(self, loss: Tensor, requests: Sequence[bool]) -> StepResult:
         wants_norm = self.training.max_gradient_norm is not None or self.model.loss_scale is not None
         device = self.model.device
         numbers = [loss.to(device)]
         if wants_norm:
             numbers.append(squared_norm(self.parameters, self.model.mesh, self.model.tied.copies).to(device))
-        flat = torch.cat([torch.stack(numbers), torch.tensor(asks, dtype=torch.float64).to(device)])
+        flat = torch.cat([torch.stack(numbers), torch.tensor(requests, dtype=torch.float64).to(device)])
         dist.all_reduce(flat)
         mean_loss, *rest = flat.tolist()
         norm = math.sqrt(rest.pop(0)) if wants_norm else None
@@ -106,19 +103,19 @@ class WeightUpdater:
 
 
 def any_rank(asks: bool, device: torch.device) -> bool:
-    """Whether any rank asks."""
+    """Return True if the flag is set on any rank. Collective."""
     flag = torch.tensor(float(asks), device=device)
     dist.all_reduce(flag)
     return bool(flag)
 
 
 def list_trainable(model: ShardedModel) -> tuple[nn.Parameter, ...]:
-    """The parameters that are trained, in the order of parts and modules."""
+    """Return the trainable parameters in part and module order."""
     return tuple(p for part in model.parts for p in part.parameters() if p.requires_grad)
 
 
 def copy_anchors(model: ShardedModel, training: LocalTraining) -> tuple[Tensor, ...]:
-    """Copies of the weights as received, for the proximal term; taken before a checkpoint moves them."""
+    """Copy the received weights for the FedProx term. Call this before restoring a checkpoint."""
     if not training.proximal_mu:
         return ()
     return tuple(parameter.detach().clone() for parameter in list_trainable(model))

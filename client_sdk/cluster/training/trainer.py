@@ -1,4 +1,4 @@
-"""One round's training over all ranks: when to save, when to stop."""
+"""Distributed training loop for one round."""
 
 from __future__ import annotations
 
@@ -23,26 +23,25 @@ from .step import StepResult, WeightUpdater, any_rank
 
 
 class CheckpointSaver(Protocol):
-    """Saves training between steps. Every rank has one."""
+    """Checkpointing hook that each rank calls between steps."""
 
     def due(self) -> bool:
-        """Whether this rank wants the step in progress to be saved; if any does, all save it."""
+        """Return True to request a checkpoint after this step. All ranks save if any rank requests it."""
         ...
 
     def save(self, progress: Progress) -> None:
-        """Save what this rank holds after a step, together with the others."""
+        """Save this rank's state after a step. Collective."""
         ...
 
 
 class NullSaver:
-    """Saves nothing."""
+    """A ``CheckpointSaver`` that never saves."""
 
     def due(self) -> bool:
-        """Never."""
         return False
 
     def save(self, _progress: Progress) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 def train(
@@ -53,34 +52,28 @@ def train(
     *,
     start: Progress = Progress(),  # noqa: B008  (frozen)
     anchors: Sequence[Tensor] = (),
-    saving: CheckpointSaver = NullSaver(),  # noqa: B008  (without state)
-    observer: Observer = NullObserver(),  # noqa: B008  (without state)
+    saving: CheckpointSaver = NullSaver(),  # noqa: B008  (stateless)
+    observer: Observer = NullObserver(),  # noqa: B008  (stateless)
     method: ClusterMethod | None = None,
 ) -> Progress:
-    """Train the model in place as the job's plan says; every rank calls it.
+    """Train the model in place and return its progress. Collective.
 
-    Unless the ``method`` says otherwise, the steps, their examples and their random numbers are functions of the job
-    alone, so that every layout takes the same steps up to rounding. Any rank may ask to stop or run out of time: all
-    stop after the same step.
+    With the default method, batches and random numbers depend only on the job, so all layouts give the same result up
+    to rounding. If any rank is asked to stop or runs out of time, all ranks stop after the same step.
 
     Args:
-        model: holds the weights, and the optimizers' state, to go on from.
-        data: the site's examples, the same on every rank.
-        job: which job, how long, and whom to tell.
-        micro_batch_size: how many examples go through the model at once.
-        start: what was done before, where training goes on from a checkpoint.
-        anchors: the weights received, from ``step.anchors``, for the proximal term.
-        saving: saves training between steps.
-        observer: is told of every step.
-        method: how a step gets its examples and gradient; None: ``Descent``.
+        data: The site's examples, identical on all ranks.
+        start: Progress restored from a checkpoint.
+        anchors: Received weights for the FedProx term, from ``copy_anchors``.
+        method: Sampling and gradient strategy. Defaults to ``ClusterDescent``.
 
     Raises:
-        InvalidUpdate: the mean loss of a step is not finite; on all ranks alike.
-        ConfigError: the loss is not a scalar.
+        InvalidUpdate: On every rank, if a step's mean loss is not finite.
+        ConfigError: If the loss is not a scalar.
     """
     last = planned_steps(job.training, len(data.examples))
     started = job.clock.monotonic() - start.elapsed_seconds
-    updating = WeightUpdater(model, job.training, anchors)
+    updater = WeightUpdater(model, job.training, anchors)
     method = method or ClusterDescent(model, data, job.seed, micro_batch_size)
     progress = start
     model.tied.broadcast()
@@ -93,13 +86,13 @@ def train(
             began = time.perf_counter()
             rate = learning_rate(job.training, step, last)
             with observer.observe_step(step + 1):
-                updating.clear()
-                loss = method.differentiate(step, indices, updating.scale)
+                updater.clear()
+                loss = method.differentiate(step, indices, updater.scale)
                 now = job.clock.monotonic()
-                outcome = updating.step(loss, rate, [must_stop(job, now - started), saving.due()])
-            progress = _advanced(progress, outcome, step, len(indices), now - started, job)
+                result = updater.step(loss, rate, [must_stop(job, now - started), saving.due()])
+            progress = _advance(progress, result, step, len(indices), now - started, job)
             progress = replace(progress, clip_norm=method.clip_norm())
-            stops, saves = outcome.asked
+            stops, saves = result.asked
             job.report(progress.num_steps)
             if saves and progress.num_steps < last:
                 saving.save(progress)
@@ -107,8 +100,8 @@ def train(
                 StepReport(
                     step=progress.num_steps,
                     num_examples=len(indices),
-                    loss=outcome.loss,
-                    gradient_norm=outcome.gradient_norm,
+                    loss=result.loss,
+                    gradient_norm=result.gradient_norm,
                     learning_rate=rate,
                     seconds=time.perf_counter() - began,
                     data_seconds=method.data_seconds,
@@ -121,13 +114,13 @@ def train(
     return progress
 
 
-def _advanced(
-    progress: Progress, outcome: StepResult, step: int, num_examples: int, elapsed_seconds: float, job: TrainingJob
+def _advance(
+    progress: Progress, result: StepResult, step: int, num_examples: int, elapsed_seconds: float, job: TrainingJob
 ) -> Progress:
-    if not math.isfinite(outcome.loss):
+    if not math.isfinite(result.loss):
         raise InvalidUpdate(
-            f"the training loss is {outcome.loss} at step {step + 1} of round {job.round}, expected a finite number",
-            hint="lower the learning rate, or look for broken examples in the data",
+            f"the training loss is {result.loss} at step {step + 1} of round {job.round}, expected a finite number",
+            hint="lower the learning rate, or check the data for invalid examples",
         )
-    loss_sum = progress.loss_sum + outcome.loss * num_examples
+    loss_sum = progress.loss_sum + result.loss * num_examples
     return Progress(step + 1, progress.num_seen + num_examples, loss_sum, elapsed_seconds)

@@ -108,8 +108,8 @@ def test_training_takes_the_published_days(
     assert training_days(tokens, parameters, gpus, rate) == pytest.approx(days, abs=1)
 
 
-def test_devices_that_do_nothing_never_finish() -> None:
-    with pytest.raises(ConfigError, match="never finish"):
+def test_training_days_rejects_zero_devices() -> None:
+    with pytest.raises(ConfigError, match=r"num_devices \(0\) .* must be positive"):
         training_days(1e9, 1e9, 0, 1e12)
 
 
@@ -117,7 +117,7 @@ def test_a_small_model_is_replicated() -> None:
     plan = search(gpt(12, 768, 12, 1024), a100s(8), 64, MIXED_ADAM)
     chosen = plan.chosen.candidate
     assert (chosen.dp, chosen.tp, chosen.pp, chosen.shard, chosen.recompute) == (8, 1, 1, False, False)
-    assert "it fits; 8 replicas share a step." in explain_choice(plan, a100s(8))
+    assert "it fits; 8 replicas split each batch." in explain_choice(plan, a100s(8))
 
 
 def test_a_model_that_does_not_fit_is_sharded() -> None:
@@ -125,7 +125,7 @@ def test_a_model_that_does_not_fit_is_sharded() -> None:
     plan = search(gpt(16, 2048, 24), hardware, 64, MIXED_ADAM)
     chosen = plan.chosen.candidate
     assert (chosen.dp, chosen.tp, chosen.pp, chosen.shard) == (4, 1, 1, True)
-    assert "does not fit; 4 replicas share a step, and its weights." in explain_choice(plan, hardware)
+    assert "does not fit; 4 replicas split each batch and shard the weights." in explain_choice(plan, hardware)
 
 
 def test_a_slow_network_moves_the_traffic_inside_machines() -> None:
@@ -137,8 +137,8 @@ def test_a_slow_network_moves_the_traffic_inside_machines() -> None:
     assert slow.chosen.candidate.pp > 1
 
 
-def test_what_cannot_fit_is_refused_with_the_numbers() -> None:
-    with pytest.raises(ConfigError, match=r"no layout fits: .* it may fill 72\.1 GB"):
+def test_no_fitting_layout_reports_available_memory() -> None:
+    with pytest.raises(ConfigError, match=r"no layout fits: .* but only 72\.1 GB"):
         search(gpt(96, 12288, 80), a100s(8), 64, MIXED_ADAM)
 
 
@@ -274,7 +274,7 @@ def test_a_link_is_recovered_from_two_measurements() -> None:
 def test_tensor_parallelism_divides_what_can_be_divided() -> None:
     model = MeasuredModel(measured=(block(), block()), divisible=(1.0, 0.5), degrees=(2, 4))
     assert [model.refusal(tp) for tp in (1, 2, 4)] == ["", "", ""]
-    assert "no way to share the layers" in model.refusal(8)
+    assert "no tensor-parallel plan reproduces" in model.refusal(8)
     assert [b.forward_seconds for b in model.blocks(2)] == [0.5, 0.75]
 
 

@@ -49,8 +49,8 @@ def load_one(home: Path, source: str, name: str, **layout: int) -> ClusterTask:
     return task
 
 
-def test_a_loop_of_the_tasks_own_stays_in_one_process(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"'own' has a train_function.* cannot train in 4 of them"):
+def test_train_function_requires_a_single_rank(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"'own' has a train_function.* layout has 4 ranks"):
         load_one(tmp_path, OWN_LOOP, "own", dp=2, tp=2)
     assert load_one(tmp_path, OWN_LOOP, "own").layout().num_trainable == 3
 

@@ -132,7 +132,7 @@ def _kept_schedules() -> int:
         model, data = made(task("ragged"), LAYOUTS["pp"])
         train(model, data, job(), 2)
     assert isinstance(model.engine, pipeline.Pipeline)
-    return len(model.engine._ready)
+    return len(model.engine._schedules)
 
 
 def _sent_while_running(schedule: PipelineSchedule) -> list[int]:

@@ -32,9 +32,9 @@ def test_a_rank_that_only_misses_another_is_not_the_cause() -> None:
     assert of([], a=(0,), b=(0, 0, 0)) is None
 
 
-def test_a_rank_that_is_gone_without_a_word_is_the_cause() -> None:
+def test_silent_exit_is_the_root_cause() -> None:
     cause = of([MISSED], b=(None, -9, None))
-    assert cause == FailureCause("rank 2 was ended by SIGKILL", ("b", 1))
+    assert cause == FailureCause("rank 2 was killed by SIGKILL", ("b", 1))
     cause = of([MISSED], b=(None, None, 3))
     assert cause == FailureCause("rank 3 exited with status 3", ("b", 2))
 
@@ -70,7 +70,7 @@ def test_our_own_errors_come_back_as_they_were_raised() -> None:
         (RuntimeError("[/gloo/transport/tcp/pair.cc:534] Connection closed by peer [127.0.0.1]:1"), True, False),
         (RuntimeError("[/gloo/transport/tcp/unbound_buffer.cc:81] Timed out waiting 3000ms for recv"), False, True),
         (ValueError("patient 4711 has no age"), False, False),
-        (StoreError("the checkpoint step-4 was not made: RuntimeError: [/gloo/pair.cc:1] reset by peer"), True, False),
+        (StoreError("the checkpoint step-4 was not saved: RuntimeError: [/gloo/pair.cc:1] reset by peer"), True, False),
     ],
 )
 def test_another_error_tells_its_kind_and_place_but_not_its_text(error: Exception, peer: bool, timed_out: bool) -> None:
@@ -83,26 +83,26 @@ def test_another_error_tells_its_kind_and_place_but_not_its_text(error: Exceptio
 def test_restarts_are_counted() -> None:
     restarts = RestartBudget(2)
     for rank in (1, 2):
-        restarts.charge("heart", FailureCause(f"rank {rank} was ended by SIGKILL", ("a", rank)))
-    with pytest.raises(TaskFailed, match="'heart' cannot go on: rank 3 was ended by SIGKILL, and 2 restarts"):
-        restarts.charge("heart", FailureCause("rank 3 was ended by SIGKILL", ("a", 3)))
+        restarts.charge("heart", FailureCause(f"rank {rank} was killed by SIGKILL", ("a", rank)))
+    with pytest.raises(TaskFailed, match="'heart' failed: rank 3 was killed by SIGKILL, and 2 restarts"):
+        restarts.charge("heart", FailureCause("rank 3 was killed by SIGKILL", ("a", 3)))
 
 
-def test_the_same_error_of_the_tasks_code_twice_in_a_row_ends_it() -> None:
+def test_repeated_task_exception_fails_the_job() -> None:
     restarts = RestartBudget(5)
     bug = FailureCause("rank 0 raised KeyError at task.py:9 loss", ("a", 0), same_as=("KeyError", "task.py:9 loss"))
-    killed = FailureCause("rank 0 was ended by SIGKILL", ("a", 0))
+    killed = FailureCause("rank 0 was killed by SIGKILL", ("a", 0))
     for cause in (bug, killed, killed, bug):
         restarts.charge("heart", cause)
     with pytest.raises(TaskFailed, match="twice in a row"):
         restarts.charge("heart", bug)
 
 
-def test_a_place_whose_rank_is_lost_twice_in_a_row_is_broken_but_one_place_stays() -> None:
+def test_repeatedly_failing_slots_are_excluded_except_the_last() -> None:
     machine, restarts = Machine(id="a", host="here", processes=2), RestartBudget(9)
     rooms = []
     for rank in (1, 0, 1, 1, 0, 0):
-        restarts.charge("heart", FailureCause(f"rank {rank} was ended by SIGKILL", ("a", rank)))
+        restarts.charge("heart", FailureCause(f"rank {rank} was killed by SIGKILL", ("a", rank)))
         rooms.append(restarts.exclude_broken_slots(machine).processes)
     assert rooms == [2, 2, 2, 1, 1, 1]
     assert restarts.exclude_broken_slots(Machine(id="b", host="there", processes=2)).processes == 2

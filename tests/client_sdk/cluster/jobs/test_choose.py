@@ -158,11 +158,11 @@ def test_the_commands_measure_choose_and_record(tmp_path: Path) -> None:
         assert any(e.get("pid") == rank and e["name"].startswith("gloo:") for e in events)
 
 
-def test_a_task_that_is_not_installed_is_refused(tmp_path: Path) -> None:
+def test_plan_rejects_an_unknown_task(tmp_path: Path) -> None:
     home = _site_task(tmp_path).base_folder
     with pytest.raises(ConfigError, match="there is no task 'other'") as raised:
         CliRunner().invoke(site, ["plan", "other", "--home", str(home)], catch_exceptions=False)
-    assert raised.value.hint == "tasks there: small"
+    assert raised.value.hint == "available tasks: small"
 
 
 def test_timelines_are_merged_on_one_clock(tmp_path: Path) -> None:

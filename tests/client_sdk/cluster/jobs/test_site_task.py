@@ -44,9 +44,7 @@ def test_ranks_try_a_model_on_the_same_batch_though_the_site_draws_where_it_load
 
 
 @pytest.mark.parametrize("local_rank", [0, 1, 2])
-def test_a_rank_without_a_gpu_of_its_own_says_so(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, local_rank: int
-) -> None:
+def test_rank_without_a_gpu_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, local_rank: int) -> None:
     (tmp_path / "code.py").write_text(ON_A_GPU)
     entry = TaskEntry(entry="code.py:task")
     job = SimpleNamespace(code_sha256=code_sha256(entry.entry, tmp_path))
@@ -58,5 +56,5 @@ def test_a_rank_without_a_gpu_of_its_own_says_so(
     if local_rank < 2:
         assert load_rank_task(cast("RankContext", rank))[1] == torch.device("cuda", local_rank)
     else:
-        with pytest.raises(ConfigError, match="this machine has 2 GPUs, task 'gpu' was to train on number 2"):
+        with pytest.raises(ConfigError, match="this machine has 2 GPUs, but task 'gpu' needs cuda:2"):
             load_rank_task(cast("RankContext", rank))

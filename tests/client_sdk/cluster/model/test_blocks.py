@@ -59,10 +59,10 @@ def test_what_is_more_than_its_children_is_no_sequence() -> None:
     assert find_blocks(Glued(), None, INPUTS) is None
 
 
-def test_blocks_that_are_not_the_model_are_refused() -> None:
-    with pytest.raises(ConfigError, match="are not its model: they differ from it by"):
+def test_blocks_must_reproduce_the_model() -> None:
+    with pytest.raises(ConfigError, match=r"do not reproduce its model.*: the outputs differ by"):
         find_blocks(Transformer(), ("embed", "layers.1", "layers.0", "norm", "head"), INPUTS)
-    with pytest.raises(ConfigError, match="'tail', which is no module"):
+    with pytest.raises(ConfigError, match="'tail', which is not a submodule"):
         find_blocks(Transformer(), ("embed", "tail"), INPUTS)
 
 

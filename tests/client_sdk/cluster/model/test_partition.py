@@ -32,6 +32,6 @@ def test_many_equal_layers_are_spread_evenly() -> None:
 
 
 @pytest.mark.parametrize("num_stages", [0, 3])
-def test_there_are_as_many_blocks_as_stages(num_stages: int) -> None:
-    with pytest.raises(ConfigError, match=f"2 blocks cannot be cut into {num_stages} pipeline stages"):
+def test_invalid_stage_count_is_rejected(num_stages: int) -> None:
+    with pytest.raises(ConfigError, match=f"2 blocks cannot be split into {num_stages} pipeline stages"):
         balance_stages([1.0, 1.0], num_stages)

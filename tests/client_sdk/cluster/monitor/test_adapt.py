@@ -41,7 +41,7 @@ def test_a_slow_replica_gets_fewer_micro_batches() -> None:
     assert advice.speeds == (1.0, 0.5)
     assert [len(share) for share in apportion(16, advice.speeds)] == [11, 5]
     assert advice.reason == (
-        "replicas need 0.125, 0.25 s for a micro-batch: of 16 they do 11 and 5 from now on, no longer 8 and 8"
+        "replicas need 0.125, 0.25 s per micro-batch: splitting 16 micro-batches as 11 and 5 instead of 8 and 8"
     )
     assert not advice.once_per_step
 
@@ -99,14 +99,14 @@ def test_one_rank_that_does_not_wait_is_slow_itself() -> None:
     assert [alert.kind for alert in find_alerts(table, 1.3)] == ["straggler 1"]
 
 
-def test_alerts_say_what_is_wrong() -> None:
+def test_alerts_describe_the_bottleneck() -> None:
     assert find_alerts(ranks(1.0, 1.05, 0.95), 1.3) == ()
     assert find_stragglers(ranks(1.0, 1.1, 1.5, 0.9), 1.3) == (2,)
     assert find_stragglers(ranks(1e-5, 5e-5), 1.3) == (), "noise"
     assert imbalance(ranks(1.0, 3.0)) == pytest.approx(1.5)
     slow_data = find_alerts(ranks(1.0, 1.0, data_seconds=1.0), 1.3)
     assert [alert.text for alert in slow_data] == [
-        "50% of a step is waiting for examples: load them faster, or keep them in memory"
+        "50% of a step is spent waiting for examples: load them faster, or keep them in memory"
     ]
     slow_links = find_alerts(ranks(1.0, 1.0, waiting_seconds=3.0), 1.3)
     assert [alert.kind for alert in slow_links] == ["links"]

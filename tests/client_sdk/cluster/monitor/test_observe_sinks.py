@@ -101,8 +101,8 @@ def test_tensorboard_gets_every_number_by_step_and_rank() -> None:
 
 
 @pytest.mark.skipif(importlib.util.find_spec("tensorboard") is not None, reason="tensorboard is installed")
-def test_without_tensorboard_the_site_hears_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="tensorboard is not installed here") as raised:
+def test_missing_tensorboard_gives_an_install_hint(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="tensorboard is not installed") as raised:
         TensorBoard.open(tmp_path)
     assert raised.value.hint == "pip install tensorboard, or remove the key from site.toml"
 

@@ -86,13 +86,13 @@ def test_a_step_with_float16_overflow_is_skipped_on_all_ranks(facts: list[dict[s
     assert scale == 2.0**126
 
 
-def test_what_cannot_work_is_refused_at_once_and_names_stay() -> None:
+def test_unsupported_layouts_are_rejected_and_names_are_preserved() -> None:
     for refused in launch(engine_refusals, 4):
-        assert "torch gets wrong where weights are sharded" in refused["split"]
-        assert "not with shard, tp or pp" in refused["powersgd"]
-        assert "cannot be spread evenly over tp = 4" in refused["odd sequence"]
-        assert "micro-batches of the same shapes in each step" in refused["ragged shards"]
-        assert "5 blocks cannot be cut into 8 pipeline stages" in refused["too many stages"]
+        assert "wrong gradients of sharded weights" in refused["split"]
+        assert "not shard, tp or pp" in refused["powersgd"]
+        assert "is not divisible by tp = 4" in refused["odd sequence"]
+        assert "same micro-batch shapes on all replicas" in refused["ragged shards"]
+        assert "5 blocks cannot be split into 8 pipeline stages" in refused["too many stages"]
         # Each pipeline's gradients are on their way to the other's before all of its ranks are done.
         assert refused["sent"] == [1] * 20
         # Replicated shared layers lose their names under DDP (pytorch#152712), not here.

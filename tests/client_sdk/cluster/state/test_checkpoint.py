@@ -188,6 +188,9 @@ def test_a_schedule_and_a_loss_scale_go_on_where_they_were(tmp_path: Path) -> No
         assert all(held.values()), held
 
 
-def test_a_state_that_cannot_be_divided_fails_the_save_on_all_ranks(tmp_path: Path) -> None:
-    words = "ConfigError: the optimizer keeps 'rows' of 'embed.weight' with another shape, (5,), than the weight has"
+def test_unshardable_state_fails_the_save_on_all_ranks(tmp_path: Path) -> None:
+    words = (
+        "ConfigError: optimizer state 'rows' of the sharded weight 'embed.weight' has shape (5,), "
+        "which differs from the weight's"
+    )
     assert launch(cases.indivisible, 2, str(tmp_path)) == [[words], [words]]

@@ -48,12 +48,12 @@ def test_rounding_to_the_models_own_dtype_is_no_update(how: str, dtype: torch.dt
         assert all(held.values()), held
 
 
-def test_what_one_rank_gets_wrong_all_are_told_alike(tmp_path: Path) -> None:
+def test_error_on_one_rank_is_raised_on_all(tmp_path: Path) -> None:
     first, second = launch(cases.refusals, 2, tmp_path)
     assert first == second
     wrong = {
         "a stage loses a layer": "LayoutMismatch: no rank holds tensor 'out.weight'",
-        "a stage has one more": "LayoutMismatch: the spread model has a tensor 'more.weight'",
+        "a stage has one more": "LayoutMismatch: the parallelised model has a tensor 'more.weight'",
         "a stage has another dtype": "LayoutMismatch: tensor 'norm.weight' is trainable float64[15]",
         "a stage freezes": "LayoutMismatch: tensor 'out.weight' is frozen float32[3, 15]",
         "a stage has another shape": "LayoutMismatch: tensor 'out.weight' is trainable float32[4, 15]",

@@ -93,7 +93,7 @@ def test_a_link_is_not_followed_and_not_emptied(tmp_path: Path) -> None:
 
 
 def test_an_unknown_kind_of_url_is_refused() -> None:
-    with pytest.raises(ConfigError, match="checkpoints cannot be kept at 'nosuch://x/job'"):
+    with pytest.raises(ConfigError, match="checkpoints cannot be stored at 'nosuch://x/job'"):
         open_storage("nosuch://x", "job")
 
 
@@ -139,5 +139,5 @@ def test_a_manifest_that_was_changed_or_signed_by_another_is_refused() -> None:
 @pytest.mark.parametrize("name", ["../a", "a/b", "/etc/passwd", "..", ".", "", "a\0"])
 def test_a_manifest_names_only_files_of_its_own_folder(name: str) -> None:
     manifest = MANIFEST.model_copy(update={"files": {name: STORED}})
-    with pytest.raises(Corrupt, match="names a file"):
+    with pytest.raises(Corrupt, match="invalid file name"):
         verify_manifest(sign_manifest(manifest, KEY), KEY)
