@@ -124,7 +124,7 @@ def _load_site_task(home: Path, name: str, processes: int | None) -> SiteTask:
 
 
 def _format_layout(layout: dict[str, int | bool]) -> str:
-    axes = [f"{name} = {str(value).lower()}" for name, value in layout.items() if value not in (1, False)]
+    axes = [f"{name} = {str(value).lower()}" for name, value in layout.items() if value is True or value > 1]
     return f"{{ {', '.join(axes) or 'dp = 1'} }}"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from foedus.client_sdk.cluster.jobs.probe_result import ProbedBlock, ProbedSite,
 from foedus.client_sdk.cluster.jobs.site_task import SiteTask
 from foedus.client_sdk.cluster.jobs.timeline import merge_traces
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.commands.cluster import _format_layout
 from foedus.client_sdk.commands.site import site
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.task_source import code_sha256
@@ -156,6 +158,12 @@ def test_the_commands_measure_choose_and_record(tmp_path: Path) -> None:
         steps = {e["name"] for e in events if e.get("pid") == rank and e["name"].startswith("ProfilerStep")}
         assert len(steps) == 2
         assert any(e.get("pid") == rank and e["name"].startswith("gloo:") for e in events)
+
+
+@pytest.mark.parametrize("layout", [ParallelLayout(), ParallelLayout(tp=2, pp=2), ParallelLayout(dp=4, shard=True)])
+def test_printed_layout_parses_to_the_chosen_one(layout):
+    printed = tomllib.loads(f"layout = {_format_layout(layout.model_dump())}")
+    assert ParallelLayout(**printed["layout"]) == layout
 
 
 def test_plan_rejects_an_unknown_task(tmp_path: Path) -> None:
