@@ -91,9 +91,9 @@ def test_a_round_whose_saves_all_fail_ends() -> None:
         saving.save(Progress(num_steps=MAX_FAILED_SAVES))
 
 
-def test_no_save_is_due_while_one_is_under_way() -> None:
+def test_no_save_is_due_while_saving() -> None:
     resuming, kept = resume()
-    kept.under_way = True
+    kept.is_saving = True
     assert not resuming.due()
 
 
