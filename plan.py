@@ -37,7 +37,7 @@ class Cohort(Settings):
         minimum: Smallest cohort. A round waits until this many sites are connected.
         over_selection: Extra sites to sample against stragglers, as a fraction of the cohort size. The round still
             closes once it has as many updates as the cohort size.
-        quorum: Fewest updates with which a round may finish. Defaults to the cohort size.
+        quorum: Fewest updates with which a round may finish. In synchronous runs, defaults to the cohort size.
         deadline_seconds: Time without progress after which a site counts as absent.
         round_seconds: Time limit of a round, even if sites keep reporting progress. Unlimited if unset.
         late: With "keep", a late update counts in the next round at 1/√2 of its weight, unless its site sends a new

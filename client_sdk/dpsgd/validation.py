@@ -193,7 +193,7 @@ _INDEPENDENT_LAYERS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class ClippingPath:
-    """The way per-example gradients are computed.
+    """A clipper with its losses and physical batch size.
 
     Attributes:
         build: makes the clipper for a model.

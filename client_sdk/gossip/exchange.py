@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 class ReceivedModel:
     """A neighbour's payload, the digest of its file, and the signed head of the neighbour's merge ledger."""
 
-    parcel: GossipMessage
+    payload: GossipMessage
     sha256: str
     head: bytes
 
@@ -85,9 +85,9 @@ class ModelExchange:
     def record_merge(self, received: Mapping[str, ReceivedModel], sha256: str) -> None:
         """Record in the merge ledger which inputs produced the model ``sha256``."""
         inputs = [
-            MergeInput(site=sender, sha256=item.sha256, weight=float(item.parcel.weight))
+            MergeInput(site=sender, sha256=item.sha256, weight=float(item.payload.weight))
             for sender, item in received.items()
-            if item.parcel.ready
+            if item.payload.ready
         ]
         if not inputs:
             return

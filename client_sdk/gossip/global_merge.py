@@ -167,7 +167,7 @@ class MergedModel:
 
 
 async def merge_all(
-    neighbourhood: Neighbourhood,
+    view: Neighbourhood,
     site: str,
     store: GossipStore,
     transport: PeerTransport,
@@ -175,25 +175,23 @@ async def merge_all(
     report: Callable[[Delivery], None],
 ) -> MergedModel:
     """Run one attempt at a global merge with this site's stored model. A leader reports arrivals through ``report``."""
-    initial, contribution, rule = await asyncio.to_thread(_load_inputs, neighbourhood, site, store)
+    initial, contribution, rule = await asyncio.to_thread(_load_inputs, view, site, store)
 
     def to_model(full: FullModel) -> Model:
         return unflatten_model(initial, GossipState(full.payload.values_K), full.counters_C)
 
     merge = GlobalMerge(
         site=site,
-        leader=neighbourhood.leader,
-        exchange=neighbourhood.exchange,
-        members=neighbourhood.members,
+        leader=view.leader,
+        exchange=view.exchange,
+        members=view.members,
         layout=initial.layout,
         rule=rule,
         hash_model=lambda full: model_sha256(to_model(full)),
         transport=transport,
         ledger=ledger,
-        folder=store.round_folder(neighbourhood.work.run),
-        on_arrival=lambda sender, sha256: report(
-            Delivery(neighbourhood.work, neighbourhood.exchange.attempt, sender, site, sha256)
-        ),
+        folder=store.round_folder(view.work.run),
+        on_arrival=lambda sender, sha256: report(Delivery(view.work, view.exchange.attempt, sender, site, sha256)),
     )
     full = await merge.run(
         FullModel(contribution.state.whole, contribution.counters_C, contribution.report.num_examples)
@@ -201,34 +199,26 @@ async def merge_all(
     return MergedModel(to_model(full), initial, contribution)
 
 
-def _load_inputs(neighbourhood: Neighbourhood, site: str, store: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
-    run, initial, contribution = (
-        neighbourhood.work.run,
-        store.load_initial(neighbourhood.work.run),
-        _load_contribution(neighbourhood, store),
-    )
+def _load_inputs(view: Neighbourhood, site: str, store: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
+    run, initial, contribution = (view.work.run, store.load_initial(view.work.run), _load_contribution(view, store))
     if initial is None or contribution is None:
         raise NotFound(f"this site has lost its model of run {run}")
-    if neighbourhood.aggregator is None or neighbourhood.leader != site:
+    if view.aggregator is None or view.leader != site:
         return initial, contribution, ExactMean()
-    start = store.load(run, "begun", neighbourhood.work.round)
+    start = store.load(run, "begun", view.work.round)
     values_V, counters_C = flatten_model(initial), initial.counters_C
     if start is not None:
         values_V, counters_C = start.state.values_D, start.counters_C
     base = FullModel(GossipState(values_V).whole, counters_C)
-    return (
-        initial,
-        contribution,
-        AggregatorMerge(aggregator_for(neighbourhood.aggregator), base, initial.layout.num_trainable),
-    )
+    return (initial, contribution, AggregatorMerge(aggregator_for(view.aggregator), base, initial.layout.num_trainable))
 
 
-def _load_contribution(neighbourhood: Neighbourhood, store: GossipStore) -> LocalModel | None:
+def _load_contribution(view: Neighbourhood, store: GossipStore) -> LocalModel | None:
     """Return the model as of the first attempt. With masked mixing, return the last group mean, which is not secret."""
-    run, local = neighbourhood.work.run, store.load(neighbourhood.work.run)
-    if local is not None and neighbourhood.settings.mixing == "masked":
+    run, local = view.work.run, store.load(view.work.run)
+    if local is not None and view.settings.mixing == "masked":
         return store.load(run, "shared") or replace(local, state=JOINING)
-    contribution = store.load(run, "given", neighbourhood.work.round)
+    contribution = store.load(run, "given", view.work.round)
     if local is not None and contribution is None:
-        store.snapshot(run, "given", neighbourhood.work.round)
+        store.snapshot(run, "given", view.work.round)
     return contribution or local

@@ -100,7 +100,7 @@ class ActiveExchange:
 
 @dataclass(slots=True)
 class Peer:
-    """One site's participant in all of its gossip runs.
+    """One site's state and protocol steps in all of its gossip runs.
 
     Attributes:
         send: Sends a message to the server, or drops it while disconnected; the server then asks again.
@@ -281,7 +281,7 @@ class Peer:
     async def _mix(self, view: Neighbourhood, local: LocalModel, trainer: LocalTrainer) -> LocalModel:
         exchange = await asyncio.to_thread(self._build_exchange, view)
         received = await asyncio.to_thread(exchange.load_received)
-        payloads = {sender: item.parcel for sender, item in received.items()}
+        payloads = {sender: item.payload for sender, item in received.items()}
         state = await asyncio.to_thread(mix_if_finite, view.method, local.state, payloads, view.delivered, self.site)
         initial = await asyncio.to_thread(self.store.load_initial, view.work.run)
         assert initial is not None  # noqa: S101  (saved in the training phase)
