@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from ... import __version__
 from ...errors import AccessDenied, ProtocolError, StaleRound, StoreError
 from ...privacy.peers.records import PeerRecord
-from ...privacy.secagg.abort import AbortCode
-from ...privacy.secagg.abort import Rejection as SumRefusal
+from ...privacy.secagg.abort import AbortCode, Rejection
 from ...protos.messages import (
     Delivery,
     Evaluation,
@@ -179,12 +178,12 @@ class SessionHandler:
             masked_vector = message.words if work.phase is Phase.QUERY else None
             refusal = fed.secagg.receive(site, work, message.body, words=masked_vector)
         except StaleRound as error:  # the session completed or was aborted while the message was in transit
-            refusal = SumRefusal(AbortCode.LATE, str(error))
+            refusal = Rejection(AbortCode.LATE, str(error))
         except StoreError as error:
             if work.phase is not Phase.QUERY:
                 fed.hold(work.run, str(error))
                 return
-            refusal = SumRefusal(AbortCode.LATE, str(error))  # the site is treated as a dropout
+            refusal = Rejection(AbortCode.LATE, str(error))  # the site is treated as a dropout
         if refusal is not None:
             fed.feed.publish(
                 "message_refused", run=work.run, round=work.round, site=site, detail=f"{refusal.code}: {refusal.reason}"

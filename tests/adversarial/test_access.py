@@ -469,13 +469,13 @@ async def test_keys_are_readable_by_their_owner_alone(tmp_path, folder):
 
 
 async def test_who_is_suspended_before_it_says_hello_has_no_session(tmp_path, monkeypatch):
-    admitted, hello = asyncio.Event(), session._hello
+    admitted, hello = asyncio.Event(), session._receive_hello
 
     async def noted(requests):
         admitted.set()
         return await hello(requests)
 
-    monkeypatch.setattr(session, "_hello", noted)
+    monkeypatch.setattr(session, "_receive_hello", noted)
     async with loopback(tmp_path) as local:
         site = local.site("a")
         site.dial()

@@ -68,7 +68,11 @@ CASES = {
     "declared larger": (lambda m, _: whole(m, model_bytes=len(m) + 1), CorruptTransfer, "ended after"),
     "declared smaller": (lambda m, _: whole(m, model_bytes=len(m) - 1), CorruptTransfer, "wrong offset or size"),
     "declared beyond all bounds": (lambda m, _: whole(m, model_bytes=2**64 - 1), MessageTooLarge, "at most 100000"),
-    "a gap": (lambda m, _: [header(m), chunk(0, m[:9]), chunk(10, m[10:])], CorruptTransfer, "byte 10 does not fit"),
+    "a gap": (
+        lambda m, _: [header(m), chunk(0, m[:9]), chunk(10, m[10:])],
+        CorruptTransfer,
+        "byte 10 has the wrong offset",
+    ),
     "an empty chunk": (lambda m, _: [header(m), chunk(0, b""), chunk(0, m)], CorruptTransfer, "wrong offset or size"),
     "a second header": (lambda m, _: [header(m), header(m)], CorruptTransfer, "ended after 0"),
     "a message above the bound": (lambda m, _: [header(m), chunk(0, bytes(5 << 20))], MessageTooLarge, "larger than"),

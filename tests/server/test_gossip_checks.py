@@ -25,12 +25,12 @@ def test_a_plain_one_is_taken():
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"protection": "masks"}, "leave protection out"),
-        ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, 'take privacy.unit "example"'),
-        ({"aggregator": {"name": "krum", "f": 1}}, r'gossip.mixing "clipped"'),
-        ({"server_optimizer": {"name": "fedadam"}}, r"leave \[server_optimizer\] out"),
-        ({"cohort": {"count": 3}}, "leave cohort.fraction, count"),
-        ({"cohort": {"late": "keep"}}, "every site that is there takes part"),
+        ({"protection": "masks"}, "remove protection"),
+        ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, 'set privacy.unit = "example"'),
+        ({"aggregator": {"name": "krum", "f": 1}}, r'gossip.mixing = "clipped"'),
+        ({"server_optimizer": {"name": "fedadam"}}, r"remove \[server_optimizer\]"),
+        ({"cohort": {"count": 3}}, "remove cohort.fraction, count"),
+        ({"cohort": {"late": "keep"}}, "every connected site takes part"),
     ],
 )
 def test_what_needs_a_model_at_the_server_is_refused(changes, told):

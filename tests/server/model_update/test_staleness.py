@@ -89,13 +89,13 @@ def test_an_asynchronous_plan_is_coherent(aggregator):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"protection": "groups"}, "named before they train"),
-        ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, "noise at the server"),
-        ({"aggregator": {"name": "fltrust", "reference": "a"}}, "needs the update of a for every model"),
+        ({"protection": "groups"}, "fixed before training"),
+        ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, "central DP"),
+        ({"aggregator": {"name": "fltrust", "reference": "a"}}, "needs an update from a in every round"),
         ({"aggregator": {"name": "median", "f": 1}}, "may close with 1 updates"),
         ({"cohort": {"quorum": 3}}, "quorum is 3, above buffer.size 2"),
-        ({"cohort": {"count": 2}}, "every idle site is asked"),
-        ({"cohort": {"late": "keep"}}, "a late update counts"),
+        ({"cohort": {"count": 2}}, "every idle site trains"),
+        ({"cohort": {"late": "keep"}}, "late updates count"),
     ],
 )
 def test_what_hangs_on_one_model_for_all_is_refused(changes, reason):

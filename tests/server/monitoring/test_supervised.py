@@ -111,7 +111,7 @@ def test_a_taken_port_ends_it_with_the_status_that_is_not_retried(supervised: Su
     )
     second = up(other.folder)
     assert second.returncode == 2, second.stderr
-    assert "cannot be listened on" in second.stderr
+    assert "cannot listen on" in second.stderr
     assert "Traceback" not in second.stderr
 
 
