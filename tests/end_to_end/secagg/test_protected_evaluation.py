@@ -134,7 +134,7 @@ async def test_masked_evaluation_needs_a_roster(tmp_path):
 
 async def test_restarted_site_repeats_its_noisy_answer_without_a_new_charge(tmp_path, monkeypatch):
     answers = []
-    monkeypatch.setattr(SessionHandler, "_evaluated", lambda _self, _site, message: answers.append(message))
+    monkeypatch.setattr(SessionHandler, "_handle_evaluation", lambda _self, _site, message: answers.append(message))
     async with federation(tmp_path, SOURCES[:1]) as trial:
         await trial.submit(plan(cohort={}, evaluation=PRIVATE))
         for _ in range(2):
