@@ -1,1 +1,1 @@
-"""The wire: protobuf schemas, their generated modules, and what both ends need to speak them."""
+"""The wire protocol: protobuf schemas, generated modules and helpers shared by the server and the sites."""

@@ -1,7 +1,4 @@
-"""Where a server is: ``host:port``.
-
-The environment variables from which gRPC takes an HTTP proxy.
-"""
+"""Parsing of ``host:port`` addresses, and detection of the HTTP proxy that gRPC uses."""
 
 from __future__ import annotations
 
@@ -16,10 +13,10 @@ _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?\.?|\[[0-9A-Fa-f:.]
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """The host (an IPv6 address without its brackets) and the port.
+    """Return the host, without IPv6 brackets, and the port.
 
     Raises:
-        ConfigError: it is not ``HOST:PORT`` or ``[IPV6]:PORT``.
+        ConfigError: The address is not ``HOST:PORT`` or ``[IPV6]:PORT``.
     """
     host, _, port = address.rpartition(":")
     usable = len(address) <= MAX_ADDRESS_LENGTH and _HOST.fullmatch(host) and re.fullmatch(r"[0-9]{1,5}", port)

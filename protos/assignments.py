@@ -1,4 +1,4 @@
-"""What a site is told to do, as a message and back: every field is bounded and checked."""
+"""Conversion of assignments to and from protobuf, with validation of incoming fields."""
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ PHASES = {
 }
 # Task names are lowercase, so a site that predates protected evaluation refuses this one and shows it as the reason.
 UPGRADE_TASK = "UPGRADE-foedus-for-private-or-masked-evaluation"
-_PHASES_BACK = {number: phase for phase, number in PHASES.items()}
+_PHASES_FROM_PB = {number: phase for phase, number in PHASES.items()}
 
 
 def work_to_pb(work: Work) -> common_pb2.Work:
-    """A piece of work as its message."""
+    """Encode a work identifier."""
     return common_pb2.Work(run=work.run, round=work.round, phase=PHASES[work.phase])
 
 
 def work_from_pb(message: common_pb2.Work) -> Work:
-    """The piece of work a message names."""
-    phase = _PHASES_BACK.get(message.phase)
+    """Decode and validate a work identifier."""
+    phase = _PHASES_FROM_PB.get(message.phase)
     if phase is None:
         raise ProtocolError(f"phase {message.phase} is unknown, expected {', '.join(Phase)}")
     return Work(identifier(message.run, "run"), round_number(message.round), phase)
 
 
 def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
-    """An assignment as its message."""
+    """Encode an assignment."""
     evaluation = assignment.evaluation
     protected = evaluation is not None and not assignment.work.phase.trains
     return session_pb2.Assignment(
@@ -75,16 +75,12 @@ def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
 
 
 def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
-    """An assignment.
-
-    Raises:
-        ProtocolError: a field is missing or out of its bounds.
-    """
+    """Decode an assignment. Raise ``ProtocolError`` if a field is missing or out of bounds."""
     work = work_from_pb(message.work)
     if work.phase is Phase.QUERY:
-        raise ProtocolError("an assignment is of the phase query, which is asked in a question")
+        raise ProtocolError("an assignment has the phase query, which requires a Question message")
     if work.phase in (Phase.MIX, Phase.UNITE) and not message.HasField("peers"):
-        raise ProtocolError(f"an assignment to {work.phase} does not say with whom")
+        raise ProtocolError(f"an assignment of phase {work.phase} lists no peers")
     return Assignment(
         work=work,
         run_name=printable(message.run_name),
@@ -99,11 +95,11 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
         deadline_seconds=message.deadline_seconds,
         seed=message.seed,
         local_buffers=message.local_buffers,
-        protection=_protection(message.protection),
+        protection=_parse_protection(message.protection),
         examples_per_weight=message.examples_per_weight,
         privacy=_privacy_from_pb(message.privacy) if message.HasField("privacy") else None,
-        peers=_peers(message.peers) if message.HasField("peers") else None,
-        staleness=_staleness(message.staleness),
+        peers=_peers_from_pb(message.peers) if message.HasField("peers") else None,
+        staleness=_parse_staleness(message.staleness),
     )
 
 
@@ -129,20 +125,20 @@ def _peers_to_pb(peers: Peers) -> session_pb2.Peers:
     )
 
 
-def _peers(message: session_pb2.Peers) -> Peers:
+def _peers_from_pb(message: session_pb2.Peers) -> Peers:
     length = len(message.settings_json) + len(message.aggregator_json)
     if length > MAX_GOSSIP_BYTES:
-        raise ProtocolError(f"the tables of a gossip run have {length} characters")
+        raise ProtocolError(f"the gossip settings have {length} characters, expected at most {MAX_GOSSIP_BYTES}")
     try:
         settings = validate_json(Gossip, message.settings_json, "the assignment's table gossip")
-        by = message.aggregator_json
-        aggregator = validate_json(AggregatorPlan, by, "the assignment's table aggregator") if by else None
+        rule = message.aggregator_json
+        aggregator = validate_json(AggregatorPlan, rule, "the assignment's table aggregator") if rule else None
     except ConfigError as error:
         raise ProtocolError(str(error)) from None
     return Peers(
         settings,
         message.attempt,
-        tuple(bounded(card, MAX_CARD_BYTES, "a site's card") for card in message.cards),
+        tuple(bounded(record, MAX_CARD_BYTES, "a peer record") for record in message.cards),
         frozenset(identifier(site, "a member") for site in message.ready),
         message.evaluates,
         frozenset(
@@ -153,13 +149,13 @@ def _peers(message: session_pb2.Peers) -> Peers:
     )
 
 
-def _staleness(parts: Sequence[int]) -> tuple[int, ...]:
-    if len(parts) > MAX_STALENESS:
-        raise ProtocolError(f"what updates weigh is told for {len(parts)} ages, expected at most {MAX_STALENESS}")
-    return tuple(parts)
+def _parse_staleness(weights: Sequence[int]) -> tuple[int, ...]:
+    if len(weights) > MAX_STALENESS:
+        raise ProtocolError(f"the assignment has {len(weights)} staleness weights, expected at most {MAX_STALENESS}")
+    return tuple(weights)
 
 
-def _protection(name: str) -> Protection:
+def _parse_protection(name: str) -> Protection:
     if name and name not in PROTECTIONS:
         raise ProtocolError(f"the protection {name[:80]!r} is unknown here, expected {', '.join(PROTECTIONS)}")
     return name or "none"

@@ -1,4 +1,4 @@
-"""How long and how large what others send may be; whatever is more is a ProtocolError."""
+"""Limits on incoming message fields. Each validator returns its input or raises ``ProtocolError``."""
 
 from __future__ import annotations
 
@@ -27,35 +27,35 @@ _IDENTIFIER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
 def digest(text: str, what: str) -> str:
-    """A lower-case hex SHA-256, or ProtocolError."""
+    """Validate a lower-case hexadecimal SHA-256 digest."""
     if not _DIGEST.fullmatch(text):
         raise ProtocolError(f"{what} is {text[:80]!r}, expected 64 lower-case hexadecimal digits")
     return text
 
 
 def identifier(text: str, what: str) -> str:
-    """A short name that is safe as a file name, or ProtocolError."""
+    """Validate a short name that is safe to use as a file name."""
     if not _IDENTIFIER.fullmatch(text):
         raise ProtocolError(f"{what} is {text[:80]!r}, expected letters, digits, dots, dashes and underscores")
     return text
 
 
 def bounded(data: bytes, limit: int, what: str) -> bytes:
-    """Bytes that are not too many, or ProtocolError."""
+    """Validate that ``data`` has at most ``limit`` bytes."""
     if len(data) > limit:
         raise ProtocolError(f"{what} has {len(data)} bytes, expected at most {limit}")
     return data
 
 
 def printable(text: str) -> str:
-    """Foreign text, cut to a bound and freed of control characters."""
+    """Truncate untrusted text and replace its control characters with spaces."""
     return "".join(c if c.isprintable() else " " for c in text[:MAX_REASON_LENGTH])
 
 
 def metrics(values: Mapping[str, float]) -> dict[str, float]:
-    """Metrics with finite values and names that can be shown, or ProtocolError."""
+    """Validate the number, names and finiteness of metrics."""
     if len(values) > MAX_METRICS:
-        raise ProtocolError(f"{len(values)} metrics were sent, at most {MAX_METRICS} are taken")
+        raise ProtocolError(f"{len(values)} metrics were sent, at most {MAX_METRICS} are allowed")
     found: dict[str, float] = {}
     for name, value in sorted(values.items()):
         if not math.isfinite(value):
@@ -65,14 +65,14 @@ def metrics(values: Mapping[str, float]) -> dict[str, float]:
 
 
 def round_number(number: int) -> int:
-    """A round\'s number, or ProtocolError."""
+    """Validate a round number."""
     if not 1 <= number <= MAX_ROUND:
         raise ProtocolError(f"round is {number}, expected 1 to {MAX_ROUND}")
     return number
 
 
 def examples(number: int) -> int:
-    """How many examples, or ProtocolError."""
+    """Validate a number of examples."""
     if number > MAX_EXAMPLES:
         raise ProtocolError(f"num_examples is {number}, expected at most {MAX_EXAMPLES}")
     return number

@@ -1,4 +1,4 @@
-"""How both ends open the connection: mutual TLS, one list of options each."""
+"""Mutual TLS channels, and the gRPC options of clients and servers."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import grpc
 from .address import split_address
 
 CHUNK_BYTES: Final = 1 << 20
-SECURE_BYTES: Final = 4 << 20  # what 64 sites seal for each other about their sketches, with proofs
+SECURE_BYTES: Final = 4 << 20  # fits the encrypted sketch shares and proofs of 64 sites
 MAX_MESSAGE_BYTES: Final = SECURE_BYTES + 64 * 1024
 KEEPALIVE_MS: Final = 20_000
 
 # Every server certificate carries this DNS name and no other certificate does (``SERVER_NAME`` of
-# ``privacy/pki/certificates.py``). It is asked for instead of the address that was dialled, and gRPC also sends it
+# ``privacy/pki/certificates.py``). Clients verify it instead of the dialled address, and gRPC also sends it
 # as the TLS server name (SNI).
 SERVER_NAME: Final = "foedus.server"
 
@@ -43,10 +43,9 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
-# A server that tolerates the channel's pings; gRPC's default would hang up on them.
+# These options allow the client's keepalive pings, which gRPC's defaults answer by closing the connection.
 SERVER_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
-    # What the server buffers for a site is bounded: 1 MiB, instead of a window that grows to what a
-    # fast line can fill. At 200 ms of delay that still carries 40 Mbit/s for each site.
+    # A fixed 1 MiB window bounds the server's memory per site. It still carries 40 Mbit/s at a 200 ms round trip.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 1 << 20),
     *_MESSAGES,
@@ -66,12 +65,12 @@ SERVER_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
 def secure_channel(
     address: str, *, authority_pem: bytes, key_pem: bytes, certificate_pem: bytes, name: str = SERVER_NAME
 ) -> grpc.aio.Channel:
-    """A channel that talks only to who is certified by ``authority_pem`` under this name.
+    """Create a channel that accepts only a peer certified as ``name`` by ``authority_pem``.
 
-    Nothing is connected before the first call. The caller closes it.
+    The channel connects on the first call. The caller must close it.
 
     Raises:
-        ConfigError: the address is not ``host:port``.
+        ConfigError: The address is not ``host:port``.
     """
     split_address(address)
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)

@@ -1,9 +1,7 @@
-"""Chunks as bytes, without protobuf's copies.
+"""Encoding and decoding of chunk messages without protobuf's copies.
 
-Serialising a message with a megabyte in it costs the Python library about 2 ms, as much as
-encrypting and sending it; putting the same few bytes in front of the data costs 30 µs. What is
-made here is byte for byte what the schema says, and a test holds the two equal. What comes in is
-read the same way, as views into the bytes received.
+The protobuf library takes about 2 ms to serialise a 1 MiB chunk, as long as encrypting and sending it. Prepending the
+field headers directly takes 30 µs and gives identical bytes. Decoding returns views into the received buffer.
 """
 
 from __future__ import annotations
@@ -20,52 +18,44 @@ _CHUNK_TAG = 0x12  # UploadMessage.chunk and ParcelMessage.chunk: field 2, lengt
 
 
 class ChunkView(NamedTuple):
-    """A chunk whose data is a view into the message it came in."""
+    """A chunk whose data is a view into the received message."""
 
     offset: int
     data: memoryview
 
 
 def encode_chunk(offset: int, data: bytes) -> bytes:
-    """A ``Chunk`` message."""
+    """Encode a ``Chunk`` message."""
     return b"".join((_chunk_head(offset, len(data)), data))
 
 
 def encode_upload_chunk(offset: int, data: bytes | memoryview) -> bytes:
-    """An ``UploadMessage`` that holds a chunk."""
+    """Encode an ``UploadMessage`` that holds a chunk."""
     head = _chunk_head(offset, len(data))
     return b"".join((bytes([_CHUNK_TAG]), _varint(len(head) + len(data)), head, data))
 
 
 def serialise_upload(message: transfer_pb2.UploadMessage | peers_pb2.ParcelMessage | bytes) -> bytes:
-    """The serializer of the upload stream, which carries messages and encoded chunks."""
+    """Serialise an item of an upload stream, passing encoded chunks through."""
     return message if isinstance(message, bytes) else message.SerializeToString()
 
 
 def decode_chunk(message: bytes) -> ChunkView:
-    """A ``Chunk``; protobuf reads it where it is not written in the usual order.
-
-    Raises:
-        DecodeError: the bytes are no chunk.
-    """
-    piece = _read_chunk(memoryview(message))
-    if piece is not None:
-        return piece
+    """Decode a ``Chunk``, using protobuf for unusual encodings. Raise ``DecodeError`` if it is malformed."""
+    chunk_view = _read_chunk(memoryview(message))
+    if chunk_view is not None:
+        return chunk_view
     chunk = common_pb2.Chunk.FromString(message)
     return ChunkView(chunk.offset, memoryview(chunk.data))
 
 
 def decode_upload(message: bytes) -> ChunkView | transfer_pb2.UploadMessage:
-    """An ``UploadMessage``: its chunk as a view, or the message if it holds something else.
-
-    Raises:
-        DecodeError: the bytes are no such message.
-    """
+    """Decode an ``UploadMessage``, returning a chunk as a view. Raise ``DecodeError`` if it is malformed."""
     return _decode(message, transfer_pb2.UploadMessage)
 
 
 def decode_parcel(message: bytes) -> ChunkView | peers_pb2.ParcelMessage:
-    """The same of a ``ParcelMessage``, whose chunks are written alike."""
+    """Decode a ``ParcelMessage`` like ``decode_upload``."""
     return _decode(message, peers_pb2.ParcelMessage)
 
 
@@ -73,9 +63,9 @@ def _decode(message: bytes, kind: type[M]) -> ChunkView | M:
     if message and message[0] == _CHUNK_TAG:
         length, start = _read_varint(message, 1)
         if start and start + length == len(message):
-            piece = _read_chunk(memoryview(message)[start:])
-            if piece is not None:
-                return piece
+            chunk_view = _read_chunk(memoryview(message)[start:])
+            if chunk_view is not None:
+                return chunk_view
     parsed = kind.FromString(message)
     if parsed.WhichOneof("body") == "chunk":
         return ChunkView(parsed.chunk.offset, memoryview(parsed.chunk.data))
@@ -83,13 +73,13 @@ def _decode(message: bytes, kind: type[M]) -> ChunkView | M:
 
 
 def _chunk_head(offset: int, length: int) -> bytes:
-    # As protobuf does, fields that have their default value are left out.
+    # Omit fields with default values, as protobuf does.
     head = bytes([_OFFSET_TAG]) + _varint(offset) if offset else b""
     return head + bytes([_DATA_TAG]) + _varint(length) if length else head
 
 
 def _read_chunk(view: memoryview) -> ChunkView | None:
-    """A chunk written as ``encode_chunk`` writes one with data; None for anything else."""
+    """Parse a non-empty chunk in the form that ``encode_chunk`` writes, or return None."""
     offset, at = 0, 0
     if len(view) > 0 and view[0] == _OFFSET_TAG:
         offset, at = _read_varint(view, 1)
@@ -111,7 +101,7 @@ def _varint(value: int) -> bytes:
 
 
 def _read_varint(data: bytes | memoryview, at: int) -> tuple[int, int]:
-    """A 64-bit varint and where it ends; (0, 0) if it is cut off or too long."""
+    """Return a varint's value and end offset, or (0, 0) if it is truncated or too long."""
     value = 0
     for shift in range(0, 63, 7):
         if at >= len(data):

@@ -1,4 +1,4 @@
-"""What a site was asked to do, as a digest: all sites of a secure sum must have been asked the same."""
+"""Digests of assignments. All participants in secure aggregation must have received the same assignment."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Any
 from ..core.configuration import Settings
 from .messages import Assignment
 
-# What may change from one attempt at a round to the next, with no effect on what is trained.
-_OF_AN_ATTEMPT = ("cohort_size", "deadline_seconds")
+# These fields may change between attempts at a round and do not affect training.
+_PER_ATTEMPT_FIELDS = ("cohort_size", "deadline_seconds")
 
 
 def training_sha256(assignment: Assignment) -> str:
-    """SHA-256, in hex, of all that an update hangs on, its protection included: no other order is given it."""
-    fields = {name: value for name, value in _fields(assignment).items() if name not in _OF_AN_ATTEMPT}
+    """Return the hex SHA-256 of all that an update depends on, including ``protection``. Reuse requires a match."""
+    fields = {name: value for name, value in _fields(assignment).items() if name not in _PER_ATTEMPT_FIELDS}
     return hashlib.sha256(_canonical(fields)).hexdigest()
 
 
 def config_sha256(assignment: Assignment) -> bytes:
-    """SHA-256 of the assignment's canonical JSON: keys sorted, no spaces, every field of it."""
+    """Return the SHA-256 of the assignment as canonical JSON, with sorted keys and no spaces."""
     return hashlib.sha256(_canonical(_fields(assignment))).digest()
 
 
@@ -36,7 +36,7 @@ def _fields(assignment: Assignment) -> dict[str, Any]:
     plans = {name: plan and plan.model_dump(mode="json") for name, plan in _plans(assignment).items()}
     fields = asdict(replace(assignment, peers=None)) | plans
     del fields["evaluation"]  # it does not affect training, and older sites do not know it
-    del fields["peers"]  # no secure sum has any, and with whom a site exchanges models changes nothing in its training
+    del fields["peers"]  # it does not affect training, and is unset under secure aggregation
     return fields
 
 

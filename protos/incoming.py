@@ -1,4 +1,4 @@
-"""Files that come in chunks over a stream, each going on where an earlier stream broke off."""
+"""Resumable reception of files that are streamed in chunks."""
 
 from __future__ import annotations
 
@@ -31,22 +31,18 @@ class IncomingFile:
 
     @property
     def missing_bytes(self) -> int:
-        """What has yet to come."""
+        """Number of bytes not yet received."""
         return self.num_bytes - self.received
 
     @staticmethod
     async def resume(path: Path, num_bytes: int) -> IncomingFile:
-        """Go on with what is in a file, if there is one; it is read once.
-
-        Raises:
-            StoreError: it cannot be read or written.
-        """
+        """Open a file for appending and hash any existing content. Raise ``StoreError`` on I/O errors."""
         with storage_errors(f"receiving {path}"):
             path.parent.mkdir(parents=True, exist_ok=True)
             file = path.open("ab", buffering=0)
             try:
                 return IncomingFile(file, num_bytes, *await asyncio.to_thread(hash_file, path))
-            except BaseException:  # also when the stream is gone before that was read
+            except BaseException:  # including cancellation during hashing
                 file.close()
                 raise
 
@@ -54,32 +50,32 @@ class IncomingFile:
         """Append a chunk.
 
         Raises:
-            ProtocolError: it is empty, does not continue where the last one ended, or exceeds the size announced.
-            StoreError: it could not be stored; what came before stays.
+            ProtocolError: The chunk is empty, has the wrong offset or exceeds the announced size.
+            StoreError: The chunk cannot be stored. Earlier chunks are kept.
         """
         if not data:
             raise ProtocolError("a chunk is empty")
         if offset != self.received:
             raise ProtocolError(f"a chunk starts at byte {offset}, expected {self.received}")
         if offset + len(data) > self.num_bytes:
-            raise ProtocolError(f"more bytes came than the {self.num_bytes} announced")
+            raise ProtocolError(f"received more bytes than the {self.num_bytes} announced")
         with storage_errors("receiving a file"):
             self.file.write(data)
         self.digest.update(data)
         self.received += len(data)
 
     def close(self) -> None:
-        """The stream is over; what has come stays."""
+        """Close the file, keeping the received bytes."""
         self.file.close()
 
     def verify(self, sha256: str, path: Path) -> None:
-        """Check what has come.
+        """Check the size and digest of the received file.
 
         Raises:
-            CorruptTransfer: it ended too early, or does not have this digest; then the file is removed.
+            CorruptTransfer: The file is incomplete, or its digest is wrong. In the second case it is deleted.
         """
         if self.missing_bytes:
-            raise CorruptTransfer(f"what was sent ended after {self.received} of {self.num_bytes} bytes")
+            raise CorruptTransfer(f"the transfer ended after {self.received} of {self.num_bytes} bytes")
         if self.digest.hexdigest() != sha256:
             path.unlink(missing_ok=True)
             raise CorruptTransfer("the bytes received do not have the digest announced", hint="send them again")
@@ -87,16 +83,12 @@ class IncomingFile:
 
 @dataclass(slots=True)
 class PartialFiles:
-    """Files that have begun to come, one for each sender and purpose: or who ends none of them could fill the disk."""
+    """Keeps one partial file per sender and purpose, so that unfinished transfers cannot fill the disk."""
 
     _files: dict[Hashable, Path] = field(default_factory=dict)
 
     def begin(self, what: Hashable, partial: Path) -> Path:
-        """Gather a file in ``partial``; of any other that was begun for the same nothing stays.
-
-        Raises:
-            StoreError: it cannot be written.
-        """
+        """Create ``partial`` and delete any other partial file for the key ``what``. May raise ``StoreError``."""
         self._files = {key: path for key, path in self._files.items() if path.exists()}
         before = self._files.get(what, partial)
         with storage_errors(f"receiving {partial}"):
@@ -110,82 +102,68 @@ class PartialFiles:
 
 @dataclass(slots=True)
 class IncomingFiles:
-    """The files in transit to one place; of each, the newest stream goes on with it."""
+    """Transfers in progress at one receiver. Only the newest stream of a file may write to it."""
 
     _newest: dict[Path, object] = field(default_factory=dict)
 
     async def receive(
         self, messages: AsyncIterator[ChunkView | M], partial: Path, num_bytes: int, sha256: str
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """Take the rest of a file; first comes the reply that says where it goes on.
-
-        Args:
-            messages: the chunks.
-            partial: what has come before, if anything has; the whole file, once this ends.
-            num_bytes: how long it is to be.
-            sha256: its digest, in hex.
+        """Yield the resume offset, then append the remaining chunks to ``partial`` and verify the file.
 
         Raises:
-            CorruptTransfer: the stream ended too early, or the bytes do not have the digest; then they are removed.
-            StaleRound: another stream goes on with the file.
-            ProtocolError: a chunk does not fit.
-            StoreError: the file cannot be kept.
+            CorruptTransfer: See ``IncomingFile.verify``.
+            StaleRound: A newer stream took over the file.
+            ProtocolError: A chunk is invalid.
+            StoreError: The file cannot be written.
         """
-        mine = self._newest[partial] = object()
+        token = self._newest[partial] = object()
         incoming = await IncomingFile.resume(partial, num_bytes)
         try:
-            self._require_newest(partial, mine)
+            self._require_newest(partial, token)
             yield transfer_pb2.UploadReply(resume_offset=incoming.received)
-            async for piece in receive_chunks(messages, incoming.missing_bytes):
-                self._require_newest(partial, mine)
-                incoming.write(piece.offset, piece.data)
+            async for chunk in receive_chunks(messages, incoming.missing_bytes):
+                self._require_newest(partial, token)
+                incoming.write(chunk.offset, chunk.data)
         finally:
             incoming.close()
-            if self._newest.get(partial) is mine:
+            if self._newest.get(partial) is token:
                 del self._newest[partial]
         incoming.verify(sha256, partial)
 
-    def _require_newest(self, partial: Path, mine: object) -> None:
-        if self._newest.get(partial) is not mine:
-            raise StaleRound("the file goes on in another stream of the same site")
+    def _require_newest(self, partial: Path, token: object) -> None:
+        if self._newest.get(partial) is not token:
+            raise StaleRound("the transfer continues in another stream of the same site")
 
 
 async def receive_chunks(messages: AsyncIterator[ChunkView | M], num_bytes: int) -> AsyncIterator[ChunkView]:
-    """The chunks of a stream until so many bytes have come, or it ends.
+    """Yield chunks until ``num_bytes`` have arrived or the stream ends.
 
     Raises:
-        ProtocolError: something else came, or nothing for ``STALL_SECONDS``.
+        ProtocolError: A message is not a chunk, or the stream stalls.
     """
     while num_bytes > 0:
         message = await receive_next(messages)
         if message is None:
             return
         if not isinstance(message, ChunkView):
-            raise ProtocolError("after the header come chunks")
+            raise ProtocolError("expected only chunks after the header")
         yield message
         num_bytes -= len(message.data)
 
 
 async def receive_next(messages: AsyncIterator[M]) -> M | None:
-    """The next message of a stream, or None at its end.
-
-    Raises:
-        ProtocolError: none came for ``STALL_SECONDS``.
-    """
+    """Return the next message, or None at the end of the stream. Raise ``ProtocolError`` after ``STALL_SECONDS``."""
     try:
         async with asyncio.timeout(STALL_SECONDS):
             return await anext(messages, None)
     except TimeoutError:
-        raise ProtocolError(f"nothing came for {STALL_SECONDS:g} s", hint="begin the transfer again") from None
+        raise ProtocolError(f"no data received for {STALL_SECONDS:g} s", hint="retry the transfer") from None
 
 
 async def read_label(messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage]) -> bytes:
-    """The label with which a parcel comes.
-
-    Raises:
-        ProtocolError: there is none, or it is too long.
-    """
+    """Read the header of a peer message. Raise ``ProtocolError`` if it is missing or too long."""
     first = await receive_next(messages)
     if first is None or isinstance(first, ChunkView) or not first.label:
-        raise ProtocolError("a parcel begins with its label")
-    return bounded(first.label, MAX_LABEL_BYTES, "a parcel's label")
+        raise ProtocolError("a peer message must begin with its header")
+    return bounded(first.label, MAX_LABEL_BYTES, "a peer message's header")

@@ -1,7 +1,6 @@
-"""What an operator hands to a site: one line with everything needed to join.
+"""Invitations: one line of text with everything that a site needs to enrol.
 
-It carries the authority's whole certificate, not only its fingerprint, so that the joiner
-authenticates the server in the very first handshake and never has to make an unverified one.
+An invitation carries the whole CA certificate, so the site authenticates the server from the first handshake.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from .address import split_address
 PREFIX: Final = "foedus1."
 MAX_TEXT_LENGTH: Final = 8 * 1024
 MAX_JSON_BYTES: Final = 32 * 1024
-LAST_MOMENT: Final = 1e11  # in Unix seconds, past any calendar
+LAST_MOMENT: Final = 1e11  # upper bound on the expiry time, in Unix seconds
 _ROSTER_KEY: Final = re.compile("([0-9a-f]{64})?")
 _MAX_CANDIDATES: Final = 100
 _HINT = "copy the whole line that 'foedus server invite' printed, or ask the operator for a new one"
@@ -36,14 +35,14 @@ class Invitation:
     """A one-time permission to enrol.
 
     Attributes:
-        address: where the server listens, ``host:port``.
-        name: the only name the secret may be used for.
+        address: The server's ``host:port``.
+        name: The only name that the secret can enrol.
         role: "site" or "operator".
-        authority_pem: the certificate of the federation's authority.
-        secret: the one-time token; never printed.
-        expires: when it lapses, in Unix seconds.
-        roster_key: the Ed25519 key, 32 bytes, with which the operator signs rosters; empty if it has none. The
-            operator's machine puts it in, never the server.
+        authority_pem: The federation's CA certificate.
+        secret: The one-time token, which is never printed.
+        expires: The expiry time in Unix seconds.
+        roster_key: The operator's 32-byte Ed25519 public key for rosters, or empty. The operator's machine adds it,
+            never the server.
     """
 
     address: str
@@ -55,7 +54,7 @@ class Invitation:
     roster_key: bytes = b""
 
     def encode(self) -> str:
-        """One line without spaces."""
+        """Encode the invitation as one line without spaces."""
         values = {
             "address": self.address,
             "name": self.name,
@@ -70,10 +69,10 @@ class Invitation:
 
     @staticmethod
     def decode(text: str) -> Invitation:
-        """Read what ``encode`` wrote.
+        """Parse the output of ``encode``.
 
         Raises:
-            ConfigError: it is not an invitation, is damaged, or larger than ``MAX_TEXT_LENGTH``.
+            ConfigError: The text is not an invitation, is damaged or exceeds ``MAX_TEXT_LENGTH``.
         """
         text = text.strip()
         if len(text) > MAX_TEXT_LENGTH:
@@ -159,7 +158,7 @@ def _unpack(text: str) -> dict[str, Any]:
         raise damaged
     if not all(isinstance(values[key], str) and values[key].isascii() for key in texts):
         raise damaged
-    # ``bool`` is an ``int`` to Python, but no moment in time.
+    # Compare exact types, because ``bool`` is a subclass of ``int``.
     if type(values["expires"]) not in (int, float) or not abs(values["expires"]) < LAST_MOMENT:
         raise damaged
     return {**values, "expires": float(values["expires"])}

@@ -1,4 +1,4 @@
-"""What server and site say to each other, as frozen values. ``wire`` turns them into bytes."""
+"""Messages between the server and the sites, as frozen dataclasses. ``wire`` converts them to and from protobuf."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from ..plan import Evaluation as EvaluationPlan
 
 
 class Phase(StrEnum):
-    """What a site is asked to do: the first two with a model, the third with its records, the next with other sites.
+    """The kind of work assigned to a site.
 
-    What it has prepared, it keeps until a secure sum asks for it as for an update that it trains then.
+    ``QUERY`` is federated analytics. ``MIX`` and ``UNITE`` (the global merge) belong to gossip runs. ``PREPARE`` trains
+    but keeps the update until a later ``TRAIN`` assignment requests it for secure aggregation.
     """
 
     TRAIN = "train"
@@ -26,12 +27,12 @@ class Phase(StrEnum):
 
     @property
     def trains(self) -> bool:
-        """Whether an update comes of it."""
+        """True if the phase produces an update."""
         return self in (Phase.TRAIN, Phase.PREPARE)
 
 
 class Outcome(StrEnum):
-    """How a piece of work ended for a site."""
+    """The outcome of a site's work."""
 
     COUNTED = "counted"
     REJECTED = "rejected"
@@ -41,10 +42,7 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Work:
-    """One phase of one round of one run; which site does it is known from its certificate.
-
-    A query is a run of one round.
-    """
+    """One phase of one round of a run; a query is a run with one round. The site is known from its certificate."""
 
     run: str
     round: int
@@ -75,7 +73,7 @@ class TaskOffer:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """A site's first words. ``peer_card`` lets other sites exchange models with it (``privacy/peers/records.py``)."""
+    """A site's first message. ``peer_card`` is its signed peer record for gossip (``privacy/peers/records.py``)."""
 
     version: str
     tasks: tuple[TaskOffer, ...]
@@ -86,7 +84,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A sign of life; ``progress`` counts steps and bytes, and only its growth means anything."""
+    """A liveness signal. ``progress`` counts steps and bytes, and only its increase is meaningful."""
 
     work: Work | None
     progress: int
@@ -94,7 +92,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why a site will not or cannot do a piece of work; ``code`` names an error class."""
+    """A site's notice that it will not or cannot do some work. ``code`` names an error class."""
 
     work: Work
     code: str
@@ -103,11 +101,10 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """Metrics of one model on a site's held-out data, means over ``num_examples``.
+    """Metrics of one model on a site's held-out data, as means over ``num_examples``.
 
-    In a gossip run also what a site says of its own model: that it has trained it, mixed it, or taken it over, in which
-    ``attempt`` at the round, and with which ``seal`` its merge ledger ends; and whether it ``leaves`` as soon as its
-    neighbours have that model.
+    In a gossip run it also reports that the site has trained, mixed or adopted a model. ``seal`` is then the signed
+    head of the site's merge ledger, and ``leaves`` means that the site leaves once its neighbours have the model.
     """
 
     work: Work
@@ -121,10 +118,10 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """What became of a parcel between two sites in a gossip run, from one of them.
+    """The status of a site-to-site message in a gossip run, reported by its sender or receiver.
 
-    ``sha256`` is its digest, once it is on the receiver's disk; empty if that will never be. From the server, to the
-    sender: the receiver does not have it, so that it is to be sent again.
+    ``sha256`` is the message's digest once the receiver has stored it, or empty if the delivery failed. Sent by the
+    server to the sender, it requests a resend.
     """
 
     work: Work
@@ -136,7 +133,7 @@ class Delivery:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The site has an update from this model, and keeps it until a secure sum asks for it."""
+    """A site's notice that it holds an update of this model, ready for secure aggregation."""
 
     work: Work
     model_sha256: str
@@ -144,10 +141,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class SecureMessage:
-    """A message of a piece of work's secure sum, from either side; its bytes are ``privacy.secagg``'s.
-
-    ``words`` are the masked words that it is about, of a query.
-    """
+    """A ``privacy.secagg`` protocol message, in either direction. ``words`` is the masked vector of a query."""
 
     work: Work
     body: bytes = field(repr=False)
@@ -179,17 +173,17 @@ class PrivacyReport:
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """With whom a site exchanges models in a round of a gossip run.
+    """The membership and settings of a gossip round.
 
     Attributes:
-        settings: the plan's.
-        attempt: at the round; whatever is said of an earlier one counts no more.
-        cards: of all members.
-        ready: the members that have a model of this run; none at its beginning, when all take the initial one.
-        evaluates: the site's model is to be measured once it is mixed.
-        delivered: (sender, receiver) of what has arrived, of all members: everybody mixes by the same graph.
-        aggregator: the rule by which a leader merges what sites have trained; None for the mean of their models.
-        left: the members that have gone since, and have handed on all they had.
+        settings: The plan's ``[gossip]`` table.
+        attempt: The attempt at the round. Reports of earlier attempts are ignored.
+        cards: The signed peer records of all members.
+        ready: The members that hold a model of this run. Empty at the start, when all use the initial model.
+        evaluates: Whether the site evaluates its model after mixing.
+        delivered: (sender, receiver) of all completed deliveries, so that every site mixes by the same graph.
+        aggregator: The rule with which a leader merges updates, or None to average the models.
+        left: The members that left after handing their state to their neighbours.
     """
 
     settings: Gossip
@@ -204,10 +198,10 @@ class Peers:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """A piece of work for a site, with all that the site needs to decide whether to do it.
+    """A request for work, with everything that the site's policy needs to accept or refuse it.
 
-    ``staleness`` is there where the update is one that was prepared: what it weighs in the secure sum if its model is
-    0, 1, 2 … models old, in 1024ths. ``evaluation`` is set if the plan asks for noisy or masked metrics.
+    ``staleness`` is set when a prepared update is requested: its weights for staleness 0, 1, 2 …, in units of 1/1024.
+    ``evaluation`` is set if the plan asks for noisy or masked metrics.
     """
 
     work: Work
@@ -232,21 +226,21 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """The work is over for this site."""
+    """The server's notice that some work is over, so the site can delete its state for it."""
 
     work: Work
     outcome: Outcome
     reason: str = ""
 
     def covers(self, work: Work) -> bool:
-        """Whether a piece of work is over with it: this one, or training in an earlier round of its run."""
+        """Return whether this release ends ``work``. Releasing training also ends that of earlier rounds."""
         trained = work.phase.trains and self.work.phase.trains and work.run == self.work.run
         return work == self.work or (trained and work.round < self.work.round)
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """Questions about a site's records, with all that the site needs to decide whether to answer."""
+    """A federated analytics query, with everything that the site's policy needs to accept or refuse it."""
 
     work: Work
     query_json: str
@@ -255,14 +249,14 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class ParcelWaits:
-    """A parcel lies at the relay for this site; its label is as ``privacy/peers/envelopes.py`` writes it."""
+    """A notice that the relay holds a message for this site. ``label`` is its header (``privacy.peers.envelopes``)."""
 
     label: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class ParcelTaken:
-    """The relay need not keep a parcel any more; ``code`` names an error class if the site has refused it."""
+    """A notice that the relay can delete a message. ``code`` names an error class if the site refused it."""
 
     sealed_sha256: str
     code: str = ""
@@ -282,9 +276,9 @@ ServerMessage = Welcome | Assignment | Release | SecureMessage | Question | Parc
 
 @dataclass(frozen=True, slots=True)
 class UploadHeader:
-    """What an upload claims to be. Its bytes are checked against every one of these words.
+    """The description of an upload, against which the server checks its content.
 
-    Under protection they are masked words, and ``masked`` is the site's signed message about them.
+    With secure aggregation the content is a masked vector or shares, and ``masked`` is the site's signed message.
     """
 
     run: str
@@ -301,7 +295,7 @@ class UploadHeader:
 
     @property
     def work(self) -> Work:
-        """The piece of work that the update is the result of."""
+        """The work that produced the update."""
         return Work(self.run, self.round, Phase.TRAIN)
 
 

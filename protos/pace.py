@@ -1,4 +1,4 @@
-"""How large the next chunk is: large on a fast line, small on a slow one, where each is a sign of life."""
+"""Adaptive chunk sizes: large on fast links, and small on slow links so that progress stays visible."""
 
 from __future__ import annotations
 
@@ -16,24 +16,23 @@ SLOW_SECONDS: Final = 0.5
 
 @dataclass(slots=True)
 class ChunkSizer:
-    """Doubles after a chunk that was taken quickly, halves after one that was not; never above ``CHUNK_BYTES``.
+    """Doubles the size after a fast chunk and halves it after a slow one, up to ``CHUNK_BYTES``.
 
-    A deadline counts from the last chunk that arrived, so a chunk must not take anywhere near as
-    long as the shortest sensible deadline, whatever the line.
+    Deadlines count from the last chunk received, so a chunk must take far less time than any sensible deadline.
     """
 
     monotonic: Callable[[], float] = time.monotonic
     _bytes: int = FIRST_BYTES
-    _asked: float | None = field(default=None)
+    _last_call: float | None = field(default=None)
 
     def next_bytes(self) -> int:
-        """The size of the next chunk; asked for when the one before has been taken."""
+        """Return the size of the next chunk. Call it when the previous chunk has been sent."""
         now = self.monotonic()
-        if self._asked is not None:
-            took = now - self._asked
-            if took < QUICK_SECONDS:
+        if self._last_call is not None:
+            elapsed = now - self._last_call
+            if elapsed < QUICK_SECONDS:
                 self._bytes = min(CHUNK_BYTES, 2 * self._bytes)
-            elif took > SLOW_SECONDS:
+            elif elapsed > SLOW_SECONDS:
                 self._bytes = max(FIRST_BYTES, self._bytes // 2)
-        self._asked = now
+        self._last_call = now
         return self._bytes

@@ -1,4 +1,4 @@
-"""Errors across the wire: what the server raises, the SDK raises."""
+"""Conversion between errors and gRPC statuses, so that the client raises the same error class as the server."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ MAX_HINT_LENGTH: Final = 500
 
 _PRINTABLE = "".join(chr(c) for c in range(0x20, 0x7F) if chr(c) != "%")
 
-# What a status means when no foedus server attached a code: gRPC itself, or a proxy between us.
-_BARE: dict[grpc.StatusCode, type[FoedusError]] = {
+# Error classes for statuses without a foedus code, which come from gRPC itself or from a proxy.
+_ERROR_BY_STATUS: dict[grpc.StatusCode, type[FoedusError]] = {
     grpc.StatusCode.ABORTED: RoundFailed,
     grpc.StatusCode.ALREADY_EXISTS: RunStateError,
     grpc.StatusCode.CANCELLED: ConnectionFailed,
@@ -61,7 +61,7 @@ _CERTIFICATE_FAILURE = re.compile(
 
 
 def to_status(error: FoedusError) -> tuple[grpc.StatusCode, str, tuple[tuple[str, str], ...]]:
-    """Status, message and trailing metadata with which a servicer ends the call."""
+    """Return the status code, message and trailing metadata that end a call with this error."""
     metadata = [(CODE_KEY, error.code)]
     if error.hint:
         metadata.append((HINT_KEY, quote(error.hint[:MAX_HINT_LENGTH], safe=_PRINTABLE)))
@@ -69,11 +69,8 @@ def to_status(error: FoedusError) -> tuple[grpc.StatusCode, str, tuple[tuple[str
 
 
 def from_rpc_error(error: grpc.RpcError) -> FoedusError:
-    """The error the server raised, or the nearest one for a failure of the transport itself.
-
-    A code this version does not know (a newer server's) is read by its status.
-    """
-    status, details, metadata = _parts(error)
+    """Rebuild the server's error. Transport failures and a newer server's unknown codes are mapped by status."""
+    status, details, metadata = _unpack_error(error)
     named = error_classes().get(metadata.get(CODE_KEY, ""))
     hint = unquote(metadata.get(HINT_KEY, ""))
     if named is not None:
@@ -85,7 +82,7 @@ def from_rpc_error(error: grpc.RpcError) -> FoedusError:
         )
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in details:
         return MessageTooLarge(details)
-    kind = _BARE.get(status, FoedusError)
+    kind = _ERROR_BY_STATUS.get(status, FoedusError)
     if kind is ServerUnreachable:
         return kind(f"the server did not answer: {details}", hint=hint or _unreachable_hint(details))
     return kind(details or f"the call ended with {status.name}", hint=hint)
@@ -97,15 +94,15 @@ def _unreachable_hint(details: str) -> str:
     elif "handshake" in details.lower():
         hint = "the TLS handshake timed out or was cut off: check the server's load, and any firewall or proxy"
     elif "failed to connect" in details and "Socket closed" in details:
-        # All that TLS 1.3 tells a client whose certificate was refused is that the connection is gone.
-        hint = "it hangs up at once: is our certificate expired or revoked, or is a proxy in between?"
+        # Under TLS 1.3, a client whose certificate is rejected only sees the connection close.
+        hint = "the connection was closed at once: check whether this certificate is expired or revoked, and any proxy"
     else:
         hint = "check its address, the network and any proxy"
     return "; ".join(filter(None, (hint, describe_ignored_proxy())))
 
 
-def _parts(error: Any) -> tuple[grpc.StatusCode, str, dict[str, str]]:
-    """Works on ``grpc.aio.AioRpcError`` and on blocking calls, which are both error and call."""
+def _unpack_error(error: Any) -> tuple[grpc.StatusCode, str, dict[str, str]]:
+    """Extract the status, details and metadata from the error of an asynchronous or blocking call."""
     if not callable(getattr(error, "code", None)):
         return grpc.StatusCode.UNKNOWN, str(error), {}
     pairs: Iterable[tuple[str, str | bytes]] = error.trailing_metadata() or ()

@@ -1,6 +1,6 @@
-"""Where protobuf meets our types, but for `orders.py`: every field is bounded and checked.
+"""Conversion of messages to and from protobuf; see ``assignments`` for assignments.
 
-Decoding raises ProtocolError and nothing else, whatever the bytes.
+Decoding raises ``ProtocolError`` if a field is missing or out of bounds, and no other exception for any input.
 """
 
 from __future__ import annotations
@@ -61,14 +61,14 @@ _OUTCOMES = {
     Outcome.LATE: session_pb2.OUTCOME_LATE,
     Outcome.CANCELLED: session_pb2.OUTCOME_CANCELLED,
 }
-_OUTCOMES_BACK = {number: outcome for outcome, number in _OUTCOMES.items()}
+_OUTCOMES_FROM_PB = {number: outcome for outcome, number in _OUTCOMES.items()}
 
 
 # The session stream
 
 
 def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
-    """What a site says, as its message."""
+    """Encode a message from a site."""
     match message:
         case Hello():
             offers = [session_pb2.TaskOffer(name=t.name, code_sha256=t.code_sha256) for t in message.tasks]
@@ -116,14 +116,10 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
 
 
 def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
-    """What a site said.
-
-    Raises:
-        ProtocolError: a field is missing or out of its bounds.
-    """
+    """Decode and validate a message from a site."""
     match message.WhichOneof("body"):
         case "hello":
-            return _hello(message.hello)
+            return _hello_from_pb(message.hello)
         case "heartbeat":
             beat = message.heartbeat
             return Heartbeat(work_from_pb(beat.work) if beat.HasField("work") else None, beat.progress)
@@ -139,13 +135,13 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
                 examples(evaluation.num_examples),
                 metrics(evaluation.metrics),
                 evaluation.attempt,
-                bounded(evaluation.seal.encode(), MAX_SEAL_BYTES, "a ledger's seal").decode(),
+                bounded(evaluation.seal.encode(), MAX_SEAL_BYTES, "a signed ledger head").decode(),
                 evaluation.leaves,
             )
         case "secure":
-            return _secure(message.secure)
+            return _secure_from_pb(message.secure)
         case "delivery":
-            return _delivery(message.delivery)
+            return _delivery_from_pb(message.delivery)
         case "parcel_taken":
             taken = message.parcel_taken
             code = identifier(taken.code, "refusal code") if taken.code else ""
@@ -159,7 +155,7 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
 
 
 def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
-    """What the server says, as its message."""
+    """Encode a message from the server."""
     match message:
         case Welcome():
             welcome = session_pb2.Welcome(
@@ -193,11 +189,7 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
 
 
 def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
-    """What the server said.
-
-    Raises:
-        ProtocolError: a field is missing or out of its bounds.
-    """
+    """Decode and validate a message from the server."""
     match message.WhichOneof("body"):
         case "welcome":
             welcome = message.welcome
@@ -215,20 +207,20 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
             return assignment_from_pb(message.assignment)
         case "release":
             release = message.release
-            outcome = _OUTCOMES_BACK.get(release.outcome)
+            outcome = _OUTCOMES_FROM_PB.get(release.outcome)
             if outcome is None:
                 raise ProtocolError(f"outcome {release.outcome} is unknown")
             return Release(work_from_pb(release.work), outcome, printable(release.reason))
         case "secure":
-            return _secure(message.secure)
+            return _secure_from_pb(message.secure)
         case "question":
-            return _question(message.question)
+            return _question_from_pb(message.question)
         case "parcel_waits":
-            return ParcelWaits(bounded(message.parcel_waits.label, MAX_LABEL_BYTES, "a parcel's label"))
+            return ParcelWaits(bounded(message.parcel_waits.label, MAX_LABEL_BYTES, "a peer message's header"))
         case "roster":
             return PublishedRoster(bounded(message.roster, SECURE_BYTES, "the roster"))
         case "lost":
-            return _delivery(message.lost)
+            return _delivery_from_pb(message.lost)
         case _:
             raise ProtocolError("the server sent an empty message")
 
@@ -237,7 +229,7 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
 
 
 def upload_header_to_pb(header: UploadHeader) -> transfer_pb2.UploadHeader:
-    """An upload's header as its message."""
+    """Encode an upload header."""
     return transfer_pb2.UploadHeader(
         run=header.run,
         round=header.round,
@@ -254,11 +246,7 @@ def upload_header_to_pb(header: UploadHeader) -> transfer_pb2.UploadHeader:
 
 
 def upload_header_from_pb(message: transfer_pb2.UploadHeader) -> UploadHeader:
-    """An upload's header.
-
-    Raises:
-        ProtocolError: a field is missing or out of its bounds.
-    """
+    """Decode and validate an upload header."""
     return UploadHeader(
         run=identifier(message.run, "run"),
         round=round_number(message.round),
@@ -269,30 +257,30 @@ def upload_header_from_pb(message: transfer_pb2.UploadHeader) -> UploadHeader:
         num_examples=examples(message.num_examples),
         num_steps=min(message.num_steps, MAX_EXAMPLES),
         metrics=metrics(message.metrics),
-        masked=bounded(message.masked, MAX_MASKED_BYTES, "the message about masked words"),
+        masked=bounded(message.masked, MAX_MASKED_BYTES, "the signed message of a masked update"),
         allows_repeats=message.allows_repeats,
     )
 
 
 def receipt_to_pb(receipt: Receipt) -> transfer_pb2.Receipt:
-    """A receipt as its message."""
+    """Encode a receipt."""
     return transfer_pb2.Receipt(accepted=receipt.accepted, code=receipt.code, reason=receipt.reason)
 
 
 def receipt_from_pb(message: transfer_pb2.Receipt) -> Receipt:
-    """A receipt."""
+    """Decode a receipt and sanitise its text."""
     return Receipt(message.accepted, printable(message.code), printable(message.reason))
 
 
-def _hello(message: session_pb2.Hello) -> Hello:
+def _hello_from_pb(message: session_pb2.Hello) -> Hello:
     if len(message.tasks) > MAX_TASKS:
-        raise ProtocolError(f"the site offers {len(message.tasks)} tasks, at most {MAX_TASKS} are taken")
+        raise ProtocolError(f"the site offers {len(message.tasks)} tasks, at most {MAX_TASKS} are allowed")
     offers = tuple(
         TaskOffer(identifier(t.name, "a task's name"), digest(t.code_sha256, "code_sha256")) for t in message.tasks
     )
     seconds = message.unix_seconds if math.isfinite(message.unix_seconds) else 0.0
-    card = bounded(message.peer_card, MAX_CARD_BYTES, "the site's card")
-    return Hello(identifier(message.version, "version"), offers, seconds, card, message.secagg_version)
+    record = bounded(message.peer_card, MAX_CARD_BYTES, "the site's peer record")
+    return Hello(identifier(message.version, "version"), offers, seconds, record, message.secagg_version)
 
 
 def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
@@ -318,7 +306,7 @@ def _delivery_to_pb(message: Delivery) -> session_pb2.Delivery:
     )
 
 
-def _delivery(message: session_pb2.Delivery) -> Delivery:
+def _delivery_from_pb(message: session_pb2.Delivery) -> Delivery:
     return Delivery(
         work_from_pb(message.work),
         message.attempt,
@@ -332,18 +320,18 @@ def _secure_to_pb(message: SecureMessage) -> session_pb2.SecureMessage:
     return session_pb2.SecureMessage(work=work_to_pb(message.work), body=message.body, words=message.words)
 
 
-def _secure(message: session_pb2.SecureMessage) -> SecureMessage:
+def _secure_from_pb(message: session_pb2.SecureMessage) -> SecureMessage:
     return SecureMessage(
         work_from_pb(message.work),
-        bounded(message.body, SECURE_BYTES, "a message of a secure sum"),
-        bounded(message.words, MAX_WORDS_BYTES, "the list of masked words of a query"),
+        bounded(message.body, SECURE_BYTES, "a secure aggregation message"),
+        bounded(message.words, MAX_WORDS_BYTES, "the masked vector of a query"),
     )
 
 
-def _question(message: session_pb2.Question) -> Question:
+def _question_from_pb(message: session_pb2.Question) -> Question:
     work = work_from_pb(message.work)
     if work.phase is not Phase.QUERY:
-        raise ProtocolError(f"a question is of the phase {work.phase}, expected query")
+        raise ProtocolError(f"a query request has the phase {work.phase}, expected query")
     if len(message.query_json) > MAX_QUERY_BYTES:
         raise ProtocolError(f"a query has {len(message.query_json)} characters, expected at most {MAX_QUERY_BYTES}")
     return Question(work, message.query_json, message.cohort_size)

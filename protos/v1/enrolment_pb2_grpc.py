@@ -30,15 +30,15 @@ class EnrolmentServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Join(self, request, context):
-        """The only call open to a caller without a certificate of the federation. Repeating it with
-        the same key is harmless: a site asks again until the operator has decided.
+        """The only call that needs no federation certificate. It is idempotent for the same key, so a site polls it until the
+        operator has decided.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """A new certificate for the name in the caller's present one.
+        """Issues a new certificate for the name in the caller's current one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -120,22 +120,22 @@ class OperationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ShowRun(self, request, context):
-        """The run without its rounds: a long run's do not fit into one message.
+        """Returns the run without its rounds, which may not fit into one message.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRounds(self, request, context):
-        """A run's rounds in order, with their participations. A round with very many of them comes in
-        several messages of one number, to be merged.
+        """Streams a run's rounds in order, with their participations. A large round is split into several messages with the
+        same number, which the client merges.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchRun(self, request, context):
-        """What happens in a run, as it happens; ends with the run.
+        """Streams a run's events until the run ends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -154,14 +154,14 @@ class OperationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SubmitQuery(self, request, context):
-        """Questions about the records of all sites, answered from one secure sum.
+        """Starts a federated analytics query, which is answered by secure aggregation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ShowQuery(self, request, context):
-        """First the query with its answer; the sites that were asked come in it and in further messages, to be merged.
+        """Streams the query with its answer. Further messages continue the list of sites, which the client merges.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

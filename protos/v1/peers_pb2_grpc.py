@@ -7,8 +7,8 @@ from foedus.protos.v1 import transfer_pb2 as foedus_dot_protos_dot_v1_dot_transf
 
 
 class PeerExchangeStub(object):
-    """What sites send each other, sealed by the one for the other. A site that can be dialled serves this, and the server as a
-    relay for those that cannot; it has no means to open anything.
+    """End-to-end encrypted messages ("parcels") between sites. Sites that accept inbound connections serve this. The server
+    serves it as a relay for the others, and cannot decrypt the messages.
     """
 
     def __init__(self, channel):
@@ -25,13 +25,13 @@ class PeerExchangeStub(object):
 
 
 class PeerExchangeServicer(object):
-    """What sites send each other, sealed by the one for the other. A site that can be dialled serves this, and the server as a
-    relay for those that cannot; it has no means to open anything.
+    """End-to-end encrypted messages ("parcels") between sites. Sites that accept inbound connections serve this. The server
+    serves it as a relay for the others, and cannot decrypt the messages.
     """
 
     def Deliver(self, request_iterator, context):
-        """As an upload, but that the label comes first: the answer is the offset to continue from, then come chunks of the
-        sealed file, and the receipt says that it is kept. Calling again with the same parcel is answered by the receipt.
+        """Works like Transfer.Upload: send the label, receive the resume offset, then send the encrypted file in chunks. The
+        receipt confirms that the message is stored. Repeating the call returns the receipt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -53,8 +53,8 @@ def add_PeerExchangeServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PeerExchange(object):
-    """What sites send each other, sealed by the one for the other. A site that can be dialled serves this, and the server as a
-    relay for those that cannot; it has no means to open anything.
+    """End-to-end encrypted messages ("parcels") between sites. Sites that accept inbound connections serve this. The server
+    serves it as a relay for the others, and cannot decrypt the messages.
     """
 
     @staticmethod

@@ -33,15 +33,15 @@ class TransferServicer(object):
     """
 
     def Download(self, request, context):
-        """A site may fetch the models of work it was given, and no others.
+        """A site may download only the files of its own assignments.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Upload(self, request_iterator, context):
-        """Header first. The server answers with the offset to continue from, takes chunks, and ends
-        with a receipt. Calling again with the same update is answered with the same receipt.
+        """Send the header, receive the resume offset, send the chunks, then receive the receipt. Repeating the call with the
+        same update returns the same receipt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

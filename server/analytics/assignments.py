@@ -1,4 +1,4 @@
-"""What a site is asked about its records, rebuilt from the records of queries whenever it has to be said (again)."""
+"""Query requests and releases, rebuilt from the database whenever they are sent."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ RECENT_QUERIES = 20
 
 
 def build_query_request(stored: StoredQuery, session: SecAggSession) -> Question:
-    """The same words for every site that an attempt asks."""
-    asked = len(session.descriptor.participants)
-    return Question(make_query_work(stored.id), stored.query.model_dump_json(), asked)
+    """Build the request of a query attempt, which is identical for all sites."""
+    num_sites = len(session.descriptor.participants)
+    return Question(make_query_work(stored.id), stored.query.model_dump_json(), num_sites)
 
 
 def list_outstanding_queries(fed: Federation, site: str) -> Iterator[Question]:
-    """All that a site was asked about its records and has not answered. What was not said yet, will be."""
+    """Yield the requests that a site has not answered. An attempt without a session sends its own later."""
     for stored in fed.queries.unanswered(site):
         session = fed.secagg.find(make_query_work(stored.id))
         if session is not None and session.attempt == stored.attempt:
@@ -28,7 +28,7 @@ def list_outstanding_queries(fed: Federation, site: str) -> Iterator[Question]:
 
 
 def list_query_releases(fed: Federation, site: str) -> Iterator[Release]:
-    """What a site that comes back need not keep any longer: it may have missed that it was told so."""
+    """Yield releases for recently finished queries, which a reconnecting site may have missed."""
     for stored in fed.queries.recent(RECENT_QUERIES):
         if stored.state.terminal and fed.queries.asked_site(stored.id, site) is not None:
             yield Release(make_query_work(stored.id), Outcome.COUNTED)

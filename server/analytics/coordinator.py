@@ -1,8 +1,7 @@
-"""One query: whom to ask, the phases of its secure sum, the answer.
+"""Execution of one query: select the sites, run secure aggregation and decode the result.
 
-What is reached is in the records alone, so that a server that was killed goes on with the same bytes. An attempt that
-fails before anything was revealed is made once more, with fresh keys and whoever is there then. Once sites may have
-given shares away there is no other attempt.
+All progress is stored, so a restarted server continues with identical messages. An attempt that fails before unmasking
+is retried once, with fresh keys and the sites connected then. There is no retry once shares may have been revealed.
 """
 
 from __future__ import annotations
@@ -28,27 +27,27 @@ from .assignments import build_query_request
 from .descriptor import count_required_sites, describe_query
 
 MAX_ATTEMPTS = 2
-GATHER_SECONDS = 5.0  # how long sites that are not connected are waited for, where those that are would do
-NOT_INCLUDED = "the answer was given without this site"
+GATHER_SECONDS = 5.0  # the wait for disconnected sites when enough others are connected
+NOT_INCLUDED = "the query was answered without this site"
 OLDER_RULES = (
     "older foedus: matches categories and person IDs by exact spelling, and counts a cell of spaces as a value"
 )
 
 
 async def answer_query(fed: Federation, id: str) -> StoredQuery:
-    """Put a query to the sites and record the answer.
+    """Run a query and store its result.
 
     Raises:
-        TooFewSites: too few sites are there, or too many have refused.
-        SecureSumFailed, ConfigError: the second attempt has failed, or shares were given away and open no sum.
-        RunStateError: it has ended meanwhile.
+        TooFewSites: Too few sites are connected, or too many refused.
+        SecureSumFailed, ConfigError: The second attempt failed, or the revealed shares do not unmask the sum.
+        RunStateError: The query has already ended.
     """
     stored, work = fed.queries.find(id), make_query_work(id)
     if not stored.attempt:
-        stored = await _begin(fed, stored, work)
+        stored = await _open_attempt(fed, stored, work)
     while True:
         try:
-            session = await _led(fed, stored, work)
+            session = await _run_session(fed, stored, work)
             break
         except (SecureSumFailed, ConfigError) as error:
             if isinstance(error, SecureSumFailed) and error.blamed:
@@ -56,96 +55,96 @@ async def answer_query(fed: Federation, id: str) -> StoredQuery:
             if stored.attempt >= MAX_ATTEMPTS:
                 raise
             fed.feed.publish("query_tried_again", run=id, detail=str(error))
-            stored = await _begin(fed, stored, work)
-    found = await _opened(fed, stored, work, session)
+            stored = await _open_attempt(fed, stored, work)
+    answers = await _unmask_answers(fed, stored, work, session)
     names = session.masked
     asked = [asked.site for asked in fed.queries.asked(id)]
     verdicts = {site: Verdict.ACCEPTED if site in names else Verdict.ABSENT for site in asked}
-    return fed.queries.answer(id, found, verdicts)
+    return fed.queries.answer(id, answers, verdicts)
 
 
-async def _begin(fed: Federation, stored: StoredQuery, work: Work) -> StoredQuery:
-    """The next attempt, with every site that can answer; recorded."""
-    return fed.queries.open_attempt(stored.id, await _gathered(fed, stored, work))
+async def _open_attempt(fed: Federation, stored: StoredQuery, work: Work) -> StoredQuery:
+    """Record a new attempt with every site that can answer."""
+    return fed.queries.open_attempt(stored.id, await _wait_for_sites(fed, stored, work))
 
 
-async def _gathered(fed: Federation, stored: StoredQuery, work: Work) -> list[str]:
-    """The connected sites that may be asked. If they would do, the others are waited for only a moment."""
-    begun, deadline = fed.clock.monotonic(), stored.query.deadline_seconds
+async def _wait_for_sites(fed: Federation, stored: StoredQuery, work: Work) -> list[str]:
+    """Return the eligible connected sites. Once they are enough, wait only briefly for the rest."""
+    started, deadline = fed.clock.monotonic(), stored.query.deadline_seconds
     while True:
-        wanted = _eligible(fed, stored, work)
+        wanted = _list_eligible(fed, stored, work)
         ready = [site for site in wanted if (live := fed.sessions.get(site)) is not None and not live.closing]
         enough = len(ready) >= count_required_sites(stored.query, len(ready))
-        waited = fed.clock.monotonic() - begun
+        waited = fed.clock.monotonic() - started
         left = min(GATHER_SECONDS, deadline) - waited if enough else deadline - waited
         possible = len(wanted) >= count_required_sites(stored.query, len(wanted))
         if not possible or left <= 0 or len(ready) == len(wanted):
             if enough:
                 return ready
-            raise _too_few(fed, stored, len(ready))
+            raise _make_shortage_error(fed, stored, len(ready))
         with suppress(TimeoutError):
             async with asyncio.timeout(left):
                 await fed.sessions.wait_for_change()
 
 
-def _eligible(fed: Federation, stored: StoredQuery, work: Work) -> list[str]:
-    """The active sites in the roster, but those that have refused, and those whose shares did not open before."""
+def _list_eligible(fed: Federation, stored: StoredQuery, work: Work) -> list[str]:
+    """Return the active sites in the roster, except those that refused or sent invalid shares."""
     roster = fed.rosters.latest()
     known = roster.by_id if roster else {}
     refused = {asked.site for asked in fed.queries.asked(stored.id) if asked.verdict is Verdict.REFUSED}
-    out = fed.secagg.list_blamed(work) | refused
+    excluded = fed.secagg.list_blamed(work) | refused
     return sorted(
-        site for site, key in fed.registry.signing_keys().items() if site_id(key) in known and site not in out
+        site for site, key in fed.registry.signing_keys().items() if site_id(key) in known and site not in excluded
     )
 
 
-def _too_few(fed: Federation, stored: StoredQuery, number: int) -> TooFewSites:
+def _make_shortage_error(fed: Federation, stored: StoredQuery, number: int) -> TooFewSites:
     if fed.rosters.latest() is None:
-        return TooFewSites("no roster names the sites", hint="sign one with 'foedus roster sign'")
+        return TooFewSites("there is no roster", hint="sign one with 'foedus roster sign'")
     refused = [asked.site for asked in fed.queries.asked(stored.id) if asked.verdict is Verdict.REFUSED]
     needed = count_required_sites(stored.query, number)
     return TooFewSites(
-        f"{number} connected sites that the roster names would answer, expected at least {needed}"
+        f"{number} connected sites in the roster can answer, expected at least {needed}"
         + (f"; {', '.join(refused)} refused" if refused else "")
     )
 
 
-async def _led(fed: Federation, stored: StoredQuery, work: Work) -> SecAggSession:
+async def _run_session(fed: Federation, stored: StoredQuery, work: Work) -> SecAggSession:
     session = fed.secagg.find(work)
     if session is None or session.attempt != stored.attempt:
-        session = _open(fed, stored, work)
-    asks, seconds = build_query_request(stored, session), stored.query.deadline_seconds
+        session = _open_session(fed, stored, work)
+    request, seconds = build_query_request(stored, session), stored.query.deadline_seconds
     for asked in fed.queries.asked(stored.id):
         if asked.verdict is Verdict.ASKED:
-            fed.sessions.send(asked.site, asks)
+            fed.sessions.send(asked.site, request)
     return await run_phases(
         fed,
         work,
-        let_go=lambda session: _let_go(fed, work, session),
+        let_go=lambda session: _release_dropouts(fed, work, session),
         answers=lambda session: collect_phase(
             fed, work, session, fed.queries.asked(work.run), silence_seconds=seconds, seconds=seconds
         ),
     )
 
 
-def _open(fed: Federation, stored: StoredQuery, work: Work) -> SecAggSession:
+def _open_session(fed: Federation, stored: StoredQuery, work: Work) -> SecAggSession:
     roster, keys = fed.rosters.latest(), fed.registry.signing_keys()
     cohort = [asked.site for asked in fed.queries.asked(stored.id) if asked.verdict is Verdict.ASKED]
     if gone := sorted(set(cohort) - keys.keys()):
-        raise ConfigError(f"{', '.join(gone)} left the federation before the query was put to them")
-    assert roster is not None  # noqa: S101  (the cohort was chosen from those that it names)
+        raise ConfigError(f"{', '.join(gone)} left the federation before the query was sent")
+    assert roster is not None  # noqa: S101  (the cohort was chosen from the roster)
     participants = tuple(site_id(keys[site]) for site in cohort)
     descriptor = describe_query(stored.query, work, stored.attempt, roster, participants)
     return fed.secagg.open(work, stored.attempt, descriptor, roster)
 
 
-def _let_go(fed: Federation, work: Work, session: SecAggSession) -> None:
-    """Record whose words have come, and tell those that the session goes on without."""
-    stays, masked = {session.names[id] for id in session.outgoing}, session.masked
+def _release_dropouts(fed: Federation, work: Work, session: SecAggSession) -> None:
+    """Record which masked vectors have arrived, and notify the sites that have dropped out."""
+    remaining, masked = {session.names[id] for id in session.outgoing}, session.masked
     for asked in fed.queries.asked(work.run):
         if asked.verdict is Verdict.ASKED and asked.site in masked:
             fed.queries.settle(work.run, asked.site, Verdict.ACCEPTED, reason=_describe_rules(fed, asked.site))
-        elif asked.verdict is Verdict.ASKED and asked.site not in stays:
+        elif asked.verdict is Verdict.ASKED and asked.site not in remaining:
             fed.queries.settle(work.run, asked.site, Verdict.ABSENT, reason=NOT_INCLUDED)
             fed.sessions.send(asked.site, Release(work, Outcome.LATE, NOT_INCLUDED))
 
@@ -156,12 +155,12 @@ def _describe_rules(fed: Federation, site: str) -> str:
     return OLDER_RULES if live is not None and not live.hello.secagg_version else ""
 
 
-async def _opened(fed: Federation, stored: StoredQuery, work: Work, session: SecAggSession) -> Answers:
-    rows, shares = fed.secagg.list_masked_vectors(work), snapshot_state(session.state)
+async def _unmask_answers(fed: Federation, stored: StoredQuery, work: Work, session: SecAggSession) -> Answers:
+    rows, state = fed.secagg.list_masked_vectors(work), snapshot_state(session.state)
 
-    def opened() -> Answers:
-        assert isinstance(shares, MaskingServer)  # noqa: S101  (counters are summed under masks)
-        opening = recover_masks(shares)
-        return decode_answers(stored.query, shares.descriptor, unmask_sum(shares.descriptor, opening, rows))
+    def unmask() -> Answers:
+        assert isinstance(state, MaskingServer)  # noqa: S101  (counters are summed under masks)
+        masks = recover_masks(state)
+        return decode_answers(stored.query, state.descriptor, unmask_sum(state.descriptor, masks, rows))
 
-    return await asyncio.to_thread(opened)
+    return await asyncio.to_thread(unmask)

@@ -1,1 +1,1 @@
-"""How a run advances from one model to the next."""
+"""Round coordinators, which advance a run from one global model to the next. Start at ``round_loop``."""

@@ -1,7 +1,7 @@
-"""Asynchronous rounds (FedBuff: Nguyen et al. 2022): a site that is done trains anew, and waits for no slower one.
+"""Buffered asynchronous rounds (FedBuff: Nguyen et al. 2022), in which sites do not wait for stragglers.
 
-A round is what fills the buffer once. It is opened, committed and evaluated as a synchronous one is, except that only
-idle sites are asked, and that the updates of sites asked in earlier rounds count too.
+A round fills the buffer once. It is opened, committed and evaluated like a synchronous round, but only idle sites get
+assignments, and updates assigned in earlier rounds also count.
 """
 
 from __future__ import annotations
@@ -38,13 +38,9 @@ from .secure import list_available
 
 
 async def fill_buffer(fed: Federation, run: Run, round: Round) -> Round:
-    """Wait for updates; fix which of them count.
-
-    Raises:
-        QuorumNotMet: as ``gather``.
-    """
+    """Wait for updates with ``gather_updates``, then close the round with at most one buffer of them."""
     await gather_updates(fed, run, round)
-    # What came at the same moment is for the next model; who began first is first.
+    # The oldest assignments go first. Surplus updates stay buffered for the next round.
     first = sorted(list_buffered(fed, run), key=lambda each: (each[0], each[1].clock, each[1].site))[: round.target]
     buffered = [(number, part.site) for number, part in first]
     round = fed.rounds.close(run.id, round.number, {}, buffered=buffered)
@@ -53,40 +49,40 @@ async def fill_buffer(fed: Federation, run: Run, round: Round) -> Round:
 
 
 async def gather_updates(fed: Federation, run: Run, round: Round) -> None:
-    """Wait until enough updates are there, or nothing of any other site moves.
+    """Wait until the buffer is full or no remaining site makes progress.
 
-    Once the plan's ``round_seconds`` are over those that are there suffice, or else as many as the quorum. Whoever is
-    still at work then goes on, unless the buffer has waited for it in vain.
+    After ``cohort.round_seconds`` the quorum is enough. Sites that are still training continue, unless the round timed
+    out waiting for their progress.
 
     Raises:
-        QuorumNotMet: there are too few, and nothing of any other site moves.
+        QuorumNotMet: Too few updates arrived and no remaining site makes progress.
     """
-    cohort, orders, now = run.plan.cohort, list_training(fed, run), fed.clock.monotonic()
+    cohort, training, now = run.plan.cohort, list_training(fed, run), fed.clock.monotonic()
     ends = now + (cohort.round_seconds or float("inf"))
-    collection = Collection(round.target, 1, cohort.deadline_seconds, ends)  # whoever comes may still make the quorum
+    collection = Collection(round.target, 1, cohort.deadline_seconds, ends)  # sites joining later may reach the quorum
     collection.accepted.update(part.site for _, part in list_buffered(fed, run))
-    collection.ask([part.site for _, part in orders], now)
-    for number, parts in groupby(orders, key=lambda each: each[0]):
-        order = build_assignment(
+    collection.ask([part.site for _, part in training], now)
+    for number, parts in groupby(training, key=lambda each: each[0]):
+        assignment = build_assignment(
             fed, run, fed.rounds.find(run.id, number) or round, make_training_work(run, number).phase
         )
         for _, part in parts:
-            fed.sessions.send(part.site, order)
-    work, earlier = make_training_work(run, round.number), [make_training_work(run, number) for number, _ in orders]
-    turn = partial(_put_to_work, fed, run, round, collection, find_last_assignments(fed, run, round))
-    watching = asyncio.create_task(_look_at_who_comes(fed, work))
+            fed.sessions.send(part.site, assignment)
+    work, earlier = make_training_work(run, round.number), [make_training_work(run, number) for number, _ in training]
+    assign = partial(_assign_idle_sites, fed, run, round, collection, find_last_assignments(fed, run, round))
+    watcher = asyncio.create_task(_watch_connections(fed, work))
     try:
         async with evaluate_in_background(fed, run):
-            decision = await fed.collector.collect(work, collection, earlier, turn)
+            decision = await fed.collector.collect(work, collection, earlier, assign)
             if len(collection.accepted) < round.quorum and fed.clock.monotonic() >= ends:
                 collection.target, collection.ends = round.quorum, float("inf")
-                decision = await fed.collector.collect(work, collection, earlier, turn)
+                decision = await fed.collector.collect(work, collection, earlier, assign)
     finally:
-        watching.cancel()
+        watcher.cancel()
     missed = len(collection.accepted) < round.quorum
     if missed or (len(collection.accepted) < round.target and fed.clock.monotonic() < ends):
         silent = [(number, part) for number, part in list_training(fed, run) if part.site in decision.silent]
-        cancel_training(fed, run, silent, f"nothing moved for {cohort.deadline_seconds:g} s")
+        cancel_training(fed, run, silent, f"no progress for {cohort.deadline_seconds:g} s")
     if missed:
         reason = describe_shortfall(fed, round, collection, decision)
         fed.rounds.fail(run.id, round.number, reason)
@@ -95,60 +91,59 @@ async def gather_updates(fed: Federation, run: Run, round: Round) -> None:
 
 
 async def evaluate_last(fed: Federation, run: Run, round: Round) -> Round:
-    """Have all sites measure the last model of a run, and wait for them; any other is measured beside what follows."""
+    """Evaluate the run's final model and wait for the result. Earlier models are evaluated in the background."""
     close_earlier_evaluations(fed, run, round)
     if evaluates_in_background(run, round):
         return round
-    cancel_training(fed, run, list_training(fed, run), "the run has its last model")
+    cancel_training(fed, run, list_training(fed, run), "the run's final model is complete")
     for earlier in fed.rounds.list_committed(run.id)[:-1]:
         await evaluate_model(fed, run, earlier)  # it may be the best
     return await evaluate_model(fed, run, round)
 
 
-async def _look_at_who_comes(fed: Federation, work: Work) -> None:
+async def _watch_connections(fed: Federation, work: Work) -> None:
     while True:
         await fed.sessions.wait_for_change()
         fed.collector.wake(work)
 
 
-def _put_to_work(
-    fed: Federation, run: Run, round: Round, collection: Collection, turns: dict[str, LastAssignment]
+def _assign_idle_sites(
+    fed: Federation, run: Run, round: Round, collection: Collection, last_assignments: dict[str, LastAssignment]
 ) -> None:
-    """Ask every site that is idle and may begin; each once in a round, for who has refused would refuse again."""
+    """Assign training to the idle sites that may start, at most once per round so that refusals are not retried."""
     assert run.plan.buffer is not None  # noqa: S101  (the plan of an asynchronous run)
     if len(collection.accepted) >= collection.target:
-        return  # there is a newer model to begin with in a moment
-    at_work, now = collection.open_sites, fed.clock.monotonic()
-    others = {*list_available(fed, run, round.number)} - at_work - collection.accepted
-    idle = {site for site in others if site not in turns or turns[site].round < round.number}
+        return  # a newer model is about to be committed
+    training, now = collection.open_sites, fed.clock.monotonic()
+    others = {*list_available(fed, run, round.number)} - training - collection.accepted
+    idle = {site for site in others if site not in last_assignments or last_assignments[site].round < round.number}
     if not idle:
         return
-    busy = (at_work - collection.decide(now).silent) | collection.accepted
-    clocks = {site: turn.clock + (site not in at_work) for site, turn in turns.items()}
-    begin = select_startable(idle, busy, clocks, run.plan.buffer.max_lead)
-    if not begin:
+    busy = (training - collection.decide(now).silent) | collection.accepted
+    clocks = {site: last.clock + (site not in training) for site, last in last_assignments.items()}
+    starting = select_startable(idle, busy, clocks, run.plan.buffer.max_lead)
+    if not starting:
         return
     work = make_training_work(run, round.number)
-    fed.rounds.ask_with_clocks(work, begin)
-    turns |= {site: LastAssignment(round.number, clock) for site, clock in begin.items()}
-    collection.ask(begin, now)
-    order = build_assignment(fed, run, round, work.phase)
-    for site in begin:
-        fed.sessions.send(site, order)
+    fed.rounds.ask_with_clocks(work, starting)
+    last_assignments |= {site: LastAssignment(round.number, clock) for site, clock in starting.items()}
+    collection.ask(starting, now)
+    assignment = build_assignment(fed, run, round, work.phase)
+    for site in starting:
+        fed.sessions.send(site, assignment)
 
 
 def cancel_outdated(fed: Federation, run: Run, number: int) -> None:
-    """Let go of every site whose update would be too old for round ``number``, so that it begins anew."""
-    kept = (
-        list_buffered(fed, run) if run.plan.protection == "none" else []
-    )  # others are looked at once they are to be summed
+    """Cancel training whose update would be too stale for round ``number``, so that the site starts again."""
+    # Under secure aggregation, buffered updates are checked when the participants are chosen.
+    kept = list_buffered(fed, run) if run.plan.protection == "none" else []
     for origin, part in (*list_training(fed, run), *kept):
         if run.plan.buffer is not None and (reason := check_staleness(run.plan.buffer, number - origin)):
             cancel_training(fed, run, [(origin, part)], reason)
 
 
 def cancel_training(fed: Federation, run: Run, parts: Iterable[BufferEntry], reason: str) -> None:
-    """Let go of sites at work: their updates are not taken any more."""
+    """Cancel the given assignments. Their updates are no longer accepted."""
     for number, part in parts:
         work = make_training_work(run, number)
         fed.participations.settle(work, part.site, Verdict.ABSENT, code=StaleRound.__name__, reason=reason)

@@ -1,8 +1,6 @@
-"""From a round's updates to the next model where each site is protected: clipped, added up, noised once.
+"""The aggregation step under central DP (clip, sum, add noise), and accounting for distributed DP.
 
 Shape suffix: N updates.
-
-What a secure sum costs each site where the sites themselves have added noise.
 """
 
 from __future__ import annotations
@@ -43,14 +41,12 @@ from ..storage.records import NoisedRelease, Participation, Round, Run, UpdateSc
 
 @dataclass(frozen=True, slots=True)
 class CentralDpRound:
-    """A round of a plan that protects each site, with what the records say of it: the same after every restart.
+    """The central DP parameters of a round. They are stored, so a restart reproduces the same noise.
 
     Attributes:
-        plan, privacy: the run's.
-        round: its number.
-        clip_norm: of this round's updates.
-        secrets: of this round's noise, and of that in its sum from before, by their rounds.
-        accounts: of the rounds before.
+        clip_norm: The L2 bound on this round's updates.
+        secrets: The noise seeds of this round and of the earlier rounds that its noise depends on, by round.
+        accounts: The privacy accounts of the earlier rounds, as JSON.
     """
 
     plan: Plan
@@ -61,13 +57,13 @@ class CentralDpRound:
     accounts: tuple[str, ...]
 
     def noise(self, longest: float, num_coordinates: int) -> MeanNoise:
-        """The round's noise, for a mean to which no site adds more than ``longest`` over how many are expected."""
-        in_sum = noise_in_round(self.privacy, self.round)
-        made_of = tuple((self.secrets[number], sign) for number, sign in in_sum.items())
-        return MeanNoise(deviation_of_mean(self.plan, longest, num_coordinates), made_of)
+        """Return the noise for a mean of updates whose norms are at most ``longest``."""
+        signs = noise_in_round(self.privacy, self.round)
+        components = tuple((self.secrets[number], sign) for number, sign in signs.items())
+        return MeanNoise(deviation_of_mean(self.plan, longest, num_coordinates), components)
 
     def release(self, clip_norm: float) -> NoisedRelease:
-        """What is recorded with the round's model; ``clip_norm`` is the next round's. May take seconds."""
+        """Compute the round's privacy record, which may take seconds. ``clip_norm`` is for the next round."""
         before, privacy = map(read_account, self.accounts), self.privacy
         account = compose_round(before, build_round_events(self.plan, self.round), privacy.delta)
         left = rounds_within_budget(self.plan) - len(self.accounts) - 1
@@ -77,12 +73,12 @@ class CentralDpRound:
 
 
 def new_noise_secret(run: Run) -> bytes | None:
-    """What the noise of a round that is closed now is to be made of; None where the server adds none."""
+    """Draw the noise seed for a closing round, or return None without central DP."""
     return fresh_secret() if run.plan.site_privacy else None
 
 
 def load_central_dp_round(fed: Federation, run: Run, round: Round) -> CentralDpRound | None:
-    """A closed round whose sum the server is to noise; None for any other."""
+    """Load the DP parameters of a closed round, or return None without central DP."""
     privacy, store = run.plan.site_privacy, fed.rounds.store
     if privacy is None:
         return None
@@ -101,12 +97,9 @@ def load_central_dp_round(fed: Federation, run: Run, round: Round) -> CentralDpR
 def step_with_noise(
     fed: Federation, run: Run, round: Round, parts: list[tuple[int, Participation]], given: CentralDpRound
 ) -> tuple[dict[str, UpdateScore], StepFiles, NoisedRelease]:
-    """Combine the updates, of which there may be none; to be called in a thread.
+    """Clip and average the updates, which may be none, add noise and write the next model. Call it in a thread.
 
-    Buffers and counters stay as they are. Called again with what is recorded, it writes the same model.
-
-    Raises:
-        FoedusError: as ``step_model``.
+    Buffers and counters are unchanged. Repeating the call with the stored parameters writes the same model.
     """
     model, expected = ModelFile.open(fed.blobs.path(round.base_sha256)), expected_sites(run.plan)
     updates = [UpdateFile.open(fed.inbox.update(run.id, number, p.site), model.layout) for number, p in parts]
@@ -125,14 +118,14 @@ def step_with_noise(
         noise=given.noise(given.clip_norm, model.layout.num_trainable),
         workers=fed.workers,
     )
-    moved = next_clip_norm(given.privacy, norms_N, given.clip_norm, expected, given.secrets[round.number])
-    return {p.site: UpdateScore(number, 1 / expected, None) for number, p in parts}, step, given.release(moved)
+    next_norm = next_clip_norm(given.privacy, norms_N, given.clip_norm, expected, given.secrets[round.number])
+    return {p.site: UpdateScore(number, 1 / expected, None) for number, p in parts}, step, given.release(next_norm)
 
 
 def account_secagg_release(fed: Federation, session: SessionDescriptor) -> NoisedRelease | None:
-    """What is recorded with a round whose sum was opened, or may have been; None where its updates have no noise.
+    """Account for a sum that may have been unmasked, or return None without distributed DP.
 
-    Of groups that of the site which it costs the most.
+    In mode ``groups``, the account is that of the group with the largest privacy loss.
     """
     if session.noise is Noise.NONE:
         return None

@@ -1,4 +1,4 @@
-"""A round is opened: once enough sites are there its cohort is drawn, and recorded before anybody is asked."""
+"""The start of a round: wait for enough sites, sample the cohort and store it before sending any assignment."""
 
 from __future__ import annotations
 
@@ -20,58 +20,37 @@ from .secure_recovery import RESTART_HINT, Exclusions, find_exclusions, reduce_p
 
 
 async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round:
-    """Wait for enough sites, choose the cohort, record it; the next round, or the first.
+    """Open the round after ``previous``, or the first round.
 
     Raises:
-        TooFewSites: they were not enough for as long as the plan has patience.
-        SecureSumFailed: the previous round is spent, and its model must not be trained from once more.
+        TooFewSites: Too few sites connected within ``cohort.patience_seconds``.
+        SecureSumFailed: The previous round was aborted after unmasking, and its model cannot safely be reused.
     """
     number = previous.number + 1 if previous else 1
     protection = select_next_mode(fed, run, previous)
-    base, optimizer, aggregator = previous.latest if previous else (run.initial_sha256, None, None)
+    base = previous.latest if previous else (run.initial_sha256, None, None)
     cancel_outdated(fed, run, number)
-    if run.plan.buffer is None or not fed.available(run.plan.task):  # asynchronous: after the server's restart alone
-        await _returned(fed, run, previous.available if previous else frozenset())
-    return await _record(
-        fed,
-        run,
-        number,
-        1,
-        protection=protection,
-        base_sha256=base,
-        base_optimizer_sha256=optimizer,
-        base_aggregator_sha256=aggregator,
-    )
+    if run.plan.buffer is None or not fed.available(run.plan.task):  # an asynchronous run waits only after a restart
+        await _wait_for_reconnects(fed, run, previous.available if previous else frozenset())
+    return await _open_attempt(fed, run, number, 1, protection, base)
 
 
 async def reopen_round(fed: Federation, run: Run, failed: Round) -> Round:
-    """Another attempt at a round that failed: a new draw, from the same model.
-
-    Raises:
-        TooFewSites, SecureSumFailed: as ``open_round``.
-    """
-    return await _record(
-        fed,
-        run,
-        failed.number,
-        failed.attempt + 1,
-        protection=failed.protection,
-        base_sha256=failed.base_sha256,
-        base_optimizer_sha256=failed.base_optimizer_sha256,
-        base_aggregator_sha256=failed.base_aggregator_sha256,
-    )
+    """Retry a failed round from the same model with a newly sampled cohort. Raises like ``open_round``."""
+    base = (failed.base_sha256, failed.base_optimizer_sha256, failed.base_aggregator_sha256)
+    return await _open_attempt(fed, run, failed.number, failed.attempt + 1, failed.protection, base)
 
 
-async def _returned(fed: Federation, run: Run, expected: frozenset[str]) -> None:
-    """Give the sites of the round before time to come back, a deadline's worth at most.
+async def _wait_for_reconnects(fed: Federation, run: Run, expected: frozenset[str]) -> None:
+    """Wait up to ``cohort.deadline_seconds`` for the previous round's sites to reconnect.
 
-    After the server's own restart nobody is connected, and whoever is first must not train alone. Sites of a gossip
-    run come and go: they have that time after it and no other.
+    Otherwise the first site to reconnect after a server restart would train alone. Gossip runs expect churn, so they
+    wait only during that period after the server starts.
     """
     since = fed.clock.monotonic() if run.plan.gossip is None else fed.started
     until = since + run.plan.cohort.deadline_seconds
     while missing := (expected & fed.registry.active_sites()) - set(fed.available(run.plan.task)):
-        fed.runs.set_reason(run.id, f"waiting for {', '.join(sorted(missing))} to come back")
+        fed.runs.set_reason(run.id, f"waiting for {', '.join(sorted(missing))} to reconnect")
         try:
             async with asyncio.timeout(_remaining(until, fed)):
                 await fed.sessions.wait_for_change()
@@ -79,18 +58,16 @@ async def _returned(fed: Federation, run: Run, expected: frozenset[str]) -> None
             return
 
 
-async def _record(
+async def _open_attempt(
     fed: Federation,
     run: Run,
     number: int,
     attempt: int,
-    *,
     protection: Protection,
-    base_sha256: str,
-    base_optimizer_sha256: str | None,
-    base_aggregator_sha256: str | None,
+    base: tuple[str, str | None, str | None],
 ) -> Round:
-    available, selection = await _draw(fed, with_protection(run, protection), number, attempt, base_sha256)
+    base_sha256, base_optimizer_sha256, base_aggregator_sha256 = base
+    available, selection = await _sample_cohort(fed, with_protection(run, protection), number, attempt, base_sha256)
     fed.runs.set_reason(run.id, "")
     round = fed.rounds.open(
         run.id,
@@ -108,14 +85,12 @@ async def _record(
     return round
 
 
-async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha256: str) -> tuple[list[str], Selection]:
-    """The sites that are there once they are enough, and the cohort drawn from them.
+async def _sample_cohort(
+    fed: Federation, run: Run, number: int, attempt: int, base_sha256: str
+) -> tuple[list[str], Selection]:
+    """Wait until enough sites are available, and return them with the sampled cohort.
 
-    Where others are left out, those that the plan asks for will do, or else as many fewer.
-
-    Raises:
-        TooFewSites: they were not for as long as the plan has patience.
-        SecureSumFailed: sites of a spent sum rest, and those that are left can never be enough.
+    If sites are excluded after an abort and the plan's cohort cannot be filled, a reduced cohort is used.
     """
     plan, rest = run.plan, count_rest_rounds(run.plan)
     reference = plan.aggregator.reference or find_model_holder(fed, run, number)
@@ -126,9 +101,9 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
         if plan.buffer is not None:
             cohorts = [plan.cohort.model_copy(update={"minimum": max(plan.cohort.minimum, plan.fewest_updates)})]
         if plan.protection != "none":
-            out = find_exclusions(fed, run, number)
-            available = filter_eligible(fed, run, available, out)
-            cohorts += _lowered(fed, run, number, base_sha256, out)
+            exclusions = find_exclusions(fed, run, number)
+            available = filter_eligible(fed, run, available, exclusions)
+            cohorts += _reduce_cohort(fed, run, number, base_sha256, exclusions)
         if rest:
             available = sorted(
                 set(available) - fed.participations.list_contributors(run.id, range(number - rest, number))
@@ -140,61 +115,63 @@ async def _draw(fed: Federation, run: Run, number: int, attempt: int, base_sha25
             if selection is not None and sampling_probability(plan) < 1:
                 selection = sample_poisson(available, sampling_probability(plan), secrets.SystemRandom())
             if selection is not None and plan.buffer is not None:
-                selection = Selection((), plan.buffer.size, plan.fewest_updates)  # asked one by one, as they may begin
+                selection = Selection((), plan.buffer.size, plan.fewest_updates)  # sites are assigned when idle
             if selection is not None and plan.gossip is not None:
                 selection = Selection(selection.cohort, selection.target, plan.fewest_updates)
             if selection is not None:
                 return available, selection
         among = f" ({reference} among them)" if reference else ""
-        lack = f"waiting for {cohorts[0].sites_needed} sites{among} with task {plan.task!r}, {len(available)} connected"
+        text = f"waiting for {cohorts[0].sites_needed} sites{among} with task {plan.task!r}, {len(available)} connected"
         if plan.protection != "none":
-            lack += describe_ineligible(fed, out)
-        if plan.gossip is not None and (aloof := sorted({*fed.available(plan.task)} - {*available})):
-            lack += f"; {', '.join(aloof)} would exchange models with nobody ([peers] in a site's policy.toml)"
+            text += describe_ineligible(fed, exclusions)
+        if plan.gossip is not None and (disabled := sorted({*fed.available(plan.task)} - {*available})):
+            text += f"; gossip is disabled at {', '.join(disabled)} ([peers] in a site's policy.toml)"
         if rest:
-            lack += f" that were in none of the last {rest} rounds"
+            text += f" that were in none of the last {rest} rounds"
         if others := fed.sessions.list_other_offers(plan.task):
             who = "1 connected site offers" if len(others) == 1 else f"{len(others)} connected sites offer"
             offered = set[str]().union(*others)
-            lack += f"; {who} " + (f"only {format_choices(plan.task, offered)}" if offered else "no task")
-        fed.runs.set_reason(run.id, lack)
+            text += f"; {who} " + (f"only {format_choices(plan.task, offered)}" if offered else "no task")
+        fed.runs.set_reason(run.id, text)
         if others and len(others) == len(fed.sessions) and not announced:  # probably a misspelt task
-            fed.feed.publish("task_not_offered", run=run.id, detail=lack)
+            fed.feed.publish("task_not_offered", run=run.id, detail=text)
             announced = True
         try:
             async with asyncio.timeout(_remaining(patience, fed)):
-                await _change(fed)
+                await _wait_for_membership_change(fed)
         except TimeoutError:
-            raise TooFewSites(f"round {number}: {lack} after {plan.cohort.patience_seconds} s") from None
+            raise TooFewSites(f"round {number}: {text} after {plan.cohort.patience_seconds} s") from None
 
 
-def _lowered(fed: Federation, run: Run, number: int, base_sha256: str, out: Exclusions) -> list[Cohort]:
-    """What is asked of those that are left where some sit out, if that can be.
+def _reduce_cohort(fed: Federation, run: Run, number: int, base_sha256: str, exclusions: Exclusions) -> list[Cohort]:
+    """Return the reduced cohort settings for a round with exclusions, or an empty list if there are none.
 
     Raises:
-        SecureSumFailed: it cannot, and neither can what the plan asks of all.
+        SecureSumFailed: The remaining sites are too few for both the reduced and the original plan.
     """
-    if not out.all:
+    if not exclusions.all:
         return []
     asynchronous, why = run.plan.buffer is not None, ""
     try:
-        if not asynchronous:  # else as few are asked of any
-            return [reduce_plan(fed, run, base_sha256, out).cohort]
+        if not asynchronous:  # asynchronous rounds already require only the minimum
+            return [reduce_plan(fed, run, base_sha256, exclusions).cohort]
     except ConfigError as error:
         why = f": {error}"
-    left, needed = filter_eligible(fed, run, list_roster_sites(fed), out), run.plan.cohort.sites_needed
-    if out.resting and len(left) < (run.plan.fewest_updates if asynchronous else needed):
-        (spent, *_) = fed.rounds.list_aborted_before(run.id, number)
-        told = f"{len(out.all)} sites sit out, and the {len(left)} that are left are too few{why}"
-        raise SecureSumFailed(f"{spent.reason}; of the next round {told}; {RESTART_HINT}")
+    left, needed = filter_eligible(fed, run, list_roster_sites(fed), exclusions), run.plan.cohort.sites_needed
+    if exclusions.resting and len(left) < (run.plan.fewest_updates if asynchronous else needed):
+        (aborted, *_) = fed.rounds.list_aborted_before(run.id, number)
+        shortage = (
+            f"the next round must exclude {len(exclusions.all)} sites, and the remaining {len(left)} are too few{why}"
+        )
+        raise SecureSumFailed(f"{aborted.reason}; {shortage}; {RESTART_HINT}")
     return []
 
 
-async def _change(fed: Federation) -> None:
-    """Wait until a site comes or goes, or a roster names other ones."""
-    async with aclosing(fed.feed.watch()) as happenings:
-        async for happening in happenings:
-            if happening.name in ("site_connected", "site_disconnected", "roster_published"):
+async def _wait_for_membership_change(fed: Federation) -> None:
+    """Wait until a site connects or disconnects, or a roster is published."""
+    async with aclosing(fed.feed.watch()) as events:
+        async for event in events:
+            if event.name in ("site_connected", "site_disconnected", "roster_published"):
                 return
 
 

@@ -1,4 +1,4 @@
-"""From a round's updates to the next model where the server sees each of them: the rule decides, whatever their age."""
+"""The aggregation step without secure aggregation or central DP: the rule sees every update."""
 
 from __future__ import annotations
 
@@ -24,21 +24,15 @@ def run_plain_step(
     run: Run,
     round: Round,
     parts: Sequence[tuple[int, Participation]],
-    num_worthless: int,
+    num_invalid: int,
     bases: Mapping[int, str],
 ) -> tuple[dict[str, UpdateScore], StepFiles]:
-    """What the rule makes of each site's update, and the files of the next model.
+    """Aggregate the updates, and return each site's score and the files of the next model. Call it in a thread.
 
     Args:
-        fed: the server's state.
-        run: which.
-        round: the one that ends with this model.
-        parts: the updates that count, each with the round that it was made in, by site name.
-        num_worthless: how many more came that were refused on arrival.
-        bases: the digest of the model that each of those rounds began with, by its number.
-
-    Raises:
-        FoedusError: as ``judged_step``.
+        parts: The updates, each with the round in which it was assigned, sorted by site name.
+        num_invalid: The number of further updates that were rejected on arrival.
+        bases: The digest of the base model of each of those rounds, by round number.
     """
     plan, buffer = run.plan.aggregator, run.plan.buffer
     aggregator = aggregator_for(plan)
@@ -60,7 +54,7 @@ def run_plain_step(
             mixed[p.site] = write_fedasync_update(
                 updates[p.site], base, model, discounts[p.site], scratch(f"from-{p.site}")
             )
-        made = run_aggregation_step(
+        result = run_aggregation_step(
             model,
             mixed or updates,
             {p.site: p.num_examples for _, p in parts},
@@ -69,7 +63,7 @@ def run_plain_step(
             PreviousStates(blob(round.base_optimizer_sha256), blob(round.base_aggregator_sha256)),
             scratch,
             seed=draw_seed(run.id, round.number, [p.sha256 or "" for _, p in parts]),
-            num_worthless=num_worthless,
+            num_invalid=num_invalid,
             reference_site=plan.reference,
             buffers=plan.buffers,
             discounts=discounts,
@@ -78,4 +72,4 @@ def run_plain_step(
     finally:
         for update in mixed.values():
             update.path.unlink(missing_ok=True)
-    return list_site_decisions(aggregator, parts, made.hearing, made.decision), made.step
+    return list_site_decisions(aggregator, parts, result.inputs, result.decision), result.step

@@ -1,6 +1,9 @@
-"""A round of any run: it is opened, then goes from state to state, each recorded before the next begins.
+"""The round loop, shared by synchronous, asynchronous and gossip runs.
 
-So a server killed anywhere finishes the same round with what it already has, and ends in the same model, byte for byte.
+    open -> COLLECTING -collect-> CLOSED -combine-> COMMITTED -evaluate-> EVALUATED
+
+Each state is stored before the next step begins. A server that is killed at any point resumes the round with the
+updates it already has, and produces a byte-identical model.
 """
 
 from __future__ import annotations
@@ -24,12 +27,12 @@ Step: TypeAlias = Callable[[Federation, Run, Round], Awaitable[Round]]
 
 @dataclass(frozen=True, slots=True)
 class Coordinator:
-    """What is done with a round in each of its states; each step leaves it in a later one.
+    """The three steps of a round. Each returns the round in its new state.
 
     Attributes:
-        collect: waits for what sites have trained, and fixes what of it counts.
-        combine: has it made into the next model, or into each site's own.
-        evaluate: finds what that is worth, where it is not known yet.
+        collect: Send training assignments, wait for the updates and record which ones count.
+        combine: Aggregate the updates into the next model. In a gossip run, the sites mix their models.
+        evaluate: Have the sites evaluate the new model. In a gossip run, perform the global merge.
     """
 
     collect: Step
@@ -45,7 +48,7 @@ GOSSIP = Coordinator(exchange_models, mix_models, merge_models)
 
 
 def select_coordinator(run: Run) -> Coordinator:
-    """Whoever leads the rounds of a run."""
+    """Return the coordinator for the plan's ``coordinator`` and ``protection`` settings."""
     match run.plan.coordinator:
         case "synchronous":
             return SYNCHRONOUS if run.plan.protection == "none" else SECURE
@@ -56,18 +59,17 @@ def select_coordinator(run: Run) -> Coordinator:
 
 
 async def run_round(fed: Federation, run: Run) -> Round:
-    """Advance the run by one model, taking up an unfinished round where it was left.
+    """Run the next round, or resume an unfinished one, and return it.
 
-    Returns:
-        The round; where it is spent, no model came of it, and the next starts from the same one.
+    A round in state ``SPENT`` was aborted after unmasking. It has no model, so the next round starts from the same one.
 
     Raises:
-        RoundFailed: no model came of it; the run's model stands and the round may be tried again.
+        RoundFailed: The round produced no model. The global model is unchanged and the round may be retried.
     """
     round = fed.rounds.last(run.id)
     if round is None or round.state in (RoundState.EVALUATED, RoundState.SPENT) or evaluates_in_background(run, round):
         round = await open_round(fed, run, round)
-    elif round.state is RoundState.COLLECTING and round.reason:
+    elif round.state is RoundState.COLLECTING and round.reason:  # the last attempt failed
         round = await reopen_round(fed, run, round)
     run = with_protection(run, round.protection)
     coordinator = select_coordinator(run)
@@ -77,7 +79,7 @@ async def run_round(fed: Federation, run: Run) -> Round:
         (RoundState.COMMITTED, "evaluate", coordinator.evaluate),
     ):
         if round.state is state:
-            begun = fed.clock.monotonic()
+            started = fed.clock.monotonic()
             round = await step(fed, run, round)
-            fed.metrics.record_phase(phase, fed.clock.monotonic() - begun)
+            fed.metrics.record_phase(phase, fed.clock.monotonic() - started)
     return round

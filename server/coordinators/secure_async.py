@@ -1,8 +1,8 @@
-"""Secure sums of an asynchronous run: whoever has an update ready is in the next one, once they are enough.
+"""Secure aggregation in asynchronous runs.
 
-Sites train whenever they are idle, say that they are ready, and keep their updates. Only those that a round then names
-exchange keys and send masked words, so that nobody waits for a slower one. Whose update was asked for begins anew
-afterwards, whatever has come of it: it is in one round's sum at the most.
+Idle sites train, keep their updates and report that they are ready. Once enough are ready, only those sites exchange
+keys and upload, so no site waits for a straggler. An update enters at most one round's sum: after that round, its site
+trains again whatever the outcome.
 """
 
 from __future__ import annotations
@@ -17,56 +17,54 @@ from .secure import collect_masked_updates, list_available
 
 
 async def aggregate_ready_sites(fed: Federation, run: Run, round: Round) -> Round:
-    """Wait until enough sites are ready, and lead exactly those through the secure sum of their updates.
-
-    Returns:
-        The round, as ``collect_sum`` does.
+    """Wait until enough sites are ready, then run ``collect_masked_updates`` among them.
 
     Raises:
-        QuorumNotMet: too few are ready, or this attempt has failed; it may be made again.
-        SecureSumFailed: as ``collect_sum``.
+        QuorumNotMet: Too few sites are ready, or this attempt failed. It may be retried.
     """
     if not fed.participations.in_phase(run.id, round.number, Phase.TRAIN):
-        ready = await _ready(fed, run, round)
+        ready = await _wait_for_ready(fed, run, round)
         fed.rounds.ask_prepared(run.id, round.number, [(number, part.site) for number, part in ready])
     try:
         return await collect_masked_updates(fed, run, round)
     except QuorumNotMet:
-        _let_go_of_the_lost(fed, run, round)
+        _cancel_dropouts(fed, run, round)
         raise
 
 
-def _let_go_of_the_lost(fed: Federation, run: Run, round: Round) -> None:
-    """Whoever was silent in an attempt, or will not sum its update, begins anew; the others keep theirs."""
+def _cancel_dropouts(fed: Federation, run: Run, round: Round) -> None:
+    """Cancel the updates of the sites that timed out or refused in a failed attempt. The others keep theirs."""
     session = fed.secagg.find(Work(run.id, round.number, Phase.TRAIN))
     silent = session.waiting if session else frozenset[str]()
 
-    def is_lost(part: Participation) -> bool:
+    def is_dropout(part: Participation) -> bool:
         match part.verdict:
             case Verdict.ASKED:
                 return part.site in silent
             case Verdict.REFUSED:
-                return part.code != SecureSumFailed.__name__  # then it was another's fault
+                return part.code != SecureSumFailed.__name__  # a protocol abort is not this site's fault
             case verdict:
                 return verdict is Verdict.ABSENT
 
-    lost = {part.site for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN) if is_lost(part)}
-    parts = [(number, part) for number, part in list_buffered(fed, run) if part.site in lost]
-    cancel_training(fed, run, parts, f"the site has left the secure sum of round {round.number}")
+    dropouts = {
+        part.site for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN) if is_dropout(part)
+    }
+    parts = [(number, part) for number, part in list_buffered(fed, run) if part.site in dropouts]
+    cancel_training(fed, run, parts, f"the site dropped out of secure aggregation in round {round.number}")
 
 
-async def _ready(fed: Federation, run: Run, round: Round) -> list[BufferEntry]:
-    """Those that are ready and there, from the oldest model on; no more than fill the buffer."""
+async def _wait_for_ready(fed: Federation, run: Run, round: Round) -> list[BufferEntry]:
+    """Wait for ready, connected sites and return at most one buffer of them, oldest model first."""
     assert run.plan.buffer is not None  # noqa: S101  (the plan of an asynchronous run)
     while True:
-        there, asked = set(fed.available(run.plan.task)), set(list_available(fed, run, round.number))
+        connected, eligible = set(fed.available(run.plan.task)), set(list_available(fed, run, round.number))
         for number, part in list_buffered(fed, run):
-            if part.site not in there:  # it says so again once it is back
+            if part.site not in connected:  # it reports ready again when it reconnects
                 fed.rounds.ask_again(make_training_work(run, number), part.site)
             elif reason := check_staleness(run.plan.buffer, round.number - number):
                 cancel_training(fed, run, [(number, part)], reason)
-            elif part.site not in asked:
-                cancel_training(fed, run, [(number, part)], "the site is left out of this secure sum")
+            elif part.site not in eligible:
+                cancel_training(fed, run, [(number, part)], "the site is excluded from this round's secure aggregation")
         await gather_updates(fed, run, round)
         ready = list_buffered(fed, run)
         if {part.site for _, part in ready} <= {*list_available(fed, run, round.number)}:

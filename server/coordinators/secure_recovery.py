@@ -1,4 +1,4 @@
-"""After a round that is spent: who is left out of the next ones, what protects them, what is asked of the others."""
+"""Recovery from a round aborted after unmasking: excluded sites, the fallback mode and the reduced plan."""
 
 from __future__ import annotations
 
@@ -16,81 +16,79 @@ from ..federation import Federation
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
 from ..validation import validate_plan
 
-RESTART_HINT = "begin another run with a model that nobody has trained from"
+RESTART_HINT = "start a new run from a different model, since reusing this one could reveal an update"
 
 
 @dataclass(frozen=True, slots=True)
 class Exclusions:
-    """The sites that are left out of a round.
+    """Sites that are excluded from a round.
 
     Attributes:
-        spoilers: those that have spoilt an attempt at it, or a round just before it.
-        resting: those of spent sums that rest, so that no two sums tell of a few sites (``privacy.secagg.reuse``).
+        faulty: Sites that corrupted an attempt at this round, or an aborted round just before it.
+        held_out: Contributors to aborted sums that are excluded so that no two sums differ by only a few sites.
     """
 
-    spoilers: frozenset[str]
-    resting: frozenset[str]
+    faulty: frozenset[str]
+    held_out: frozenset[str]
 
     @property
     def all(self) -> frozenset[str]:
-        """All of them."""
-        return self.spoilers | self.resting
+        return self.faulty | self.held_out
 
 
 def find_exclusions(fed: Federation, run: Run, number: int) -> Exclusions:
-    """Who is left out of a round; the same from the same records.
+    """Determine the sites excluded from round ``number``. The result depends only on stored records.
 
-    Of each sum that was spent on the model as many sites as may collude, and three more, are in no later one: the
-    spoilers, and others by lot. In an asynchronous run all rest who were asked for what they had trained from that
-    model, and the others go on.
+    From each aborted sum of the current model, colluders + 3 sites are excluded: the faulty ones, then a pseudorandom
+    choice of others. An asynchronous run excludes every site whose update of that model was requested.
     """
-    spoilers, resting = set(fed.secagg.list_blamed(Work(run.id, number, Phase.TRAIN))), set[str]()
+    faulty, held_out = set(fed.secagg.list_blamed(Work(run.id, number, Phase.TRAIN))), set[str]()
     asked_later: set[str] = set()
-    for spent in fed.rounds.list_aborted_before(run.id, number):
-        parts = fed.participations.in_phase(run.id, spent.number, Phase.TRAIN)
+    for aborted in fed.rounds.list_aborted_before(run.id, number):
+        parts = fed.participations.in_phase(run.id, aborted.number, Phase.TRAIN)
         blamed = find_faulty_sites(parts)
-        spoilers |= blamed
+        faulty |= blamed
         if run.plan.buffer is not None:
-            prepared = fed.participations.in_phase(run.id, spent.number, Phase.PREPARE)
-            resting |= {part.site for part in prepared if part.combined_in is not None}
+            prepared = fed.participations.in_phase(run.id, aborted.number, Phase.PREPARE)
+            held_out |= {part.site for part in prepared if part.combined_in is not None}
             continue
         summed = {part.site for part in parts if part.summed} - asked_later
         wanted = count_held_out(run.plan, len(parts)) - len(summed & blamed)
-        resting |= set(_shuffled(spent, summed - blamed)[: max(0, wanted)])
+        held_out |= set(_shuffle(aborted, summed - blamed)[: max(0, wanted)])
         asked_later |= {part.site for part in parts}
-    return Exclusions(frozenset(spoilers), frozenset(resting - spoilers))
+    return Exclusions(frozenset(faulty), frozenset(held_out - faulty))
 
 
 def find_faulty_sites(parts: Iterable[Participation]) -> set[str]:
-    """Those in a spent round that are known to have spoilt it."""
+    """Return the sites that are known to have corrupted an aborted round."""
     return {part.site for part in parts if (part.verdict, part.code) == (Verdict.REJECTED, AbortCode.BAD_DEALER)}
 
 
 def reduce_plan(fed: Federation, run: Run, base_sha256: str, out: Exclusions) -> Plan:
-    """What the plan asks of those that are left.
+    """Adapt the plan to the sites that remain after the exclusions.
 
     Raises:
-        ConfigError: they are too few for its rule, or for the policies that sites usually have.
+        ConfigError: They are too few for the aggregation rule or for the usual site policies.
     """
-    plan = shrink_plan(run.plan, spoilers=len(out.spoilers), resting=len(out.resting))
+    plan = shrink_plan(run.plan, spoilers=len(out.faulty), resting=len(out.held_out))
     validate_plan(plan)
     validate_secagg_model(plan, fed.layout(base_sha256))
     return plan
 
 
 def select_next_mode(fed: Federation, run: Run, previous: Round | None) -> Protection:
-    """What protects the next round; after one that is spent, it hangs on what that was protected by.
+    """Return the secure aggregation mode of the next round, which may be a fallback after an aborted round.
 
     Raises:
-        SecureSumFailed: the one before is spent, and there is no next one.
+        SecureSumFailed: The previous round was aborted after unmasking and the run cannot continue.
     """
     plan = run.plan
     if previous is None or previous.state is not RoundState.SPENT:
         return plan.protection
     in_a_row = len(fed.rounds.list_aborted_before(run.id, previous.number + 1))
     if in_a_row > plan.max_failed_rounds:
-        told = f"max_failed_rounds is {plan.max_failed_rounds}, and {in_a_row} in a row are spent"
-        raise SecureSumFailed(f"{previous.reason}; {told}: {RESTART_HINT}")
+        cause = f"max_failed_rounds is {plan.max_failed_rounds}, and {in_a_row} in a row were aborted after unmasking"
+        raise SecureSumFailed(f"{previous.reason}; {cause}: {RESTART_HINT}")
     if previous.protection == "sketch" and plan.buffer is not None:
         return previous.protection
     if previous.protection == "sketch":
@@ -98,14 +96,14 @@ def select_next_mode(fed: Federation, run: Run, previous: Round | None) -> Prote
             raise SecureSumFailed(f"{previous.reason}; the plan has no fallback: {RESTART_HINT}")
         return plan.secure.fallback or "shares"
     if previous.protection == "groups":
-        raise SecureSumFailed(f"{previous.reason}; every group was summed, and none can rest: {RESTART_HINT}")
+        raise SecureSumFailed(f"{previous.reason}; every group was summed, so none can be held out: {RESTART_HINT}")
     if not find_faulty_sites(fed.participations.in_phase(run.id, previous.number, Phase.TRAIN)):
-        raise SecureSumFailed(f"{previous.reason}; nobody knows who has spoilt it: {RESTART_HINT}")
+        raise SecureSumFailed(f"{previous.reason}; the faulty site is unknown: {RESTART_HINT}")
     return previous.protection
 
 
-def _shuffled(spent: Round, sites: Iterable[str]) -> list[str]:
+def _shuffle(aborted: Round, sites: Iterable[str]) -> list[str]:
     def draw(site: str) -> str:
-        return hashlib.sha256(f"foedus/resting/{spent.run}/{spent.number}/{site}".encode()).hexdigest()
+        return hashlib.sha256(f"foedus/resting/{aborted.run}/{aborted.number}/{site}".encode()).hexdigest()
 
     return sorted(sites, key=draw)

@@ -1,4 +1,4 @@
-"""Synchronous rounds: a cohort trains from one model, and its updates become the next one."""
+"""Synchronous rounds: a cohort trains from the global model, and its updates are aggregated into the next one."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from .dp_step import account_secagg_release, load_central_dp_round, new_noise_se
 from .plain_step import run_plain_step
 from .secure import ABORTS_AFTER_UNMASKING, abort_after_unmasking, run_secagg_step
 
-SMALL_BYTES = 1 << 20
+SMALL_BYTES = 1 << 20  # the heap is trimmed only after aggregating a model larger than this
 
 
 async def collect_updates(fed: Federation, run: Run, round: Round) -> Round:
-    """Ask the cohort and wait until the round is over; fix which updates count."""
+    """Send the training assignment to the cohort, wait for the updates and close the round."""
     work = Work(run.id, round.number, Phase.TRAIN)
     parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     collection, decision = await collect_responses(
@@ -44,35 +44,34 @@ async def collect_updates(fed: Federation, run: Run, round: Round) -> Round:
         fed.rounds.fail(run.id, round.number, reason)
         fed.feed.publish("round_failed", run=run.id, round=round.number, detail=reason)
         raise QuorumNotMet(reason)
-    still_open = sorted(collection.open_sites)
-    silent = f"nothing moved for {run.plan.cohort.deadline_seconds:g} s"
-    absent = {site: silent if site in decision.silent else "still at work at the close" for site in still_open}
+    pending = sorted(collection.open_sites)
+    silent = f"no progress for {run.plan.cohort.deadline_seconds:g} s"
+    absent = {site: silent if site in decision.silent else "still training at round close" for site in pending}
     round = fed.rounds.close(run.id, round.number, absent, new_noise_secret(run))
-    for _ in still_open:
+    for _ in pending:
         fed.metrics.count_update(Verdict.ABSENT)
     if run.plan.cohort.late == "drop":
-        for site in still_open:
+        for site in pending:
             fed.sessions.send(site, Release(work, Outcome.LATE, f"round {round.number} has closed"))
-    fed.feed.publish("round_closed", run=run.id, round=round.number, detail=format_list("absent: ", still_open))
+    fed.feed.publish("round_closed", run=run.id, round=round.number, detail=format_list("absent: ", pending))
     return round
 
 
 async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
-    """Combine the accepted updates into the next model and record it, in one transaction.
+    """Aggregate the accepted updates and store the next model in one transaction.
 
-    Returns:
-        The round, committed; or spent, where their secure sum is not of what was judged.
+    Secure and asynchronous rounds also use this step. A round whose unmasked sum fails verification is aborted instead.
     """
     parts = list_contributors(fed, run, round)
-    # One that has sent something better since has its say, and is no liar less among the rest.
-    num_worthless = len({*fed.participations.list_invalid(run.id, round.number)} - {part.site for _, part in parts})
+    # A site that later sent a valid update is aggregated, so its invalid one must not reduce f.
+    num_invalid = len({*fed.participations.list_invalid(run.id, round.number)} - {part.site for _, part in parts})
     notices: tuple[Notice, ...] = ()
     noised, noise = None, load_central_dp_round(fed, run, round)
     if noise is not None and run.plan.protection == "none":
-        judged, step, noised = await asyncio.to_thread(step_with_noise, fed, run, round, parts, noise)
+        scores, step, noised = await asyncio.to_thread(step_with_noise, fed, run, round, parts, noise)
     elif run.plan.protection == "none":
         bases = fed.rounds.bases(run.id, {number for number, _ in parts})
-        judged, step = await asyncio.to_thread(run_plain_step, fed, run, round, parts, num_worthless, bases)
+        scores, step = await asyncio.to_thread(run_plain_step, fed, run, round, parts, num_invalid, bases)
         notices = tuple(check_plain_weights(run.plan, (part for _, part in parts)))
     else:
         session = fed.secagg.current(Work(run.id, round.number, Phase.TRAIN))
@@ -92,11 +91,11 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
                 raise
             return abort_after_unmasking(fed, run, round, session, error)
         noised = noised or account_secagg_release(fed, session.descriptor)
-        # Whose group was lost has sent an update that is in no sum.
-        judged = {part.site: found.get(part.site, UpdateScore(number, 0.0, None)) for number, part in parts}
+        # A site whose group was dropped has uploaded an update that is in no sum.
+        scores = {part.site: found.get(part.site, UpdateScore(number, 0.0, None)) for number, part in parts}
     for notice in notices:
         record_notice(fed, run.id, notice, round.number)
-    # No await from here to the commit: no other run may tidy up a model that no record names yet.
+    # No await until the commit: another run's cleanup would delete blobs that no record references yet.
     for written in (step.model, step.state, step.aggregator_state):
         if written is not None:
             fed.blobs.adopt(written.path, written.sha256)
@@ -107,19 +106,19 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
         optimizer_sha256=step.state.sha256 if step.state else None,
         aggregator_sha256=step.aggregator_state.sha256 if step.aggregator_state else None,
         metrics=weighted_mean(
-            [(p.num_examples, p.metrics) for _, p in parts if not judged[p.site].reason],
+            [(p.num_examples, p.metrics) for _, p in parts if not scores[p.site].reason],
             run.plan.aggregator.max_examples,
         ),
-        judgements=judged,
+        judgements=scores,
         memory=fed.config.reputation.memory,
         evaluates=run.plan.evaluation.due(round.number, round.number if noised and noised.last else run.plan.rounds),
         noised=noised,
     )
-    left_out = {site: judgement for site, judgement in sorted(judged.items()) if judgement.reason}
+    excluded = {site: score for site, score in sorted(scores.items()) if score.reason}
     for number, part in parts:
-        outcome = Outcome.REJECTED if part.site in left_out else Outcome.COUNTED
-        fed.sessions.send(part.site, Release(Work(run.id, number, Phase.TRAIN), outcome, judged[part.site].reason))
-    fed.metrics.count_excluded(run.plan.aggregator.name, len(left_out))
+        outcome = Outcome.REJECTED if part.site in excluded else Outcome.COUNTED
+        fed.sessions.send(part.site, Release(Work(run.id, number, Phase.TRAIN), outcome, scores[part.site].reason))
+    fed.metrics.count_excluded(run.plan.aggregator.name, len(excluded))
     fed.blobs.keep_only(fed.runs.blobs_in_use())
     fed.secagg.forget(run.id, round.number)
     if run.plan.buffer is not None and run.plan.protection == "none":
@@ -131,7 +130,7 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
         run=run.id,
         round=round.number,
         metrics=round.training_metrics,
-        detail=describe_commit(round, left_out),
+        detail=describe_commit(round, excluded),
     )
     suspend_distrusted(fed)
     if fed.blobs.path(step.model.sha256).stat().st_size > SMALL_BYTES:
@@ -140,10 +139,10 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
 
 
 def list_contributors(fed: Federation, run: Run, round: Round) -> list[tuple[int, Participation]]:
-    """(round of origin, participation) of each update that counts, by site name.
+    """Return (round assigned, participation) for each update to aggregate, sorted by site name.
 
-    A late update of the round before stands in for its site if that sent nothing newer. One whose
-    newer update was worthless is counted as exposed, and has nothing in the round.
+    With ``cohort.late = "keep"``, a late update of the previous round is used if its site sent nothing newer. A site
+    whose newer update was invalid counts as detected Byzantine and contributes nothing.
     """
     if run.plan.buffer is not None and run.plan.protection == "none":
         return list_aggregated(fed, run, round)
@@ -153,8 +152,8 @@ def list_contributors(fed: Federation, run: Run, round: Round) -> list[tuple[int
         if p.verdict is Verdict.ACCEPTED
     }
     if run.plan.cohort.late == "keep":
-        exposed = fed.participations.list_invalid(run.id, round.number)
+        invalid = fed.participations.list_invalid(run.id, round.number)
         for p in fed.participations.in_phase(run.id, round.number - 1, Phase.TRAIN):
-            if p.verdict is Verdict.LATE and p.sha256 and p.site not in exposed:
+            if p.verdict is Verdict.LATE and p.sha256 and p.site not in invalid:
                 found.setdefault(p.site, (round.number - 1, p))
     return [found[site] for site in sorted(found)]

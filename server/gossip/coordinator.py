@@ -1,7 +1,7 @@
-"""Gossip rounds: every site trains its own model, sends it to some others and mixes it with theirs.
+"""Gossip rounds: each site trains its own model, sends it to its neighbours and mixes it with theirs.
 
-The server says who takes part and writes down what has arrived. By that record all sites mix, so that their weights fit
-together whatever was lost. It sees names, digests and metrics, and no model but the initial one.
+The server selects the members and records the deliveries. All sites mix by that record, so their mixing weights stay
+consistent when messages are lost. The server sees names, digests and metrics, but no model except the initial one.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from .global_merge import MergeCollection
 
 
 async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
-    """Have the members train and send, until all that can arrive has; fix which deliveries count."""
+    """Have the members train and exchange models, then close the round and record the deliveries."""
     plan, work = run.plan, Work(run.id, round.number, Phase.TRAIN)
     parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     members, now = [part.site for part in parts], fed.clock.monotonic()
-    assert plan.gossip is not None  # noqa: S101  (its coordinator is this one)
+    assert plan.gossip is not None  # noqa: S101  (the plan of a gossip run)
     exchange = ExchangeCollection(
         build_graph(plan.gossip, members, plan.seed, round.number),
         round.attempt,
@@ -37,21 +37,21 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
         plan.cohort.deadline_seconds,
         now + (plan.cohort.round_seconds or float("inf")),
     )
-    # What a site has said to a server that was killed since, it says again when it is asked again.
+    # After a server restart, resending the assignment makes each site repeat its reports.
     asked = [part.site for part in parts if part.verdict is Verdict.ASKED]
     exchange.ask(asked, now)
-    order = build_assignment(fed, run, round, Phase.TRAIN)
+    assignment = build_assignment(fed, run, round, Phase.TRAIN)
     for site in asked:
-        fed.sessions.send(site, order)
+        fed.sessions.send(site, assignment)
     decision = await fed.collector.collect(work, exchange)
     if decision.state is CollectionState.MISSED:
         reason = f"round {round.number}: {len(exchange.trained)} sites have trained, the quorum is {round.quorum}"
         fed.rounds.fail(run.id, round.number, reason)
         fed.feed.publish("round_failed", run=run.id, round=round.number, detail=reason)
         raise QuorumNotMet(reason)
-    silent = f"nothing moved for {plan.cohort.deadline_seconds:g} s"
+    silent = f"no progress for {plan.cohort.deadline_seconds:g} s"
     absent = dict.fromkeys(sorted(exchange.open_sites), silent)
-    trained = [(said.num_examples, said.metrics) for said in exchange.trained.values()]
+    trained = [(report.num_examples, report.metrics) for report in exchange.trained.values()]
     round = fed.gossip.close(
         run.id,
         round.number,
@@ -64,17 +64,17 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
     for site in absent:
         fed.metrics.count_update(Verdict.ABSENT)
         fed.sessions.send(site, Release(work, Outcome.LATE, f"round {round.number} has closed"))
-    gone = list_departed(fed, Work(run.id, round.number, Phase.MIX))
-    for site in gone:
+    departed = list_departed(fed, Work(run.id, round.number, Phase.MIX))
+    for site in departed:
         fed.sessions.send(site, Release(work, Outcome.COUNTED))
-    told = f"{len(exchange.counted)} of {len(exchange.planned)} deliveries"
-    told += format_list("; absent: ", sorted(absent)) + format_list("; left: ", sorted(gone))
-    fed.feed.publish("round_closed", run=run.id, round=round.number, detail=told)
+    summary = f"{len(exchange.counted)} of {len(exchange.planned)} deliveries"
+    summary += format_list("; absent: ", sorted(absent)) + format_list("; left: ", sorted(departed))
+    fed.feed.publish("round_closed", run=run.id, round=round.number, detail=summary)
     return round
 
 
 async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
-    """Have every site mix its model with what has arrived, and say what came of it."""
+    """Have each site mix its model with those it received, then finish the round or open the global merge."""
     work = Work(run.id, round.number, Phase.MIX)
     parts = fed.participations.in_phase(run.id, round.number, Phase.MIX)
     collection, _ = await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
@@ -84,31 +84,31 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
         if part.verdict is Verdict.ACCEPTED
     ]
     answers = [(part.num_examples, part.metrics) for part in mixed]
-    metrics = _with_unmeasured(run, answers)
+    metrics = _aggregate_reports(run, answers)
     value = metrics.get(run.plan.evaluation.metric)
     reached = value is not None and run.plan.evaluation.reached(value)
     gossip = run.plan.gossip
-    # Where sites hide their models they give none but means, of which there may be none.
-    unites = gossip is not None and gossip.unites and (gossip.mixing != "masked" or fed.gossip.has_mixed(run.id))
-    if unites and (reached or round.number >= run.plan.rounds):
+    # With masked mixing, sites reveal only averaged models, so a merge needs at least one completed mix.
+    merges = gossip is not None and gossip.unites and (gossip.mixing != "masked" or fed.gossip.has_mixed(run.id))
+    if merges and (reached or round.number >= run.plan.rounds):
         if not mixed:
-            raise _held(fed, run, "no site is left to make the models one; resume once some are back")
+            raise _pause(fed, run, "no site is left for the global merge; resume the run when sites reconnect")
         return fed.gossip.open_merge(
             run.id, round.number, list_assigned(fed, run, round, Phase.MIX) - collection.open_sites
         )
-    round = fed.gossip.finish(run.id, round.number, Phase.MIX, metrics)  # who has not answered is still asked
-    told = f"{len(mixed)} sites have {len({part.sha256 for part in mixed} - {None})} different models"
-    _end(fed, run, round, told + format_list("; yet to mix: ", sorted(collection.open_sites)))
+    round = fed.gossip.finish(run.id, round.number, Phase.MIX, metrics)  # unanswered assignments stay open
+    summary = f"{len(mixed)} sites have {len({part.sha256 for part in mixed} - {None})} different models"
+    _finish_round(fed, run, round, summary + format_list("; yet to mix: ", sorted(collection.open_sites)))
     return round
 
 
 async def merge_models(fed: Federation, run: Run, round: Round) -> Round:
-    """Have one site after the other lead a merge of all models, until everybody who is left has the same."""
+    """Run the global merge, retrying with a new election until the remaining members hold the same model."""
     plan, work = run.plan, Work(run.id, round.number, Phase.UNITE)
     while True:
         members, now = list_assigned(fed, run, round, Phase.UNITE), fed.clock.monotonic()
         ends = now + (plan.cohort.round_seconds or float("inf"))
-        uniting = MergeCollection(
+        merge = MergeCollection(
             members,
             list_leader_candidates(fed, run, round),
             plan.seed,
@@ -117,49 +117,54 @@ async def merge_models(fed: Federation, run: Run, round: Round) -> Round:
             plan.cohort.deadline_seconds,
             ends,
         )
-        uniting.ask(members, now)
-        order = build_assignment(fed, run, round, Phase.UNITE)
+        merge.ask(members, now)
+        assignment = build_assignment(fed, run, round, Phase.UNITE)
         for site in sorted(members):
-            fed.sessions.send(site, order)
-        decision = await fed.collector.collect(work, uniting, turn=partial(_send_again, fed, run, work, uniting))
+            fed.sessions.send(site, assignment)
+        decision = await fed.collector.collect(work, merge, turn=partial(_request_resends, fed, run, work, merge))
         if decision.state is CollectionState.MET:
             break
-        remaining = uniting.remaining(fed.clock.monotonic())
+        remaining = merge.remaining(fed.clock.monotonic())
         lost = format_list("without ", sorted(members - remaining))
         if not remaining:
             fed.gossip.open_merge(run.id, round.number, list_assigned(fed, run, round, Phase.TRAIN))
-            raise _held(fed, run, f"the sites' models could not be made one {lost}; resume once more of them are back")
-        fed.feed.publish("models_called", run=run.id, round=round.number, detail=f"{uniting.leader} led; again {lost}")
+            raise _pause(fed, run, f"the global merge cannot finish {lost}; resume the run when more sites reconnect")
+        fed.feed.publish(
+            "models_called",
+            run=run.id,
+            round=round.number,
+            detail=f"merge led by {merge.leader} failed; retrying {lost}",
+        )
         round = fed.gossip.open_merge(run.id, round.number, remaining)
-    agreed = uniting.agreed
-    answers = [(said.num_examples, said.metrics) for said in agreed.values()]
+    agreed = merge.agreed
+    answers = [(report.num_examples, report.metrics) for report in agreed.values()]
     absent = dict.fromkeys(members - agreed.keys(), "no answer in time")
-    absent |= dict.fromkeys(uniting.adopted.keys() - agreed.keys(), "it says that it has another model")
-    round = fed.gossip.finish(run.id, round.number, Phase.UNITE, _with_unmeasured(run, answers), absent, agreed)
-    (sha256,) = {said.model_sha256 for said in agreed.values()}
-    _end(fed, run, round, f"{len(agreed)} sites have the same model {sha256[:12]}, merged by {uniting.leader}")
+    absent |= dict.fromkeys(merge.adopted.keys() - agreed.keys(), "it reported a different model")
+    round = fed.gossip.finish(run.id, round.number, Phase.UNITE, _aggregate_reports(run, answers), absent, agreed)
+    (sha256,) = {report.model_sha256 for report in agreed.values()}
+    _finish_round(fed, run, round, f"{len(agreed)} sites have the same model {sha256[:12]}, merged by {merge.leader}")
     return round
 
 
-def _held(fed: Federation, run: Run, reason: str) -> RunStateError:
+def _pause(fed: Federation, run: Run, reason: str) -> RunStateError:
     fed.hold(run.id, reason)
-    return RunStateError(f"run {run.id} is held")
+    return RunStateError(f"run {run.id} is paused")
 
 
-def _send_again(fed: Federation, run: Run, work: Work, uniting: MergeCollection) -> None:
-    """Have models that were lost between sites sent once more."""
-    for sender, receiver in uniting.lost(fed.clock.monotonic(), fed.available(run.plan.task, peers=True)):
-        fed.sessions.send(sender, Delivery(work, uniting.attempt, sender, receiver))
+def _request_resends(fed: Federation, run: Run, work: Work, merge: MergeCollection) -> None:
+    """Ask senders to resend the models that did not arrive."""
+    for sender, receiver in merge.lost(fed.clock.monotonic(), fed.available(run.plan.task, peers=True)):
+        fed.sessions.send(sender, Delivery(work, merge.attempt, sender, receiver))
 
 
-def _with_unmeasured(run: Run, answers: Sequence[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
-    """Metrics of models that were not measured count as well: it is known how far mixing has moved them."""
+def _aggregate_reports(run: Run, answers: Sequence[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
+    """Aggregate metrics, including sites that did not evaluate: they still report how far mixing moved their model."""
     return aggregate_metrics(run.plan, [(num_examples or 1, metrics) for num_examples, metrics in answers])
 
 
-def _end(fed: Federation, run: Run, round: Round, detail: str) -> None:
-    """Tell the sites that they need keep nothing of a round any more, and everybody else what came of it."""
-    fed.inbox.forget_round(run.id, round.number)  # parcels that nobody has fetched
+def _finish_round(fed: Federation, run: Run, round: Round, detail: str) -> None:
+    """Release the sites from a finished round and publish its result."""
+    fed.inbox.forget_round(run.id, round.number)  # relayed messages that were never fetched
     mixing = fed.participations.list_since(Work(run.id, round.number, Phase.MIX), verdict=Verdict.ASKED)
     trained = {part.site for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN)}
     for site in trained - {part.site for _, part in mixing}:

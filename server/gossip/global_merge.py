@@ -1,7 +1,7 @@
-"""One attempt at making the models of all sites one, through a leader among them, as pure state.
+"""The state machine for one attempt at a global merge, in which a leader site merges all models.
 
-Events in (asked, progress, said, the passing of time), a decision out; no sockets, no clock. Nobody trusts a leader
-further than one attempt: whoever dies, dawdles or lies while it merges is replaced in the next.
+It has no I/O and reads no clock. A leader that crashes, stalls or is caught misbehaving is replaced in the next
+attempt.
 """
 
 from __future__ import annotations
@@ -15,28 +15,26 @@ from ...aggregators.gossip.topology import elect_leader
 from ...protos.messages import Delivery, Evaluation
 from ..collection import CollectionDecision, CollectionState, GossipCollection
 
-TIMES_AGAIN: Final = 3  # a model that was lost is sent, before its site counts as one whose models do not get through
+TIMES_AGAIN: Final = 3  # resends of a lost model before its site counts as unreachable
 
 
 @dataclass(slots=True)
 class MergeCollection(GossipCollection):
-    """Waits until every member has the same model, or the attempt cannot lead to that any more.
+    """Tracks a merge until all members hold the same model or the attempt has failed.
 
-    Progress is life, as in a ``Collection``. A member may go once the leader has its model: the others need it no more.
-    It has nothing to show either until the leader is done, so that only then it can be too late. What does not arrive
-    between sites that are connected is sent again, by whoever has sent it.
+    As in ``Collection``, progress resets a site's timeout. Once the leader has a member's model, that member may leave,
+    and it cannot time out until the leader has finished. Models lost between connected sites are resent.
 
     Attributes:
-        members: the sites that are called, all of whose models are merged.
-        able: those of them that may lead, since they have a model.
-        seed, round, attempt: which one does follows from these.
-        deadline_seconds: after so long without progress a site is silent.
-        ends: when the leader's time is up, in monotonic seconds.
-        adopted: what each member has said that now has the merged model.
-        refused: members that will have nothing to do with it.
-        given: members whose models the leader has.
-        leader: who merges.
-        connected: members that are there, as ``lost`` was told last.
+        members: The sites whose models are merged.
+        able: The members that hold a model and can therefore lead.
+        seed, round, attempt: The inputs of the leader election.
+        deadline_seconds: The time without progress after which a site is silent.
+        ends: The leader's deadline, in monotonic seconds.
+        adopted: The report of each member that has adopted the merged model.
+        refused: The members that refused.
+        given: The members whose models the leader has received.
+        connected: The connected members, as last passed to ``lost``.
     """
 
     members: frozenset[str]
@@ -51,137 +49,132 @@ class MergeCollection(GossipCollection):
     given: set[str] = field(default_factory=set)
     leader: str = field(init=False)
     connected: frozenset[str] = frozenset()
-    _times_again: Counter[tuple[str, str]] = field(default_factory=Counter)
-    _last_life: dict[str, float] = field(default_factory=dict)
+    _resends: Counter[tuple[str, str]] = field(default_factory=Counter)
+    _last_activity: dict[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.leader = elect_leader(self.able, self.seed, self.round, self.attempt)
 
     @property
     def agreed(self) -> dict[str, Evaluation]:
-        """What the members have said that have the result: the leader's model, or the one that most have."""
-        found = Counter(said.model_sha256 for _, said in sorted(self.adopted.items()))
+        """Reports that match the result: the leader's model or, without its report, the most common one."""
+        found = Counter(report.model_sha256 for _, report in sorted(self.adopted.items()))
         lead = self.adopted.get(self.leader)
         result = lead.model_sha256 if lead else max(found, key=found.__getitem__, default="")
-        return {site: said for site, said in self.adopted.items() if said.model_sha256 == result}
+        return {site: report for site, report in self.adopted.items() if report.model_sha256 == result}
 
     def ask(self, sites: Iterable[str], now: float) -> None:
-        """Members have been called."""
-        self._last_life |= dict.fromkeys(sites, now)
+        """Start the timeouts of newly assigned members."""
+        self._last_activity |= dict.fromkeys(sites, now)
 
     def keep_alive(self, site: str, now: float) -> None:
-        """Something of a site has moved."""
-        if site in self._last_life:
-            self._last_life[site] = now
+        """Record progress of a site."""
+        if site in self._last_activity:
+            self._last_activity[site] = now
 
     def settle(self, site: str, *, accepted: bool) -> None:
-        """A member refuses, unless what it did was ``accepted``."""
+        """Record a member's refusal unless ``accepted``."""
         if site in self.members and not accepted:
             self.refused.add(site)
 
-    def record_report(self, site: str, said: Evaluation | Delivery, now: float) -> bool:
-        """A member has the merged model, or the leader a member's. Both may be said again.
-
-        Returns:
-            Whether it is the first time that a member has the merged model.
-        """
-        if site not in self.members or said.attempt != self.attempt:
+    def record_report(self, site: str, report: Evaluation | Delivery, now: float) -> bool:
+        """Record an adoption or a delivery to the leader. Return True for a member's first adoption report."""
+        if site not in self.members or report.attempt != self.attempt:
             return False
-        new = isinstance(said, Evaluation) and site not in self.adopted
+        new = isinstance(report, Evaluation) and site not in self.adopted
         self.keep_alive(site, now)
-        if isinstance(said, Evaluation):
-            self.adopted[site] = said
+        if isinstance(report, Evaluation):
+            self.adopted[site] = report
             if site == self.leader:
-                self._last_life |= dict.fromkeys(self._last_life, now)
-        elif site == self.leader and said.sha256:
-            self.given.add(said.sender)
+                self._last_activity |= dict.fromkeys(self._last_activity, now)
+        elif site == self.leader and report.sha256:
+            self.given.add(report.sender)
         return new
 
     def lost(self, now: float, connected: Iterable[str]) -> list[tuple[str, str]]:
-        """(sender, receiver) of each model that should have arrived by now; call this before ``decide``.
+        """Return (sender, receiver) of each overdue model that should be resent. Call it before ``decide``.
 
-        Whoever is connected has time anew until then, and so has a leader that waits for models.
+        This resets the timeouts of the affected members, and of a leader that is still waiting for models.
         """
         self.connected = self.members.intersection(connected)
         if self.leader not in self.connected or now >= self.ends:
             return []
-        if self._lacking():
+        if self._list_missing():
             self.keep_alive(self.leader, now)
-        _, silent = self._waiting(now)
+        _, silent = self._split_pending(now)
         lost, merged = [], self.leader in self.adopted
         for site in sorted(silent & self.connected - {self.leader}):
             link = (self.leader, site) if merged else (site, self.leader)
-            if self._times_again[link] < TIMES_AGAIN:
-                self._times_again[link] += 1
+            if self._resends[link] < TIMES_AGAIN:
+                self._resends[link] += 1
                 self.keep_alive(site, now)
                 lost.append(link)
         return lost
 
     def decide(self, now: float) -> CollectionDecision:
-        """Whether the attempt is over at time ``now``: met if all who are left have the same model."""
-        waiting, silent = self._waiting(now)
-        if self._to_blame(now):
+        """Decide whether the attempt is over at time ``now``. ``MET`` means that the remaining members agree."""
+        waiting, silent = self._split_pending(now)
+        if self._find_faulty(now):
             return CollectionDecision(CollectionState.MISSED, silent)
         if not waiting:
             return CollectionDecision(CollectionState.MET, silent)
-        oldest = min(self._last_life[site] for site in waiting & self._expected())
+        oldest = min(self._last_activity[site] for site in waiting & self._list_expected())
         return CollectionDecision(CollectionState.OPEN, silent, min(oldest + self.deadline_seconds, self.ends))
 
     def remaining(self, now: float) -> frozenset[str]:
-        """The members of the attempt after one that was missed; nobody if none of them could lead it."""
-        gone = self._waiting(now)[1] - self.connected
-        left = self.members - gone - self._to_blame(now)
+        """Return the members of the next attempt, or an empty set if none of them can lead."""
+        gone = self._split_pending(now)[1] - self.connected
+        left = self.members - gone - self._find_faulty(now)
         return left if left & self.able else frozenset()
 
-    def _lacking(self) -> frozenset[str]:
-        """Whose models the leader waits for."""
+    def _list_missing(self) -> frozenset[str]:
+        """Return the members whose models the leader still needs."""
         if self.leader in self.adopted:
             return frozenset()
         return self.members - {self.leader} - self.given
 
-    def _having(self) -> frozenset[str]:
-        """Who has the result. There is none without all models, whatever a member says."""
+    def _list_finished(self) -> frozenset[str]:
+        """Return the members that hold the result. A claim is ignored while the leader lacks that member's model."""
         return frozenset(self.adopted.keys() if self.leader in self.adopted else self.adopted.keys() & self.given)
 
-    def _expected(self) -> frozenset[str]:
-        """Of whom something must come next."""
+    def _list_expected(self) -> frozenset[str]:
+        """Return the members that must act next."""
         if self.leader in self.adopted:
             return self.members
         return self.members - self.given
 
-    def _waiting(self, now: float) -> tuple[frozenset[str], frozenset[str]]:
-        """Who has yet to answer, and who never will."""
-        asked = frozenset(self._last_life.keys() - self._having() - self.refused)
+    def _split_pending(self, now: float) -> tuple[frozenset[str], frozenset[str]]:
+        """Split the members that have not finished into (active, timed out)."""
+        asked = frozenset(self._last_activity.keys() - self._list_finished() - self.refused)
         too_late = now >= self.ends and self.leader in self.adopted
         silent = frozenset(
             site
-            for site in asked & self._expected()
-            if too_late or now >= self._last_life[site] + self.deadline_seconds
+            for site in asked & self._list_expected()
+            if too_late or now >= self._last_activity[site] + self.deadline_seconds
         )
         return asked - silent, silent
 
-    def _to_blame(self, now: float) -> frozenset[str]:
-        """Without whom there must be another attempt; nobody as long as this one can succeed, and if it has."""
-        waiting, silent = self._waiting(now)
+    def _find_faulty(self, now: float) -> frozenset[str]:
+        """Return the sites to exclude from a retry, or an empty set unless this attempt has failed."""
+        waiting, silent = self._split_pending(now)
         others, lead = self.members - {self.leader}, frozenset({self.leader})
-        lacking = self._lacking()
+        lacking = self._list_missing()
         if missed := lacking if now >= self.ends else lacking & (silent | self.refused):
-            unheard, refusing = missed & self.connected - self.refused, missed & self.refused
-            dead = missed - unheard - refusing
-            return dead | lead if self._is_leaders_fault(unheard, refusing) else missed
+            unreachable, refusing = missed & self.connected - self.refused, missed & self.refused
+            dead = missed - unreachable - refusing
+            return dead | lead if self._is_leaders_fault(unreachable, refusing) else missed
         if waiting and (now >= self.ends or self.leader in silent | self.refused):
             return lead
         if waiting:
             return frozenset()
-        unheard = others & self.connected - self.adopted.keys() - self.refused
+        unreachable = others & self.connected - self.adopted.keys() - self.refused
         refusing = others & (self.refused | self.adopted.keys() - self.agreed.keys())
-        return lead if not self.adopted or self._is_leaders_fault(unheard, refusing) else frozenset()
+        return lead if not self.adopted or self._is_leaders_fault(unreachable, refusing) else frozenset()
 
-    def _is_leaders_fault(self, unheard: frozenset[str], refusing: frozenset[str]) -> bool:
-        """Whether the leader is to blame if models do not get through to or from members that are there, and others
-        refuse or say that they have another result: if it is gone itself, or if they are most.
+    def _is_leaders_fault(self, unreachable: frozenset[str], refusing: frozenset[str]) -> bool:
+        """Return whether the leader disconnected with transfers pending, or a majority is unreachable or disagrees.
 
-        A few may have a bad line, or lie. If these could depose a leader, a liar would be left alone in the end.
+        A minority may have bad links or be Byzantine. If it could depose leaders, a Byzantine site could end up alone.
         """
         gone = self.leader not in self.connected
-        return (gone and bool(unheard)) or 2 * len(unheard | refusing) > len(self.members)
+        return (gone and bool(unreachable)) or 2 * len(unreachable | refusing) > len(self.members)

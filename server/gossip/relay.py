@@ -1,7 +1,6 @@
-"""Parcels from site to site that lie at the server, sealed, until the receiver has fetched them.
+"""The relay, which stores encrypted site-to-site messages until their receivers fetch them.
 
-Most sites only dial out: nobody can bring them anything, and so it is left here. What is in a parcel the server cannot
-see; who sends how much to whom it can.
+Most sites accept no inbound connections. The server cannot read the messages, but sees sender, receiver and size.
 """
 
 from __future__ import annotations
@@ -25,160 +24,169 @@ from ..federation import Federation
 from ..rounds.uploads import DISK_RESERVE_BYTES
 from ..storage.records import ALIVE
 
-MODELS_IN_A_PARCEL: Final = 2  # what is sent of a model may name the place of each value, or be masked
+MODELS_IN_A_PARCEL: Final = 2  # size limit in models: sparse indices or masking can double the size
 BESIDE_BYTES: Final = 64 << 10
-TAKEN: Final = ".taken"  # stays in a parcel's place: its sender may not have heard that it had arrived
-TOLD_AT_ONCE: Final = 64  # a session holds no more than a few hundred messages
+TAKEN: Final = ".taken"  # marks a fetched message, because its sender may have missed the receipt
+TOLD_AT_ONCE: Final = 64  # a session queues only a few hundred messages
 
 
 class Relay:
-    """A parcel is a file named by its digest, with its label beside it. It lies in the inbox's folder of its round, and
-    goes with that at the latest. There is one from each site to each other in a round, of the newest attempt."""
+    """Stores each message under its digest, with its header in a ``.label`` file, until its round ends at the latest.
+
+    A round keeps one message per sender and receiver, from the newest attempt.
+    """
 
     def __init__(self, fed: Federation) -> None:
         self._fed = fed
-        self._incoming, self._unfinished = IncomingFiles(), PartialFiles()
-        self._lying: dict[str, MessageHeader] = {}
+        self._incoming, self._partials = IncomingFiles(), PartialFiles()
+        self._stored: dict[str, MessageHeader] = {}
         for path in fed.inbox.folder.glob("*/*/~parcels/*.label"):
             if path.with_suffix("").exists():
-                self._lying[path.stem] = MessageHeader.from_bytes(path.read_bytes())
+                self._stored[path.stem] = MessageHeader.from_bytes(path.read_bytes())
 
     async def receive(
         self, site: str, messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage]
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """A site leaves a parcel for another; the replies to it. Once the receipt is given, it is on the disk.
+        """Receive a message from ``site`` and yield the replies. The receipt is sent once the message is on disk.
 
         Raises:
-            AccessDenied: it is not that site's own.
-            StaleRound: the two are not in a round that is under way.
-            MessageTooLarge, RateLimited, DiskFull: it is too long, one too many, or there is no room.
-            CorruptTransfer: the bytes are not the ones announced.
+            AccessDenied: The message is not signed by ``site``.
+            StaleRound: Sender and receiver are not both in the current round.
+            MessageTooLarge, RateLimited, DiskFull: A size, count or disk limit is exceeded.
+            CorruptTransfer: The content does not match the header.
         """
-        label = MessageHeader.from_bytes(await read_label(messages))
-        self._require(site, label)
-        path, digest = self._path(label), label.sealed_sha256.hex()
+        header = MessageHeader.from_bytes(await read_label(messages))
+        self._validate(site, header)
+        path, digest = self._path(header), header.sealed_sha256.hex()
         if not path.with_suffix(TAKEN).exists():
-            if digest not in self._lying:
-                partial = self._unfinished.begin(_link(label), path.with_suffix(".part"))
-                async for reply in self._incoming.receive(messages, partial, label.num_sealed_bytes, digest):
+            if digest not in self._stored:
+                partial = self._partials.begin(_link(header), path.with_suffix(".part"))
+                async for reply in self._incoming.receive(messages, partial, header.num_sealed_bytes, digest):
                     yield reply
-                self._require(site, label)  # its round may be over by now
-                self._fed.metrics.count_bytes("up", label.num_sealed_bytes)
-            await asyncio.to_thread(_keep, path, label.to_bytes())
-            self._replace(label)
-            if label in self._lying_for(label.receiver.site)[:TOLD_AT_ONCE]:
-                self._fed.sessions.send(label.receiver.site, ParcelWaits(label.to_bytes()))
+                self._validate(site, header)  # its round may be over by now
+                self._fed.metrics.count_bytes("up", header.num_sealed_bytes)
+            await asyncio.to_thread(_persist, path, header.to_bytes())
+            self._replace(header)
+            if header in self._list_stored(header.receiver.site)[:TOLD_AT_ONCE]:
+                self._fed.sessions.send(header.receiver.site, ParcelWaits(header.to_bytes()))
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
 
     def list_waiting(self, site: str) -> list[ParcelWaits]:
-        """What a site is told when it connects: of the first parcels for it, and of another whenever one is gone."""
-        return [ParcelWaits(label.to_bytes()) for label in self._lying_for(site)[:TOLD_AT_ONCE]]
+        """Return the first notifications for a connecting site. ``acknowledge`` sends the rest one at a time."""
+        return [ParcelWaits(header.to_bytes()) for header in self._list_stored(site)[:TOLD_AT_ONCE]]
 
     def find_file(self, site: str, sealed_sha256: str) -> Path | None:
-        """A parcel that is addressed to a site; None if there is none of this digest, or it has gone with its round."""
-        label = self._lying.get(sealed_sha256)
-        if label is None or label.receiver.site != site or not self._path(label).exists():
+        """Return the path of a stored message addressed to ``site``, or None."""
+        header = self._stored.get(sealed_sha256)
+        if header is None or header.receiver.site != site or not self._path(header).exists():
             return None
-        return self._path(label)
+        return self._path(header)
 
     def acknowledge(self, site: str, message: ParcelTaken) -> None:
-        """A site has fetched a parcel, or will not: it goes."""
+        """Delete a message that its receiver has fetched or refused."""
         if self.find_file(site, message.sealed_sha256) is None:
             return
-        label = self._lying[message.sealed_sha256]
+        header = self._stored[message.sealed_sha256]
         if not message.code:
-            with storage_errors("noting that a parcel has arrived"):
-                self._path(label).with_suffix(TAKEN).touch()
-        self._remove(label)
-        for next_one in self._lying_for(site)[TOLD_AT_ONCE - 1 : TOLD_AT_ONCE]:
+            with storage_errors("marking a relayed message as fetched"):
+                self._path(header).with_suffix(TAKEN).touch()
+        self._remove(header)
+        for next_one in self._list_stored(site)[TOLD_AT_ONCE - 1 : TOLD_AT_ONCE]:
             self._fed.sessions.send(site, ParcelWaits(next_one.to_bytes()))
         if message.code:
-            if message.code != StaleRound.__name__:  # then its sender was started again, and sends once more
-                self._give_up(label)
-            detail = f"from {label.sender.site}: {message.code}: {message.reason}"
+            if message.code != StaleRound.__name__:  # StaleRound means that the sender restarted and will resend
+                self._report_failure(header)
+            detail = f"from {header.sender.site}: {message.code}: {message.reason}"
             self._fed.feed.publish(
-                "parcel_refused", run=label.exchange.run, round=label.exchange.round, site=site, detail=detail
+                "parcel_refused", run=header.exchange.run, round=header.exchange.round, site=site, detail=detail
             )
 
-    def _give_up(self, label: MessageHeader) -> None:
-        """Let nobody wait for what its receiver has refused."""
-        exchange, sender, receiver = label.exchange, label.sender.site, label.receiver.site
+    def _report_failure(self, header: MessageHeader) -> None:
+        """Report a refused message as a failed delivery, so that the round does not wait for it."""
+        exchange, sender, receiver = header.exchange, header.sender.site, header.receiver.site
         work = Work(exchange.run, exchange.round, Phase.TRAIN)
         self._fed.collector.record_report(receiver, Delivery(work, exchange.attempt, sender, receiver, ""))
 
-    def _require(self, site: str, label: MessageHeader) -> None:
-        fed, exchange, receiver = self._fed, label.exchange, label.receiver.site
-        if label.sender.site != site or label.sender.signing_key != fed.registry.signing_keys().get(site):
-            raise AccessDenied(f"{site} leaves a parcel that is not signed in its own name and with its own key")
-        label.require_signed()
+    def _validate(self, site: str, header: MessageHeader) -> None:
+        fed, exchange, receiver = self._fed, header.exchange, header.receiver.site
+        if header.sender.site != site or header.sender.signing_key != fed.registry.signing_keys().get(site):
+            raise AccessDenied(f"{site} sent a peer message that is not signed with its own name and key")
+        header.require_signed()
         work = Work(exchange.run, exchange.round, Phase.TRAIN)
-        # The same answer for a run of others as for none at all: a site learns nothing about either.
+        # Unknown runs and other sites' runs give the same error, so that a site cannot discover runs.
         if any(fed.participations.find(work, member) is None for member in (site, receiver)):
             raise StaleRound(f"{site} and {receiver} are not both in {work}")
         run, last = fed.runs.find(exchange.run), fed.rounds.last(exchange.run)
         if run.state not in ALIVE or last is None or last.number != exchange.round:
             raise StaleRound(f"{work} is over")
         model_bytes = fed.blobs.path(run.initial_sha256).stat().st_size
-        most = MODELS_IN_A_PARCEL * model_bytes + BESIDE_BYTES
-        if label.num_bytes > most:
-            raise MessageTooLarge(f"a parcel has {label.num_bytes} bytes, at most {most} are taken in {work}")
-        if label.sealed_sha256.hex() not in self._lying:
-            self._require_room(site, label)
+        limit = MODELS_IN_A_PARCEL * model_bytes + BESIDE_BYTES
+        if header.num_bytes > limit:
+            raise MessageTooLarge(f"a peer message has {header.num_bytes} bytes, at most {limit} are allowed in {work}")
+        if header.sealed_sha256.hex() not in self._stored:
+            self._require_room(site, header)
 
-    def _require_room(self, site: str, label: MessageHeader) -> None:
+    def _require_room(self, site: str, header: MessageHeader) -> None:
         self._prune()
-        most = self._fed.config.limits.relayed_parcels
-        others = [lying for lying in self._lying.values() if lying.sender.site == site and not _follows(label, lying)]
-        if len(others) >= most:
-            raise RateLimited(f"{most} parcels of {site} lie here already", hint="wait until some have been fetched")
+        limit = self._fed.config.limits.relayed_parcels
+        others = [
+            stored for stored in self._stored.values() if stored.sender.site == site and not _supersedes(header, stored)
+        ]
+        if len(others) >= limit:
+            raise RateLimited(
+                f"the relay already holds {limit} messages from {site}",
+                hint="wait until some have been fetched, or raise limits.relayed_parcels",
+            )
         free = shutil.disk_usage(self._fed.inbox.folder).free
-        if free < label.num_sealed_bytes + DISK_RESERVE_BYTES:
-            raise DiskFull(f"a parcel of {label.num_sealed_bytes} bytes does not fit into the {free} bytes left here")
+        if free < header.num_sealed_bytes + DISK_RESERVE_BYTES:
+            raise DiskFull(
+                f"a peer message of {header.num_sealed_bytes} bytes does not fit into the relay's {free} free bytes"
+            )
 
-    def _replace(self, label: MessageHeader) -> None:
-        """Take a parcel in the place of the one before it, or its label in the place of an older one."""
-        self._lying[label.sealed_sha256.hex()] = label
-        for older in [lying for lying in self._lying.values() if _follows(label, lying)]:
+    def _replace(self, header: MessageHeader) -> None:
+        """Index a message and delete those that it supersedes."""
+        self._stored[header.sealed_sha256.hex()] = header
+        for older in [stored for stored in self._stored.values() if _supersedes(header, stored)]:
             self._remove(older)
 
-    def _remove(self, label: MessageHeader) -> None:
-        path = self._path(label)
+    def _remove(self, header: MessageHeader) -> None:
+        path = self._path(header)
         for file in (path, path.with_suffix(".label")):
             file.unlink(missing_ok=True)
-        self._lying.pop(label.sealed_sha256.hex(), None)
+        self._stored.pop(header.sealed_sha256.hex(), None)
 
-    def _lying_for(self, site: str) -> list[MessageHeader]:
+    def _list_stored(self, site: str) -> list[MessageHeader]:
         self._prune()
-        return [label for label in self._lying.values() if label.receiver.site == site]
+        return [header for header in self._stored.values() if header.receiver.site == site]
 
     def _prune(self) -> None:
-        """Forget what has gone with its round."""
-        folders = {self._path(label).parent for label in self._lying.values()}
+        """Drop the index entries whose round folder was deleted."""
+        folders = {self._path(header).parent for header in self._stored.values()}
         gone = {folder for folder in folders if not folder.exists()}
         if gone:
-            self._lying = {
-                digest: label for digest, label in self._lying.items() if self._path(label).parent not in gone
+            self._stored = {
+                digest: header for digest, header in self._stored.items() if self._path(header).parent not in gone
             }
 
-    def _path(self, label: MessageHeader) -> Path:
-        exchange = label.exchange
-        return self._fed.inbox.relay_folder(exchange.run, exchange.round) / label.sealed_sha256.hex()
+    def _path(self, header: MessageHeader) -> Path:
+        exchange = header.exchange
+        return self._fed.inbox.relay_folder(exchange.run, exchange.round) / header.sealed_sha256.hex()
 
 
-def _follows(label: MessageHeader, earlier: MessageHeader) -> bool:
-    """Whether a parcel takes an earlier one's place."""
-    another = label.sealed_sha256 != earlier.sealed_sha256
-    return another and _link(label) == _link(earlier) and label.exchange.attempt >= earlier.exchange.attempt
+def _supersedes(header: MessageHeader, earlier: MessageHeader) -> bool:
+    """Return whether a message supersedes an earlier one."""
+    another = header.sealed_sha256 != earlier.sealed_sha256
+    return another and _link(header) == _link(earlier) and header.exchange.attempt >= earlier.exchange.attempt
 
 
-def _link(label: MessageHeader) -> tuple[str, int, str, str]:
-    return label.exchange.run, label.exchange.round, label.sender.site, label.receiver.site
+def _link(header: MessageHeader) -> tuple[str, int, str, str]:
+    return header.exchange.run, header.exchange.round, header.sender.site, header.receiver.site
 
 
-def _keep(path: Path, label: bytes) -> None:
-    """Name what has come, if it has come just now, and write down its label."""
-    with storage_errors("keeping a parcel"):
-        write(path.with_suffix(".label"), label)
+def _persist(path: Path, header: bytes) -> None:
+    """Write the header durably, and move a newly received message into place."""
+    with storage_errors("storing a peer message"):
+        write(path.with_suffix(".label"), header)
         if (partial := path.with_suffix(".part")).exists():
             sync_file(partial)
             os.replace(partial, path)

@@ -1,9 +1,6 @@
-"""What an aggregation rule carries from round to round: rows of an update's length, each with a name.
+"""Persistent state of an aggregation rule: a safetensors file of named float32 vectors of the update's length.
 
-At rest a safetensors file, one float32 tensor per row. Centered clipping keeps one, the round's
-combined update; FoolsGold one for each site, the sum of its updates so far.
-
-Shape suffix: D trainable values.
+Centered clipping stores the last aggregate. FoolsGold stores the sum of each site's updates so far.
 """
 
 from __future__ import annotations
@@ -23,13 +20,13 @@ from ...layout import Layout
 from ..storage.blobs import HashedFile, WrittenFile, hashed_file
 from .update_file import UpdateFile
 
-LAST_AGGREGATE = "aggregate"  # no site's name: the rules that keep it keep nothing else
+LAST_AGGREGATE = "aggregate"  # cannot clash with a site name: rules that store it store nothing else
 MAX_HEADER_BYTES = 1 << 24
 COPIED_VALUES = 1 << 18
 
 
 def rows_header(names: Iterable[str], layout: Layout) -> bytes:
-    """The file's first bytes: they name the rows in order and pin the layout."""
+    """Build the file header, which names the rows in order and records the layout digest."""
     row_bytes = FLOAT_BYTES * layout.num_trainable
     table: dict[str, object] = {"__metadata__": {"foedus.layout_digest": layout.digest}}
     for index, name in enumerate(names):
@@ -48,11 +45,11 @@ class StoredRows:
 
     @staticmethod
     def open(path: Path, layout: Layout) -> StoredRows:
-        """Read where the rows are.
+        """Read the row offsets from the header.
 
         Raises:
-            Corrupt: the file is no such state of this layout.
-            StoreError: it is missing or cannot be read.
+            Corrupt: The file is not an aggregator state for this layout.
+            StoreError: The file cannot be read.
         """
         size = bytearray(8)
         read_exactly(path, 0, memoryview(size))
@@ -72,22 +69,18 @@ class StoredRows:
         return StoredRows({name: Window(path, first + index * row_bytes) for index, name in enumerate(names)})
 
     def rows(self, names: Iterable[str], layout: Layout) -> MappedRows:
-        """Some of the rows, in the order asked for."""
+        """Return the named rows in the given order."""
         return MappedRows(tuple(self.windows[name] for name in names), layout.num_trainable)
 
 
 def add_to_histories(before: Path | None, updates: Mapping[str, UpdateFile], layout: Layout, out: Path) -> WrittenFile:
-    """Write the sum of each site's updates: those before, and these; a site that sent none keeps its sum.
+    """Add each site's update to its sum in ``before`` (None in the first round), and write ``out`` atomically.
 
-    Args:
-        before: the state after the round before; None in the first round.
-        updates: this round's, by site.
-        layout: the run's model.
-        out: where the new state appears, whole or not at all.
+    Sites without an update keep their sums.
 
     Raises:
-        Corrupt: the state before is another run's, or something is cut short.
-        StoreError: a file could not be read or written.
+        Corrupt: The previous state belongs to another model, or a file is truncated.
+        StoreError: A file cannot be read or written.
     """
     known = StoredRows.open(before, layout).windows if before else {}
     names = sorted({*known, *updates})
@@ -104,11 +97,11 @@ def _window(update: UpdateFile | None) -> Window | None:
 
 
 def _write_sum(file: HashedFile, addends: list[Window], num_values: int) -> None:
-    room = np.empty(min(COPIED_VALUES, num_values), np.float32)
+    scratch = np.empty(min(COPIED_VALUES, num_values), np.float32)
     for start in range(0, num_values, COPIED_VALUES):
         size = min(COPIED_VALUES, num_values - start)
         sum_C = np.zeros(size)
         for window in addends:
-            read_exactly(window.path, window.offset_bytes + FLOAT_BYTES * start, room[:size].data.cast("B"))
-            sum_C += room[:size]
+            read_exactly(window.path, window.offset_bytes + FLOAT_BYTES * start, scratch[:size].data.cast("B"))
+            sum_C += scratch[:size]
         file.write(sum_C.astype("<f4").data)

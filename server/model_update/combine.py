@@ -1,6 +1,6 @@
-"""From a round's updates to the next model file: what the rule decides, in one pass over blocks of coordinates.
+"""Blockwise computation of the next model file from the updates and the rule's decision, in one pass.
 
-Shape suffixes: N updates, M mixed rows, D trainable values, B floating buffer values, C the columns of a block.
+Shape suffixes: N updates, U updates with non-zero weight, C the columns of a block.
 """
 
 from __future__ import annotations
@@ -36,10 +36,7 @@ COUNTER_BYTES = 8
 
 @dataclass(frozen=True, slots=True)
 class StepFiles:
-    """What one round left behind: the new model, and the states of what keeps one.
-
-    ``aggregator_state`` is what the rule carries on, such as the combined update.
-    """
+    """The files that a round writes: the model, the server optimizer's state and the aggregation rule's state."""
 
     model: WrittenFile
     state: WrittenFile | None
@@ -47,12 +44,12 @@ class StepFiles:
 
 
 def make_workers(config: Aggregation) -> Workers:
-    """Who computes the blocks, by the server's settings."""
+    """Create the thread or Ray workers that the server's configuration selects."""
     return RayWorkers(config.ray_address) if config.engine == "ray" else Threads(config.threads)
 
 
 def map_trainable_rows(updates: Sequence[UpdateFile], layout: Layout | None = None) -> MappedRows:
-    """The differences of N updates as rows; of no update too, given a layout."""
+    """Map the trainable part of each update as a row. ``layout`` is required if there are no updates."""
     columns = (layout or updates[0].layout).num_trainable
     return MappedRows(tuple(Window(update.path) for update in updates), columns)
 
@@ -74,36 +71,33 @@ def step_model(
     block: int | None = None,
     workers: Workers | None = None,
 ) -> StepFiles:
-    """Write the model of the next version; the one given stays as it is.
+    """Write the next model to a new file.
 
-    The trainable values go through the optimizer. Floating buffers never do: they are combined
-    as ``beside`` says, by weights that make a mean, or stay as received when ``buffers`` is
-    "local" or no update weighs anything. A counter becomes the largest among the updates that
-    weigh something and the model itself; where ``beside`` goes by the coordinate the median (of two,
-    the lower) takes the place of the largest, which a single liar could choose. Frozen tensors are copied.
-    The files are the same byte for byte whatever ``block`` is, and memory is O(N * block),
-    however large the model.
+    Only trainable values go through the optimizer. Floating buffers are averaged by ``beside`` with normalised weights;
+    they are unchanged if ``buffers`` is "local" or all weights are zero. A counter becomes the maximum over the model
+    and the weighted updates. Coordinate-wise rules use the updates' lower median instead, because one Byzantine site
+    could choose the maximum. Frozen tensors are copied.
+
+    The output is byte-identical for any ``block``, and memory is O(N * block) for any model size.
 
     Args:
-        model: the model the updates started from.
-        updates: N updates to it, in a fixed order such as by site name.
-        combination: what the rule decided to make of them.
-        optimizer: the server optimizer.
-        state: its state after the round before; None in the first round.
-        out: where the new model appears, whole or not at all.
-        state_out: where the new state appears, if the optimizer keeps one; another path than ``state``.
-        reference: the rows that the rule wanted beside the updates.
-        aggregate_out: where the combined update appears; None for a rule that has no use for it.
-        beside: what to make of buffers and counters; None for what is made of the updates.
-        buffers: what becomes of floating buffers.
-        noise: makes of a block of the combined update, which begins at a coordinate, what alone is made use of.
-        block: C; None chooses by N.
-        workers: who computes the blocks; None for threads of this process.
+        model: The model that the updates started from.
+        updates: N updates in a fixed order, such as by site name.
+        combination: The combination that the aggregation rule chose.
+        state: The optimizer's state after the previous round, or None in the first round.
+        out: The path of the new model, written atomically.
+        state_out: The path of the new optimizer state, if any. It must differ from ``state``.
+        reference: Extra rows that the rule requested.
+        aggregate_out: The path for the aggregated update, if the rule keeps it.
+        beside: The combination for buffers and counters. Defaults to ``combination``.
+        noise: Maps (first coordinate, block of the aggregate) to the noisy block that replaces it.
+        block: Columns per block. The default depends on N.
+        workers: The executor for blocks. Defaults to threads in this process.
 
     Raises:
-        RoundFailed: a value of the new model or state is not finite; nothing is written.
-        Corrupt: an update, the model or the state is cut short or another run's; nothing is written.
-        StoreError: a file could not be read or written.
+        RoundFailed: The new model or state is not finite. Nothing is written.
+        Corrupt: An input file is truncated or belongs to another model. Nothing is written.
+        StoreError: A file cannot be read or written.
     """
     columns = block or block_columns(len(updates))
     workers, beside = workers or Threads(), beside or combination
@@ -120,15 +114,15 @@ def step_model(
         rows: Rows = map_trainable_rows(updates, model.layout)
         if isinstance(combination, WeightedSum) and combination.weights_N.size > len(updates) and reference is not None:
             rows = stack_rows(rows, reference)
-        for block_C in _trainable(model, rows, combination, optimizer, before, noise, columns, workers):
+        for block_C in _step_trainable(model, rows, combination, optimizer, before, noise, columns, workers):
             model_file.write(block_C.params_C.data)
             if state_file:
                 state_file.write(interleave_states(block_C.states).data)
             if aggregate_file:
                 aggregate_file.write(block_C.aggregate_C.data)
-        for buffers_C in _buffers(model, updates, beside if buffers == "average" else None, columns, workers):
+        for buffers_C in _combine_buffers(model, updates, beside if buffers == "average" else None, columns, workers):
             model_file.write(buffers_C.data)
-        for counters_C in _counters(model, updates, beside, columns):
+        for counters_C in _combine_counters(model, updates, beside, columns):
             model_file.write(counters_C.data)
         for raw in model.frozen_bytes():
             model_file.write(raw)
@@ -148,7 +142,7 @@ class _Block:
     aggregate_C: Block
 
 
-def _trainable(
+def _step_trainable(
     model: ModelFile,
     rows: Rows,
     combination: Combination,
@@ -175,7 +169,7 @@ def _trainable(
     return combine_then(step, rows, combination, block=columns, workers=workers)
 
 
-def _buffers(
+def _combine_buffers(
     model: ModelFile,
     updates: Sequence[UpdateFile],
     combination: Combination | None,
@@ -194,7 +188,7 @@ def _buffers(
         yield mean_C
 
 
-def _counters(
+def _combine_counters(
     model: ModelFile, updates: Sequence[UpdateFile], combination: Combination, columns: int
 ) -> Iterator[npt.NDArray[np.int64]]:
     used = [index for index in combination.used if index < len(updates)]
@@ -215,6 +209,6 @@ def _require_finite(values_C: npt.NDArray[np.float32], layout: Layout, start: in
     if bad is not None:
         tensor = float_tensor_at(layout, start + bad)
         raise RoundFailed(
-            f"{what} holds {values_C[bad]} in tensor {tensor.name!r}; the model stays as it was",
+            f"{what} holds {values_C[bad]} in tensor {tensor.name!r}; the model is unchanged",
             hint="lower the learning rate of the sites or of the server optimizer",
         )

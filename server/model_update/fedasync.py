@@ -1,4 +1,4 @@
-"""What leads from the newest model to the one that a site has trained, perhaps from an earlier (FedAsync).
+"""FedAsync mixing, expressed as an update to the newest global model.
 
 Shape suffix: C the values of a block.
 """
@@ -22,30 +22,30 @@ COUNTER_BYTES = 8
 def write_fedasync_update(
     update: UpdateFile, base: ModelFile, newest: ModelFile, share: float, out: Path
 ) -> UpdateFile:
-    """The update that, scaled by α_t = ``share``, makes w ← (1 − α_t) w + α_t w_k (Xie et al. 2019, algorithm 1).
+    """Write the update that, scaled by α_t, gives w ← (1 − α_t) w + α_t w_k (Xie et al. 2019, algorithm 1).
 
-    No optimizer scales floating buffers, so that they are mixed here. Counters are as they came.
+    Floating buffers bypass the optimizer, so they are mixed here. Counters are copied.
 
     Args:
-        update: what the site has sent, the difference to ``base`` above all.
-        base: the model that it trained from.
-        newest: the model that is to move.
-        share: α_t.
-        out: where the new update appears, whole or not at all.
+        update: The site's update, relative to ``base``.
+        base: The model that the site trained from.
+        newest: The current global model w.
+        share: The mixing weight α_t.
+        out: The output path, written atomically.
 
     Raises:
-        Corrupt: a file is cut short.
-        StoreError: one could not be read or written.
+        Corrupt: A file is truncated.
+        StoreError: A file cannot be read or written.
     """
     layout = update.layout
     with atomic_write(out, durable=False) as file:
         for start in range(0, layout.num_trainable, BLOCK_VALUES):
             size = min(BLOCK_VALUES, layout.num_trainable - start)
-            trained_C = _floats(base, Role.TRAINABLE, start, size) + _read(update.path, 0, start, size)
-            file.write((trained_C - _floats(newest, Role.TRAINABLE, start, size)).astype("<f4").data)
+            trained_C = _read_role(base, Role.TRAINABLE, start, size) + _read(update.path, 0, start, size)
+            file.write((trained_C - _read_role(newest, Role.TRAINABLE, start, size)).astype("<f4").data)
         for start in range(0, layout.num_buffers, BLOCK_VALUES):
             size = min(BLOCK_VALUES, layout.num_buffers - start)
-            own_C = _floats(newest, Role.BUFFER, start, size)
+            own_C = _read_role(newest, Role.BUFFER, start, size)
             mixed_C = own_C + share * (_read(update.path, update.buffers_offset, start, size) - own_C)
             file.write(mixed_C.astype("<f4").data)
         counters = bytearray(COUNTER_BYTES * layout.num_counters)
@@ -54,7 +54,7 @@ def write_fedasync_update(
     return UpdateFile(out, layout)
 
 
-def _floats(model: ModelFile, role: Role, start: int, size: int) -> npt.NDArray[np.float64]:
+def _read_role(model: ModelFile, role: Role, start: int, size: int) -> npt.NDArray[np.float64]:
     offset, _ = model.window(role)
     return _read(model.path, offset, start, size)
 

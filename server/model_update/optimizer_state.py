@@ -1,7 +1,6 @@
-"""A server optimizer's state at rest: a safetensors file with one float32 tensor ``states``.
+"""Persistent state of a server optimizer: a safetensors file with one D x S float32 tensor, ``states``.
 
-Its shape is D x S: the S states of each coordinate lie side by side, so that the file is written
-and read front to back while the model is, block by block, and hashed on the way.
+The states of a coordinate are adjacent, so the file is read, written and hashed sequentially along with the model.
 
 Shape suffixes: D trainable values, S states, C the coordinates of one block.
 """
@@ -25,7 +24,7 @@ FLOAT_BYTES = 4
 
 
 def state_header(optimizer: ServerOptimizer, layout: Layout) -> bytes:
-    """The file's first bytes: they name the optimizer and pin the layout."""
+    """Build the file header, which records the optimizer's name and the layout digest."""
     shape = [layout.num_trainable, len(optimizer.initial_states)]
     table = {
         "__metadata__": {"foedus.layout_digest": layout.digest, "foedus.server_optimizer": optimizer.name},
@@ -37,24 +36,24 @@ def state_header(optimizer: ServerOptimizer, layout: Layout) -> bytes:
 
 
 def interleave_states(states: States) -> npt.NDArray[np.float32]:
-    """The states of one block as they lie in the file: C x S."""
+    """Arrange the states of one block in file order, C x S."""
     return np.ascontiguousarray(np.stack(states, axis=1))
 
 
 @dataclass(frozen=True, slots=True)
 class FreshState:
-    """The state before the first round: each of S states holds one value everywhere."""
+    """The optimizer state before the first round: one constant for each of the S states."""
 
     values: tuple[float, ...]
 
     def read(self, start: int, stop: int) -> States:
-        """S arrays of ``stop - start`` values."""
+        """Return S arrays of ``stop - start`` values."""
         return tuple(np.full(stop - start, value, np.float32) for value in self.values)
 
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """The state that a round left behind."""
+    """The optimizer state written by an earlier round."""
 
     path: Path
     data_offset: int
@@ -62,11 +61,11 @@ class StoredState:
 
     @staticmethod
     def open(path: Path, optimizer: ServerOptimizer, layout: Layout) -> StoredState:
-        """Check that the file belongs to this optimizer and layout.
+        """Open a state file and check its header.
 
         Raises:
-            Corrupt: it does not, or is cut short.
-            StoreError: the file is missing or cannot be read.
+            Corrupt: The file is truncated, or belongs to another optimizer or layout.
+            StoreError: The file cannot be read.
         """
         expected = state_header(optimizer, layout)
         seen = bytearray(len(expected))
@@ -76,11 +75,7 @@ class StoredState:
         return StoredState(path, len(expected), len(optimizer.initial_states))
 
     def read(self, start: int, stop: int) -> States:
-        """S arrays of ``stop - start`` values.
-
-        Raises:
-            Corrupt: the file is cut short.
-        """
+        """Read S arrays of ``stop - start`` values. Raise ``Corrupt`` if the file is truncated."""
         block_CS = np.empty((stop - start, self.num_states), np.float32)
         offset = self.data_offset + FLOAT_BYTES * self.num_states * start
         read_exactly(self.path, offset, block_CS.data.cast("B"))

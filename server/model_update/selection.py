@@ -1,4 +1,4 @@
-"""Before a round's updates are combined: what the rule is shown, what it decides, how that is recorded."""
+"""Application of the aggregation rule to a round's updates, and the resulting per-site scores."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ LARGEST_SCORE = 1e300  # an infinite score is written as this
 
 @dataclass(frozen=True, slots=True)
 class RoundInput:
-    """What a rule is shown of a round.
+    """The input of an aggregation rule in one round.
 
     Attributes:
-        updates: those to be combined, by site, in the order of their names.
-        reference: the rows that the rule wants beside them.
-        state: the histories with this round's updates in them, for a rule that keeps some.
+        updates: The updates to aggregate, sorted by site name.
+        reference: Extra rows that the rule needs: a trusted update, the last aggregate or update histories.
+        state: The histories including this round, if the rule keeps them.
     """
 
     updates: Mapping[str, UpdateFile]
@@ -43,18 +43,16 @@ def gather_rule_input(
     before: Path | None,
     out: Path,
 ) -> RoundInput:
-    """Gather what the rule is shown.
+    """Collect the updates and the reference rows that the rule needs.
 
     Args:
-        aggregator: the rule.
-        updates: the round's, by site.
-        reference_site: whose update the others are measured by, if the rule wants one.
-        before: the aggregator's state after the round before.
-        out: where the histories appear, for a rule that keeps some.
+        reference_site: The trusted site, for rules such as FLTrust.
+        before: The aggregator's state after the previous round.
+        out: The path for the new histories, if the rule keeps them.
 
     Raises:
-        Corrupt: the state before is another run's.
-        StoreError: a file could not be read or written.
+        Corrupt: The previous state belongs to another model.
+        StoreError: A file cannot be read or written.
     """
     others = {site: updates[site] for site in sorted(updates) if site != reference_site}
     layout = next(iter(updates.values())).layout
@@ -74,7 +72,7 @@ def gather_rule_input(
 
 def apply_rule(
     aggregator: Aggregator,
-    hearing: RoundInput,
+    inputs: RoundInput,
     num_examples: Sequence[int],
     num_refused: int,
     seed: int,
@@ -82,64 +80,61 @@ def apply_rule(
     *,
     discounts: Mapping[str, float] | None = None,
 ) -> Decision:
-    """What the rule makes of the updates; ``num_refused`` more were worthless and never came so far.
+    """Call ``Aggregator.decide`` on the updates, each scaled by its site's staleness discount.
 
-    It is shown each update times its discount, by site, if there are some.
-
-    Raises:
-        FoedusError: as ``Aggregator.decide``.
+    ``num_refused`` further updates were rejected on arrival as invalid. They count against the rule's f.
     """
-    rows = map_trainable_rows(list(hearing.updates.values()))
-    if aggregator.rule.f != 0:  # a rule that withstands nobody goes on without those that were refused
+    rows = map_trainable_rows(list(inputs.updates.values()))
+    if aggregator.rule.f != 0:  # with f = 0, invalid updates are simply dropped
         aggregator = aggregator.without(num_refused, rows.num_rows + num_refused)
-    discounts_N = 1.0 if discounts is None else [discounts[site] for site in hearing.updates]
+    discounts_N = 1.0 if discounts is None else [discounts[site] for site in inputs.updates]
     return aggregator.decide(
-        rows, num_examples, reference=hearing.reference, discounts_N=discounts_N, seed=seed, workers=workers
+        rows, num_examples, reference=inputs.reference, discounts_N=discounts_N, seed=seed, workers=workers
     )
 
 
 def draw_seed(run: str, round: int, update_digests: Iterable[str]) -> int:
-    """A seed that a restart finds again, and that no site can foresee: it hangs on everybody's update."""
+    """Derive a seed from all update digests, so that a restart reproduces it and no site can predict it."""
     text = "/".join(["foedus", "aggregate", run, str(round), *update_digests])
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
 
 def list_site_decisions(
-    aggregator: Aggregator, parts: Sequence[tuple[int, Participation]], hearing: RoundInput, decision: Decision
+    aggregator: Aggregator, parts: Sequence[tuple[int, Participation]], inputs: RoundInput, decision: Decision
 ) -> dict[str, UpdateScore]:
-    """What became of each update, by site.
+    """Return the weight, score and exclusion reason of each site's update.
 
-    One that rests on no example weighs nothing under a rule that knows shares, and that is not held against its
-    site. Under any other it has its say, and is judged like all: to claim nothing is no disguise.
+    Under a weighted rule, an update with zero examples has zero weight and is not reported as excluded. Other rules
+    score it like any update, so a site cannot avoid scrutiny by reporting zero examples.
     """
-    places = {site: index for index, site in enumerate(hearing.updates)}
-    found = {}
+    indices = {site: index for index, site in enumerate(inputs.updates)}
+    scores = {}
     for number, part in parts:
-        index = places.get(part.site)
+        index = indices.get(part.site)
         if index is None:
-            found[part.site] = UpdateScore(number, weight=None, score=None)
+            scores[part.site] = UpdateScore(number, weight=None, score=None)
             continue
         reason = ""
-        judged = part.num_examples or not aggregator.rule.weighable or index in decision.refused
-        if judged and index not in decision.selected:
+        scored = part.num_examples or not aggregator.rule.weighable or index in decision.refused
+        if scored and index not in decision.selected:
             reason = explain_exclusion(aggregator.name, decision, index)
         weights_N = decision.weights_N
-        found[part.site] = UpdateScore(
+        scores[part.site] = UpdateScore(
             number,
             weight=None if weights_N is None else float(weights_N[index]),
             score=get_score(decision, index),
             reason=reason,
         )
-    return found
+    return scores
 
 
 def explain_exclusion(rule: str, decision: Decision, index: int) -> str:
-    """Why an update that is not selected takes no part."""
-    return decision.refused.get(index, f"{rule} left it out")
+    """Return the reason why the update at ``index`` was not selected."""
+    return decision.refused.get(index, f"excluded by {rule}")
 
 
 def get_score(decision: Decision, index: int) -> float | None:
-    """An update's score as it is recorded; None where the rule has given it none."""
+    """Return an update's score, capped for storage, or None if the rule gave it none."""
     if decision.scores_N is None or math.isnan(decision.scores_N[index]):
         return None
     return min(float(decision.scores_N[index]), LARGEST_SCORE)

@@ -1,4 +1,4 @@
-"""What an update weighs that was trained from an earlier model."""
+"""Staleness weights for updates that were trained from an earlier model."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from ...privacy.secagg.parameters.descriptor import FRESH_WEIGHT
 
 
 def staleness_weight(buffer: Buffer, delay: int) -> float:
-    """s(δ), for an update from the model of δ = ``delay`` models ago: 1 for a fresh one, never more."""
+    """Return s(δ) ≤ 1 for an update whose base model is δ = ``delay`` versions old; s(0) = 1."""
     match buffer.staleness:
         case "constant":
             return 1.0
@@ -18,16 +18,16 @@ def staleness_weight(buffer: Buffer, delay: int) -> float:
 
 
 def discount(buffer: Buffer | None, delay: int) -> float:
-    """What an update of that age is scaled by before the rule looks.
+    """Return the factor that scales a stale update before the aggregation rule sees it.
 
-    Under FedBuff s(δ) (Nguyen et al. 2022, algorithm 1), under FedAsync α s(δ) (Xie et al. 2019, algorithm 1). The
-    weights are not made to sum to 1 again: updates that are all stale make a shorter step than fresh ones, and never a
-    longer one. Without a buffer, for a late update that a synchronous round has kept, as FedBuff does by default.
+    It is s(δ) for FedBuff (Nguyen et al. 2022, algorithm 1) and α s(δ) for FedAsync (Xie et al. 2019, algorithm 1).
+    Weights are not renormalised, so stale updates give a shorter step. Late updates in synchronous runs, which have no
+    ``buffer``, use the FedBuff defaults.
     """
     buffer = buffer or Buffer(size=1)
     return staleness_weight(buffer, delay) * (buffer.mixing if buffer.algorithm == "fedasync" else 1.0)
 
 
 def tabulate_staleness_weights(buffer: Buffer) -> tuple[int, ...]:
-    """What an update weighs in a secure sum whose model is 0, 1, 2 … models old, in 1024ths."""
+    """Return the secure aggregation weights for staleness 0, 1, 2 …, in units of 1/1024."""
     return tuple(round(FRESH_WEIGHT * discount(buffer, age)) for age in range(buffer.max_staleness + 1))

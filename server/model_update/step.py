@@ -1,4 +1,4 @@
-"""One step of a run: the rule judges a round's updates, and what it makes of them becomes the next model."""
+"""One aggregation step: apply the rule to a round's updates and write the next model."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .update_file import UpdateFile
 
 @dataclass(frozen=True, slots=True)
 class PreviousStates:
-    """What the last round has left: the server optimizer's state and the aggregator's, where they keep one."""
+    """The state files of the server optimizer and the aggregation rule from the previous round, if any."""
 
     optimizer: Path | None = None
     aggregator: Path | None = None
@@ -28,9 +28,9 @@ class PreviousStates:
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """What the rule was shown, what it decided, and the files that came of it."""
+    """The rule's input, its decision and the files written."""
 
-    hearing: RoundInput
+    inputs: RoundInput
     decision: Decision
     step: StepFiles
 
@@ -45,50 +45,46 @@ def run_aggregation_step(
     scratch: Callable[[str], Path],
     *,
     seed: int,
-    num_worthless: int = 0,
+    num_invalid: int = 0,
     reference_site: str | None = None,
     buffers: Literal["average", "local"] = "average",
     discounts: Mapping[str, float] | None = None,
     workers: Workers | None = None,
 ) -> StepResult:
-    """Judge the updates, combine them and write the next model.
+    """Score and aggregate the updates, then write the next model.
 
     Args:
-        model: the model the updates started from.
-        updates: the round's, by site.
-        num_examples: what each rests on, by site.
-        aggregator: the rule.
-        optimizer: the server optimizer.
-        before: states after the round before; none in the first.
-        scratch: where a file of a given name may appear; no file of ``before``.
-        seed: for what the rule draws.
-        num_worthless: how many more updates came that were refused.
-        reference_site: whose update the others are measured by, if the rule wants one.
-        buffers: what becomes of floating buffers.
-        discounts: what each update is multiplied by before the rule looks, by site.
-        workers: who computes; None for threads of this process.
+        model: The model that the updates started from.
+        updates, num_examples: Each site's update and number of training examples.
+        scratch: Maps a name to an output path, which must differ from the paths in ``before``.
+        seed: The seed for randomised rules.
+        num_invalid: The number of further updates that were rejected on arrival.
+        reference_site: The trusted site, for rules such as FLTrust.
+        buffers: Whether floating buffers are averaged or stay local.
+        discounts: The staleness factor of each site's update.
+        workers: The executor for blocks. Defaults to threads in this process.
 
     Raises:
-        FoedusError: as ``Aggregator.decide`` and ``step_model``; no file is left.
+        FoedusError: See ``Aggregator.decide`` and ``step_model``. No file is left behind.
     """
-    hearing = gather_rule_input(aggregator, updates, reference_site, before.aggregator, scratch("aggregator"))
-    heard = hearing.updates
-    counts = [num_examples[site] for site in heard]
-    decision = apply_rule(aggregator, hearing, counts, num_worthless, seed, workers, discounts=discounts)
+    inputs = gather_rule_input(aggregator, updates, reference_site, before.aggregator, scratch("aggregator"))
+    candidates = inputs.updates
+    counts = [num_examples[site] for site in candidates]
+    decision = apply_rule(aggregator, inputs, counts, num_invalid, seed, workers, discounts=discounts)
     step = step_model(
         model,
-        list(heard.values()),
+        list(candidates.values()),
         decision.combination,
         optimizer,
         before.optimizer,
         out=scratch("model"),
         state_out=scratch("state"),
-        reference=hearing.reference,
+        reference=inputs.reference,
         aggregate_out=scratch("aggregator") if aggregator.rule.reference == "optional" else None,
-        beside=choose_buffer_combination(aggregator, decision, len(heard)),
+        beside=choose_buffer_combination(aggregator, decision, len(candidates)),
         buffers=buffers,
         workers=workers,
     )
-    if hearing.state is not None:
-        step = replace(step, aggregator_state=hearing.state)
-    return StepResult(hearing, decision, step)
+    if inputs.state is not None:
+        step = replace(step, aggregator_state=inputs.state)
+    return StepResult(inputs, decision, step)

@@ -1,7 +1,4 @@
-"""A site's update as it lies on the disk: D float32 differences, B float32 buffers, C int64 counters.
-
-Shape suffixes: D trainable values, B floating buffer values, C integer counters.
-"""
+"""The update file format: float32 differences of trainable values, then float32 buffers, then int64 counters."""
 
 from __future__ import annotations
 
@@ -24,18 +21,18 @@ MAX_MAGNITUDE = 1e18
 
 @dataclass(frozen=True, slots=True)
 class UpdateFile:
-    """An update of the right size for its layout; ``open`` makes sure of that."""
+    """An update on disk, with its layout."""
 
     path: Path
     layout: Layout
 
     @staticmethod
     def open(path: Path, layout: Layout) -> UpdateFile:
-        """Check the size and read nothing.
+        """Check the file's size without reading it.
 
         Raises:
-            LayoutMismatch: the file has another size than an update of this layout.
-            StoreError: the file is missing.
+            LayoutMismatch: The size does not match the layout.
+            StoreError: The file is missing.
         """
         with storage_errors(f"reading {path}"):
             size = path.stat().st_size
@@ -45,34 +42,34 @@ class UpdateFile:
 
     @property
     def buffers_offset(self) -> int:
-        """Where the buffers start, in bytes."""
+        """Byte offset of the buffers."""
         return FLOAT_BYTES * self.layout.num_trainable
 
     @property
     def counters_offset(self) -> int:
-        """Where the counters start, in bytes."""
+        """Byte offset of the counters."""
         return FLOAT_BYTES * (self.layout.num_trainable + self.layout.num_buffers)
 
 
 def scan(layout: Layout, path: Path) -> None:
-    """Read an update once, in blocks, and refuse it unless every float is finite and within ``LARGEST``.
+    """Check, block by block, that every float of an update is finite and within ``MAX_MAGNITUDE``.
 
     Raises:
-        LayoutMismatch: the file has another size than an update of this layout.
-        InvalidUpdate: with the first tensor that holds NaN, infinity or an absurdly large value.
-        StoreError: the file cannot be read.
+        LayoutMismatch: The size does not match the layout.
+        InvalidUpdate: A value is invalid. The message names the first such tensor.
+        StoreError: The file cannot be read.
     """
     UpdateFile.open(path, layout)
     num_floats = layout.num_trainable + layout.num_buffers
-    room = np.empty(min(SCAN_VALUES, num_floats), np.float32)
+    scratch = np.empty(min(SCAN_VALUES, num_floats), np.float32)
     for start in range(0, num_floats, SCAN_VALUES):
-        block = room[: min(SCAN_VALUES, num_floats - start)]
+        block = scratch[: min(SCAN_VALUES, num_floats - start)]
         read_exactly(path, FLOAT_BYTES * start, block.data.cast("B"))
-        # As a rule one product settles it: what is not finite or too large makes it so.
+        # Fast path: any non-finite or oversized value makes the squared norm fail this test.
         with np.errstate(over="ignore", invalid="ignore"):
             if np.dot(block, block) < MAX_MAGNITUDE * MAX_MAGNITUDE:
                 continue
-        bad = _first_unusable(block)
+        bad = _find_invalid(block)
         if bad is not None:
             tensor = float_tensor_at(layout, start + bad)
             raise InvalidUpdate(
@@ -81,21 +78,21 @@ def scan(layout: Layout, path: Path) -> None:
             )
 
 
-def _first_unusable(block: npt.NDArray[np.float32]) -> int | None:
+def _find_invalid(block: npt.NDArray[np.float32]) -> int | None:
     with np.errstate(invalid="ignore"):
         bad = np.flatnonzero(~(np.abs(block) <= MAX_MAGNITUDE))
     return int(bad[0]) if bad.size else None
 
 
 def float_tensor_at(layout: Layout, position: int) -> TensorSpec:
-    """The tensor that owns a position among the D trainable values and, after them, the B buffer values."""
-    for tensor in _floats(layout):
+    """Return the tensor at a position in the concatenated trainable and buffer values."""
+    for tensor in _list_float_tensors(layout):
         if position < tensor.size:
             return tensor
         position -= tensor.size
     raise IndexError(f"the layout has no float value {position} past its last")
 
 
-def _floats(layout: Layout) -> Iterator[TensorSpec]:
+def _list_float_tensors(layout: Layout) -> Iterator[TensorSpec]:
     yield from layout.of(Role.TRAINABLE)
     yield from layout.of(Role.BUFFER)

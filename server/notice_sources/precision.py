@@ -1,7 +1,7 @@
 """Run notices for every way in which an aggregate can differ from the plain weighted mean.
 
-They use only what the server learns anyway: the plan, the session, the opened sums and, under sketches and shares, the
-norms of the updates. Under central DP they do not depend on the sum, which has no noise yet.
+They use only what the server learns anyway: the plan, the session, the unmasked sums and, under sketches and shares,
+the norms of the updates. Under central DP they do not depend on the sum, which has no noise yet.
 """
 
 from __future__ import annotations
@@ -78,12 +78,12 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_n
 
 def check_norms(state: SharingServer) -> Iterator[Notice]:
     """Report selected updates that reach the clip norm, under sketches and shares."""
-    session, judged = state.descriptor, state.candidates
-    if judged is None:
+    session, candidates = state.descriptor, state.candidates
+    if candidates is None:
         return
     norms = [
         math.sqrt(max(0.0, squared)) / (session.scale * session.discount(site))
-        for site, squared in zip(judged.sites, judged.squared_PP[-1, :-1], strict=True)
+        for site, squared in zip(candidates.sites, candidates.squared_PP[-1, :-1], strict=True)
         if site in state.selected
     ]
     if max(norms) > _CLIPPED_ABOVE[session.mode] * session.clip_norm:

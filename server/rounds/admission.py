@@ -1,4 +1,4 @@
-"""What an update must be to be taken: of a site that was asked, from the round's model, of the right size, in time."""
+"""Admission checks for uploads: assigned site, base model, size and timeliness."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ from .buffer import check_staleness, find_target_round
 
 
 def find_receipt(part: Participation, header: UploadHeader) -> Receipt | None:
-    """The receipt of a site whose part in a round has been decided already; None where it has not been."""
+    """Return the receipt if the site's participation is already decided, otherwise None."""
     if part.verdict in (Verdict.ACCEPTED, Verdict.LATE) and part.sha256 is not None:
         if part.sha256 == header.sha256:
             return Receipt(True)
         return Receipt(False, StaleRound.__name__, "another update of the same site was already accepted")
-    given_up = part.verdict is Verdict.ABSENT and bool(part.code)
-    if given_up or part.verdict in (Verdict.REJECTED, Verdict.REFUSED, Verdict.LATE):
+    cancelled = part.verdict is Verdict.ABSENT and bool(part.code)
+    if cancelled or part.verdict in (Verdict.REJECTED, Verdict.REFUSED, Verdict.LATE):
         return Receipt(False, part.code or StaleRound.__name__, part.reason or f"the site was {part.verdict}")
     return None
 
 
 def awaits_sum_shares(header: UploadHeader) -> bool:
-    """Whether what is uploaded are not updates, but shares of their sums, too long for a message."""
+    """Return whether the upload holds shares of sums, which are too large for a message, instead of an update."""
     return header.masked[:1] == bytes([Kind.SUM])
 
 
 def find_sum_shares_receipt(fed: Federation, site: str, header: UploadHeader, round: Round) -> Receipt | None:
-    """The receipt for shares of sums that have come already, or are not awaited; None where they may come.
+    """Return a receipt for shares of sums that are duplicate or unexpected, or None if the upload may proceed.
 
     Raises:
-        SecureSumFailed: what the site has signed is no message.
-        AccessDenied: it is in another site's name.
+        SecureSumFailed: The signed message is malformed.
+        AccessDenied: The message names another sender.
     """
     session, signed = fed.secagg.find(header.work), SignedMessage.from_bytes(header.masked)
     if round.state is not RoundState.COLLECTING or session is None or not matches_session(session.state, signed.sid):
-        return Receipt(False, StaleRound.__name__, "the secure sum is over, or another attempt is under way")
+        return Receipt(False, StaleRound.__name__, "secure aggregation has ended, or another attempt is under way")
     session.require_own(site, signed)
-    if (signed.sender, signed.kind) in session.heard:
+    if (signed.sender, signed.kind) in session.recorded:
         return Receipt(True)
     state = session.state
     if not isinstance(state, SharingServer) or signed.sender not in state.waiting or not state.revealing:
@@ -53,11 +53,11 @@ def find_sum_shares_receipt(fed: Federation, site: str, header: UploadHeader, ro
 
 
 def require_current(fed: Federation, header: UploadHeader, round: Round) -> None:
-    """That an update is masked for the session under way. It is not decided otherwise: its site masks it again.
+    """Check that an update is masked for the current session. A failure is not recorded, so the site can mask again.
 
     Raises:
-        StaleRound: it is not, or the next attempt's session has yet to be opened.
-        SecureSumFailed: what the site has signed is no message.
+        StaleRound: The update is for another session, or the next attempt's session is not open yet.
+        SecureSumFailed: The signed message is malformed.
     """
     session = fed.secagg.current(header.work)
     if session.attempt != round.attempt or not matches_session(
@@ -67,25 +67,17 @@ def require_current(fed: Federation, header: UploadHeader, round: Round) -> None
 
 
 def is_late(fed: Federation, run: Run, round: Round, site: str, header: UploadHeader, layout: Layout) -> bool:
-    """Whether an update, otherwise in order, is late.
-
-    Args:
-        fed: the server's state.
-        run: which it is for.
-        round: the one that it was made in.
-        site: whose it is.
-        header: what it claims to be.
-        layout: the run's.
+    """Validate an upload header against the round that assigned it, and return whether the update is late.
 
     Raises:
-        StaleRound: it starts from another model, or nobody waits for it any more.
-        LayoutMismatch: it has another layout, or not the size that its layout needs.
-        InvalidUpdate: it is not protected as the run asks.
+        StaleRound: The update starts from another model, or is too late to use.
+        LayoutMismatch: Its layout or size is wrong.
+        InvalidUpdate: It is masked in a plain run, or the reverse.
     """
     if run.state.terminal:
         raise StaleRound(f"run {run.id} is {run.state}")
     if run.plan.gossip is not None:
-        raise StaleRound(f"run {run.id} is one of gossip, whose models pass between sites alone")
+        raise StaleRound(f"run {run.id} is a gossip run and accepts no uploads")
     if header.model_sha256 != round.base_sha256:
         raise StaleRound(
             f"the update starts from model {header.model_sha256[:12]}…, round {round.number} from "
@@ -112,12 +104,7 @@ def is_late(fed: Federation, run: Run, round: Round, site: str, header: UploadHe
 
 
 def _expected_bytes(fed: Federation, run: Run, site: str, header: UploadHeader, layout: Layout) -> int:
-    """How large the file is: an update, or what stands for it in the secure sum that is under way.
-
-    Raises:
-        InvalidUpdate: it is not protected as the run asks.
-        StaleRound: the sum is without this site.
-    """
+    """Return the expected size of a plain, masked or secret-shared update."""
     if bool(header.masked) != (run.plan.protection != "none"):
         raise InvalidUpdate(
             f"the update is {'' if header.masked else 'not '}masked, the run's protection is {run.plan.protection}"

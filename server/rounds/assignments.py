@@ -1,4 +1,4 @@
-"""What a site is asked to do, rebuilt from the records whenever it has to be said (again)."""
+"""Assignments and releases, rebuilt from the database whenever they are sent."""
 
 from __future__ import annotations
 
@@ -16,21 +16,25 @@ from .peers import build_peers
 
 RECENT_RUNS = 20
 
-_ASKING = {RoundState.COLLECTING: Phase.TRAIN, RoundState.COMMITTED: Phase.EVALUATE}
-_GOSSIPING = {RoundState.COLLECTING: Phase.TRAIN, RoundState.CLOSED: Phase.MIX, RoundState.COMMITTED: Phase.UNITE}
+_PHASE_BY_STATE = {RoundState.COLLECTING: Phase.TRAIN, RoundState.COMMITTED: Phase.EVALUATE}
+_GOSSIP_PHASE_BY_STATE = {
+    RoundState.COLLECTING: Phase.TRAIN,
+    RoundState.CLOSED: Phase.MIX,
+    RoundState.COMMITTED: Phase.UNITE,
+}
 
 
 def list_open_work(fed: Federation, run: Run) -> set[Work]:
-    """What a run's sites are being asked for by its rounds: the newest, and one whose model has yet to be measured."""
-    asking = _ASKING if run.plan.gossip is None else _GOSSIPING
+    """Return the open phases of the newest round and of rounds that still await evaluation."""
+    phases = _PHASE_BY_STATE if run.plan.gossip is None else _GOSSIP_PHASE_BY_STATE
     last = fed.rounds.last(run.id)
     rounds = [*fed.rounds.list_committed(run.id), *([last] if last else [])]
-    return {Work(run.id, round.number, asking[round.state]) for round in rounds if round.state in asking}
+    return {Work(run.id, round.number, phases[round.state]) for round in rounds if round.state in phases}
 
 
 def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> Assignment:
-    """The same words for every site of the cohort: nothing in them is personal."""
-    model_sha256, plan = _model_of(round, phase), with_protection(run, round.protection).plan
+    """Build the assignment for a phase, which is identical for all sites of the cohort."""
+    model_sha256, plan = _get_model(round, phase), with_protection(run, round.protection).plan
     assert model_sha256 is not None  # noqa: S101  (a committed round has a model)
     asked = make_training_work(run, round.number).phase
     return Assignment(
@@ -59,30 +63,27 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
 
 def _cohort_size(fed: Federation, run: Run, round: Round, phase: Phase) -> int:
     if run.plan.buffer is not None and phase is make_training_work(run, round.number).phase:
-        return min(run.plan.buffer.size, len(round.available))  # so many are in one model
+        return min(run.plan.buffer.size, len(round.available))  # updates per aggregation
     if phase is Phase.TRAIN and sampling_probability(run.plan) < 1:
-        return expected_sites(run.plan)  # how many were drawn must be known to nobody else
+        return expected_sites(run.plan)  # the size of a Poisson sample must stay secret
     return fed.participations.num_asked(Work(run.id, round.number, phase))
 
 
 def list_outstanding(fed: Federation, site: str) -> Iterator[Assignment]:
-    """All that a site was asked and has not answered, over all running runs.
-
-    A run that cannot say it, since its model is gone or damaged, is held: the others go on.
-    """
-    for run, round, work in _asked(fed, site, (RunState.RUNNING,)):
+    """Yield a site's unanswered assignments in all running runs. Pause any run whose model is missing or damaged."""
+    for run, round, work in _list_pending(fed, site, (RunState.RUNNING,)):
         try:
-            order = build_assignment(fed, run, round, work.phase)
+            assignment = build_assignment(fed, run, round, work.phase)
         except FoedusError as error:
             fed.hold(run.id, str(error))
             continue
-        yield order
+        yield assignment
 
 
 def list_releases(fed: Federation, site: str) -> Iterator[Release]:
-    """What a site that comes back need not keep any longer: it may have missed that it was told so."""
+    """Yield releases for finished work, which a reconnecting site may have missed."""
     for run in fed.runs.recent(RECENT_RUNS):
-        done = _rounds_done(fed, run, site)
+        done = _count_finished_rounds(fed, run, site)
         if done and fed.participations.has_participated(run.id, site):
             work = Work(run.id, done, Phase.TRAIN)
             part = fed.participations.find(work, site)
@@ -93,11 +94,11 @@ def list_releases(fed: Federation, site: str) -> Iterator[Release]:
                 yield Release(work, Outcome.CANCELLED, round.reason)
             else:
                 yield Release(work, Outcome.COUNTED)
-        yield from _let_go(fed, run, site)
+        yield from _release_if_absent(fed, run, site)
 
 
-def _let_go(fed: Federation, run: Run, site: str) -> Iterator[Release]:
-    """A secure sum that is still under way may go on without a site: it waits for nothing then."""
+def _release_if_absent(fed: Federation, run: Run, site: str) -> Iterator[Release]:
+    """Yield a release if the current round continues without this site."""
     round = fed.rounds.last(run.id)
     if round is not None and round.state is RoundState.COLLECTING and not run.state.terminal:
         work = Work(run.id, round.number, Phase.TRAIN)
@@ -106,7 +107,7 @@ def _let_go(fed: Federation, run: Run, site: str) -> Iterator[Release]:
             yield Release(work, Outcome.LATE, part.reason)
 
 
-def _rounds_done(fed: Federation, run: Run, site: str) -> int:
+def _count_finished_rounds(fed: Federation, run: Run, site: str) -> int:
     round = fed.rounds.last(run.id)
     if round is None:
         return 0
@@ -114,7 +115,7 @@ def _rounds_done(fed: Federation, run: Run, site: str) -> int:
         return round.number
     if run.plan.gossip is not None:
         done = round.number - (round.state is not RoundState.EVALUATED)
-        return min([done, *(work.round - 1 for work in _to_mix(fed, run, site))])
+        return min([done, *(work.round - 1 for work in _list_pending_mixes(fed, run, site))])
     done = round.number - (round.state in (RoundState.COLLECTING, RoundState.CLOSED))
     if run.plan.buffer is not None:
         needed = [number for number, _ in (*list_training(fed, run, site), *list_buffered(fed, run, site))]
@@ -124,37 +125,37 @@ def _rounds_done(fed: Federation, run: Run, site: str) -> int:
 
 
 def list_unanswered(fed: Federation, site: str) -> list[Work]:
-    """All that a site was asked and has not answered, in paused runs too."""
-    return [work for _, _, work in _asked(fed, site, ALIVE)]
+    """Return a site's unanswered work, including that of paused runs."""
+    return [work for _, _, work in _list_pending(fed, site, ALIVE)]
 
 
 def may_fetch(fed: Federation, site: str, model_sha256: str) -> bool:
-    """Whether a site was given work with a model that is not over; a paused run's is not."""
-    return any(_model_of(round, work.phase) == model_sha256 for _, round, work in _asked(fed, site, ALIVE))
+    """Return whether the site has an open assignment for this model, in a running or paused run."""
+    return any(_get_model(round, work.phase) == model_sha256 for _, round, work in _list_pending(fed, site, ALIVE))
 
 
-def _asked(fed: Federation, site: str, states: Iterable[RunState]) -> Iterator[tuple[Run, Round, Work]]:
+def _list_pending(fed: Federation, site: str, states: Iterable[RunState]) -> Iterator[tuple[Run, Round, Work]]:
     for run in fed.runs.all(states):
         works = {make_training_work(run, number) for number, _ in list_training(fed, run, site)}
-        works |= list_open_work(fed, run) | _to_mix(fed, run, site)
+        works |= list_open_work(fed, run) | _list_pending_mixes(fed, run, site)
         for work in sorted(works, key=lambda work: work.round):
             round, part = fed.rounds.find(run.id, work.round), fed.participations.find(work, site)
             if round is not None and part is not None and part.verdict is Verdict.ASKED:
                 yield run, round, work
 
 
-def _to_mix(fed: Federation, run: Run, site: str) -> set[Work]:
-    """The rounds of a gossip run by whose deliveries a site has yet to mix, over or not: others have their shares."""
+def _list_pending_mixes(fed: Federation, run: Run, site: str) -> set[Work]:
+    """Return a site's pending gossip mixes. Finished rounds count too, because its neighbours have already mixed."""
     if run.plan.gossip is None:
         return set()
     parts = fed.participations.list_since(Work(run.id, 1, Phase.MIX), site=site, verdict=Verdict.ASKED)
     return {Work(run.id, number, Phase.MIX) for number, _ in parts}
 
 
-def _model_of(round: Round, phase: Phase) -> str | None:
+def _get_model(round: Round, phase: Phase) -> str | None:
     return round.model_sha256 if phase is Phase.EVALUATE else round.base_sha256
 
 
 def make_query_work(id: str) -> Work:
-    """A query as a piece of work: a run of one round."""
+    """Return the ``Work`` of a query, which is treated as a run with one round."""
     return Work(id, 1, Phase.QUERY)

@@ -1,7 +1,7 @@
-"""The buffer of an asynchronous run, read from the records: who is at work from which model, whose update waits.
+"""The update buffer of an asynchronous run, read from the database.
 
-A round is what fills the buffer once. A site trains in the round in which it was asked, however many rounds pass
-meanwhile, and is asked again only after its update is in a model: so it has one order, or one update, at a time.
+A round fills the buffer once. An assignment keeps its round number however many rounds pass, and a site is reassigned
+only after its update is aggregated. Each site therefore has at most one assignment or buffered update.
 """
 
 from __future__ import annotations
@@ -14,52 +14,52 @@ from ..federation import Federation
 from ..model_update.staleness import tabulate_staleness_weights
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
 
-BufferEntry = tuple[int, Participation]  # with the round in which the site was asked
+BufferEntry = tuple[int, Participation]  # (round assigned, participation)
 
 
 @dataclass(frozen=True, slots=True)
 class LastAssignment:
-    """When a site was asked last: in which round, and at which clock."""
+    """The round and the SSP clock of a site's latest assignment."""
 
     round: int
     clock: int
 
 
 def make_training_work(run: Run, number: int) -> Work:
-    """What a site of an asynchronous run is asked to do in a round, to be done whenever it can.
+    """Return the training work of an asynchronous round.
 
-    Under protection its update stays where it is, until a secure sum asks for it (``coordinators.readiness``).
+    With secure aggregation the phase is ``PREPARE``, and the site keeps its update (``coordinators.secure_async``).
     """
     return Work(run.id, number, Phase.TRAIN if run.plan.protection == "none" else Phase.PREPARE)
 
 
 def find_target_round(round: Round) -> int:
-    """The round that an update which comes now counts in, if ``round`` is the newest."""
+    """Return the round in which an update arriving now counts, given the newest round."""
     return round.number if round.state is RoundState.COLLECTING else round.number + 1
 
 
 def check_staleness(buffer: Buffer, delay: int) -> str:
-    """Why an update from the model of ``delay`` models ago is not taken; "" if it is."""
+    """Return the reason for rejecting an update of staleness ``delay``, or "" if it is acceptable."""
     if delay <= buffer.max_staleness:
         return ""
-    return f"its model is {delay} models old, buffer.max_staleness is {buffer.max_staleness}"
+    return f"its model is {delay} versions old, buffer.max_staleness is {buffer.max_staleness}"
 
 
 def list_training(fed: Federation, run: Run, site: str | None = None) -> list[BufferEntry]:
-    """Each site that was asked to train and has not answered; or one alone, if it is such."""
-    return _parts(fed, run, site=site, verdict=Verdict.ASKED)
+    """Return the unanswered training assignments, optionally of one site."""
+    return _list_entries(fed, run, site=site, verdict=Verdict.ASKED)
 
 
 def list_buffered(fed: Federation, run: Run, site: str | None = None) -> list[BufferEntry]:
-    """Each update that was accepted and is in no model yet; or that of one site alone."""
+    """Return the accepted updates that are not yet aggregated, optionally of one site."""
     newest = fed.rounds.last(run.id)
-    under_way = newest.number if newest and newest.state in (RoundState.COLLECTING, RoundState.CLOSED) else None
-    accepted = _parts(fed, run, site=site, verdict=Verdict.ACCEPTED)
-    return [(number, part) for number, part in accepted if part.combined_in in (None, under_way)]
+    current = newest.number if newest and newest.state in (RoundState.COLLECTING, RoundState.CLOSED) else None
+    accepted = _list_entries(fed, run, site=site, verdict=Verdict.ACCEPTED)
+    return [(number, part) for number, part in accepted if part.combined_in in (None, current)]
 
 
 def weigh_by_staleness(fed: Federation, run: Run, round: Round) -> dict[str, int]:
-    """What each prepared update that a round asks for weighs for its model's age, by site; empty for other rounds."""
+    """Return each participant's staleness weight in a secure asynchronous round, or {} for other rounds."""
     if run.plan.buffer is None or run.plan.protection == "none":
         return {}
     weights, asked = tabulate_staleness_weights(run.plan.buffer), list_buffered(fed, run)
@@ -67,25 +67,25 @@ def weigh_by_staleness(fed: Federation, run: Run, round: Round) -> dict[str, int
 
 
 def list_busy(fed: Federation, run: Run) -> set[str]:
-    """The sites that have an order, or an update in the buffer; none of a synchronous run."""
+    """Return the sites that are training or have a buffered update. Empty for synchronous runs."""
     return {part.site for _, part in (*list_training(fed, run), *list_buffered(fed, run))}
 
 
 def find_last_assignments(fed: Federation, run: Run, round: Round) -> dict[str, LastAssignment]:
-    """The last turn of each site that had one; lately, unless it may be held back for longer (``clocks``)."""
+    """Return each site's latest assignment. Without ``buffer.max_lead``, only recent rounds are searched."""
     assert run.plan.buffer is not None  # noqa: S101  (the plan of an asynchronous run)
-    lately = round.number - run.plan.buffer.max_staleness - 1
-    first = make_training_work(run, lately if run.plan.buffer.max_lead is None else 1)
-    return {site: LastAssignment(*turn) for site, turn in fed.participations.last_asked(first).items()}
+    recent = round.number - run.plan.buffer.max_staleness - 1
+    first = make_training_work(run, recent if run.plan.buffer.max_lead is None else 1)
+    return {site: LastAssignment(*last) for site, last in fed.participations.last_asked(first).items()}
 
 
 def list_aggregated(fed: Federation, run: Run, round: Round) -> list[BufferEntry]:
-    """The updates that the model of ``round`` is made of, by site name."""
-    found = [(number, part) for number, part in _parts(fed, run, combined_in=round.number) if part.sha256]
+    """Return the updates aggregated in ``round``, sorted by site name."""
+    found = [(number, part) for number, part in _list_entries(fed, run, combined_in=round.number) if part.sha256]
     return sorted(found, key=lambda each: each[1].site)
 
 
-def _parts(
+def _list_entries(
     fed: Federation,
     run: Run,
     *,
@@ -96,13 +96,13 @@ def _parts(
     newest = fed.rounds.last(run.id) if run.plan.buffer is not None else None
     if newest is None or run.plan.buffer is None:
         return []
-    # One round more than may count: its sites have yet to be told so.
+    # Include one round beyond max_staleness, whose assignments have yet to be cancelled.
     first = make_training_work(run, newest.number - run.plan.buffer.max_staleness - 1)
     return fed.participations.list_since(first, site=site, verdict=verdict, combined_in=combined_in)
 
 
 def delete_aggregated(fed: Federation, run: Run, round: Round, buffer: Buffer) -> None:
-    """Remove the updates that are in the model of ``round``, and whatever came for rounds that are too old by now."""
+    """Delete the update files aggregated in ``round``, and all uploads that are now too stale."""
     for number, part in list_aggregated(fed, run, round):
         fed.inbox.update(run.id, number, part.site).unlink(missing_ok=True)
     fed.inbox.forget_round(run.id, round.number - buffer.max_staleness)

@@ -1,4 +1,4 @@
-"""The sites measure a new model: before the next round, or beside it where nobody is to wait for a slow one."""
+"""Federated evaluation of a new model: between rounds or, in asynchronous runs, in the background."""
 
 from __future__ import annotations
 
@@ -22,34 +22,36 @@ from .stopping import is_last_round
 
 
 async def evaluate_model(fed: Federation, run: Run, round: Round) -> Round:
-    """Have all sites measure a round's model, and wait for them."""
-    return await _answered(fed, run, round, _ask_to_measure(fed, run, round, _everyone(fed, run, round)))
+    """Have all sites evaluate a round's model, and wait for the result."""
+    return await _collect_metrics(
+        fed, run, round, _assign_evaluation(fed, run, round, _list_evaluators(fed, run, round))
+    )
 
 
 def evaluates_in_background(run: Run, round: Round) -> bool:
-    """Whether the next round begins before a round's model is measured."""
+    """Return whether the next round starts before this round's model is evaluated."""
     return run.plan.buffer is not None and round.state is RoundState.COMMITTED and not is_last_round(run, round)
 
 
 @asynccontextmanager
 async def evaluate_in_background(fed: Federation, run: Run) -> AsyncIterator[None]:
-    """Have models measured for as long as something else is done: the first that has yet to be by all sites, whoever is
-    at work doing so afterwards, and the newest by those that are idle.
+    """Evaluate pending models while the ``async with`` block runs.
 
-    Whoever has not answered by then is asked again the next time.
+    All sites evaluate the oldest pending model, busy ones after their training. Idle sites also evaluate the newest.
+    Unanswered assignments are resent on the next call.
     """
-    unmeasured = fed.rounds.list_committed(run.id)
-    if not unmeasured:
+    pending = fed.rounds.list_committed(run.id)
+    if not pending:
         yield
         return
-    # They hear of it before they are asked to train: what comes first at a site is done first.
-    first, newest = unmeasured[0], unmeasured[-1]
-    asked = [(first, _everyone(fed, run, first))]
+    # Sites work in arrival order, so send these before the next training assignments.
+    first, newest = pending[0], pending[-1]
+    asked = [(first, _list_evaluators(fed, run, first))]
     if newest != first and not run.plan.evaluation.protected:  # a few idle sites are too few to pool
-        asked.append((newest, _everyone(fed, run, newest) - list_busy(fed, run)))
-    collections = [(round, _ask_to_measure(fed, run, round, sites)) for round, sites in asked]
+        asked.append((newest, _list_evaluators(fed, run, newest) - list_busy(fed, run)))
+    collections = [(round, _assign_evaluation(fed, run, round, sites)) for round, sites in asked]
     tasks = [
-        asyncio.create_task(_or_hold(fed, run, round, collection, by_all=round == first))
+        asyncio.create_task(_collect_or_pause(fed, run, round, collection, by_all=round == first))
         for round, collection in collections
     ]
     try:
@@ -61,35 +63,36 @@ async def evaluate_in_background(fed: Federation, run: Run) -> AsyncIterator[Non
 
 
 def close_earlier_evaluations(fed: Federation, run: Run, newest: Round) -> None:
-    """Wait no longer for what idle sites say of models before the newest; nor for what all say, if that takes too long.
+    """Close the idle-site evaluations of models before ``newest``, and an overdue evaluation by all sites.
 
-    Whoever was at work when a model was made has ended that within ``max_staleness`` models or been let go, and has as
-    long again to measure it.
+    A busy site finishes or is cancelled within ``max_staleness`` rounds, and gets as many again to evaluate.
     """
     earlier = fed.rounds.list_committed(run.id)[:-1]
     for round in earlier[1:]:
-        _conclude(fed, run, round, "there is a newer model to measure", by_all=False)
+        _finish(fed, run, round, "there is a newer model to evaluate", by_all=False)
     for round in earlier[:1]:
         if run.plan.buffer and newest.number - round.number > 2 * (run.plan.buffer.max_staleness + 1):
-            _conclude(fed, run, round)
+            _finish(fed, run, round)
 
 
-async def _or_hold(fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool) -> None:
+async def _collect_or_pause(fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool) -> None:
     try:
-        await _answered(fed, run, round, collection, by_all=by_all)
+        await _collect_metrics(fed, run, round, collection, by_all=by_all)
     except FoedusError as error:
         fed.hold(run.id, str(error))
 
 
-async def _answered(fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool = True) -> Round:
+async def _collect_metrics(
+    fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool = True
+) -> Round:
     work = Work(run.id, round.number, Phase.EVALUATE)
     if fed.secagg.find(work.pooling) is None:  # an open session has its participants already
         await fed.collector.collect(work, collection)
     pooled = await pool_metrics(fed, run, round) if run.plan.evaluation.protection != "none" else None
-    return _conclude(fed, run, round, by_all=by_all, pooled=pooled)
+    return _finish(fed, run, round, by_all=by_all, pooled=pooled)
 
 
-def _conclude(
+def _finish(
     fed: Federation,
     run: Run,
     round: Round,
@@ -98,10 +101,10 @@ def _conclude(
     by_all: bool = True,
     pooled: dict[str, float] | None = None,
 ) -> Round:
-    """Take a round's model for measured, with the answers there are; ``late`` says why no other is waited for.
+    """Finish an evaluation with the results so far. ``late`` is the reason recorded for missing sites.
 
-    Only one that was measured ``by_all`` can be the best or reach the target: the figures of a few idle sites are no
-    match for those of others. ``pooled`` are the metrics from secure aggregation, if the plan uses it.
+    Only a model evaluated ``by_all`` can be the best or reach the target, because metrics from a few idle sites are not
+    comparable. ``pooled`` holds the metrics from secure aggregation, if the plan uses it.
     """
     plan, work = run.plan.evaluation, Work(run.id, round.number, Phase.EVALUATE)
     parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
@@ -121,17 +124,16 @@ def _conclude(
     return round
 
 
-def _everyone(fed: Federation, run: Run, round: Round) -> set[str]:
-    """Every connected site, and those whose updates are in the model: after the server's own restart
-    nobody is connected yet, and they are on their way back."""
+def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
+    """Return the connected sites and the round's contributors, which may be reconnecting after a server restart."""
     asked = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     contributed = {p.site for p in asked if p.verdict is Verdict.ACCEPTED}
-    contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # whenever they were asked
+    contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # including those assigned in earlier rounds
     return {*fed.available(run.plan.task), *contributed & fed.registry.active_sites()}
 
 
-def _ask_to_measure(fed: Federation, run: Run, round: Round, sites: set[str]) -> Collection:
-    """Ask those of the sites that were not asked yet; the collection of what all will answer."""
+def _assign_evaluation(fed: Federation, run: Run, round: Round, sites: set[str]) -> Collection:
+    """Assign the evaluation to the sites that lack it, and return the collection of all responses."""
     work = Work(run.id, round.number, Phase.EVALUATE)
     asked = {part.site for part in fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)}
     if new := sorted(sites - asked):

@@ -1,4 +1,4 @@
-"""Asking the sites of a round for something, and waiting for their answers."""
+"""Dispatch of assignments and collection of the sites' responses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def collect_responses(
     quorum: int,
     indispensable: str | None = None,
 ) -> tuple[Collection, CollectionDecision]:
-    """As ``ask``, and wait until enough have answered, or nobody else will."""
+    """Call ``send_assignments``, then wait until enough sites have responded or the rest have timed out."""
     collection = send_assignments(
         fed, run, round, work, parts, target=target, quorum=quorum, indispensable=indispensable
     )
@@ -38,15 +38,12 @@ def send_assignments(
     quorum: int,
     indispensable: str | None = None,
 ) -> Collection:
-    """Tell those who have not answered what they are asked; the collection of what they will answer.
+    """Send the assignment to the sites in ``parts`` that have not responded, and return the collection to wait on.
 
     Args:
-        fed, run, round: where.
-        work: what they are asked.
-        parts: whom.
-        target: so many answers end it at once.
-        quorum: so many suffice.
-        indispensable: the site without whose answer none of it is of use, if there is one.
+        target: The number of responses that ends the wait immediately.
+        quorum: The minimum number of responses.
+        indispensable: A site whose response is required, such as the rule's reference site.
     """
     cohort = run.plan.cohort
     ends = fed.clock.monotonic() + (cohort.round_seconds or float("inf"))
@@ -55,7 +52,7 @@ def send_assignments(
     asked = [p.site for p in parts if p.verdict is Verdict.ASKED]
     collection.ask(asked, fed.clock.monotonic())
     if asked:
-        order = build_assignment(fed, run, round, work.phase)
+        assignment = build_assignment(fed, run, round, work.phase)
         for site in asked:
-            fed.sessions.send(site, order)
+            fed.sessions.send(site, assignment)
     return collection

@@ -1,4 +1,4 @@
-"""Who takes part in a round: a pure, seeded choice among the sites that could."""
+"""Cohort sampling, and aggregation of the metrics that sites report."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ...plan import Cohort, Plan
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The sites to ask; ``target`` answers close the round at once, ``quorum`` of them suffice."""
+    """A sampled cohort. ``target`` updates close the round immediately, and ``quorum`` is the minimum."""
 
     cohort: tuple[str, ...]
     target: int
@@ -24,53 +24,44 @@ class Selection:
 def sample_uniform(
     cohort: Cohort, available: Collection[str], *, seed: int, round: int, attempt: int = 1, always: str | None = None
 ) -> Selection | None:
-    """Choose a cohort uniformly without replacement; None if too few sites are available.
+    """Sample a cohort uniformly without replacement, or return None if too few sites are available.
 
-    ``always`` names a site that every round needs: it is one of the cohort, or there is no round.
-
-    The choice is a pure function of the seed, the round, the attempt and the set of available
-    names, so that a rerun with the same sites chooses the same cohorts.
+    The site ``always`` must be available and is always included. The sample depends only on the seed, round, attempt
+    and set of available sites, so reruns choose the same cohorts.
     """
     if len(available) < cohort.sites_needed or not available or (always is not None and always not in available):
         return None
-    size = cohort.count or max(cohort.sites_needed, math.ceil(_written(cohort.fraction) * len(available)))
-    asked = min(len(available), math.ceil(size * (1 + _written(cohort.over_selection))))
-    draw = random.Random(f"foedus/cohort/{seed}/{round}/{attempt}")
-    chosen = draw.sample(sorted(available), asked)
+    size = cohort.count or max(cohort.sites_needed, math.ceil(_to_fraction(cohort.fraction) * len(available)))
+    asked = min(len(available), math.ceil(size * (1 + _to_fraction(cohort.over_selection))))
+    rng = random.Random(f"foedus/cohort/{seed}/{round}/{attempt}")
+    chosen = rng.sample(sorted(available), asked)
     if always is not None and always not in chosen:
         chosen[0] = always
     return Selection(tuple(sorted(chosen)), size, cohort.quorum or size)
 
 
 def sample_poisson(available: Collection[str], probability: float, chance: random.Random) -> Selection:
-    """Choose each site by itself with the same probability (Poisson sampling); perhaps none.
+    """Sample each site independently with the given probability. The cohort may be empty.
 
-    All that are chosen are waited for, and whoever answers suffices: a round made again until enough had answered would
-    say how many were chosen. ``chance`` must be what nobody can repeat.
+    The round waits for all sampled sites but has no quorum, because retries would leak the sample size. ``chance`` must
+    be an unpredictable generator.
     """
     chosen = tuple(site for site in sorted(available) if chance.random() < probability)
     return Selection(chosen, len(chosen), 0)
 
 
 def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
-    """One value of each metric, which no liar moves far where the plan expects any: metrics end runs.
+    """Aggregate the sites' (number of examples, metrics) pairs.
 
-    Args:
-        plan: the run's.
-        metrics: (number of examples, metrics) of each site.
+    Metrics can stop a run, so Byzantine-robust plans use the median. Other plans use the weighted mean.
     """
     clipped = plan.gossip is not None and plan.gossip.mixing == "clipped"
-    withstands = clipped or aggregator_for(plan.aggregator).rule.f != 0
-    return median_metrics(metrics) if withstands else weighted_mean(metrics, plan.aggregator.max_examples)
+    robust = clipped or aggregator_for(plan.aggregator).rule.f != 0
+    return median_metrics(metrics) if robust else weighted_mean(metrics, plan.aggregator.max_examples)
 
 
 def weighted_mean(metrics: Iterable[tuple[int, Mapping[str, float]]], max_examples: int) -> dict[str, float]:
-    """Means over all examples of all sites; a metric counts only where it was reported.
-
-    Args:
-        metrics: (number of examples, metrics) of each site.
-        max_examples: what one site's number of examples may weigh at most, as for its update.
-    """
+    """Average each metric over the sites that report it, weighted by example counts capped at ``max_examples``."""
     reported: dict[str, list[tuple[int, float]]] = {}
     for num_examples, values in metrics:
         for name, value in values.items():
@@ -79,11 +70,7 @@ def weighted_mean(metrics: Iterable[tuple[int, Mapping[str, float]]], max_exampl
 
 
 def median_metrics(metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
-    """Medians over the sites that measured anything: within what honest sites say while they are the most.
-
-    Args:
-        metrics: (number of examples, metrics) of each site.
-    """
+    """Return each metric's median over the sites with examples. An honest majority keeps it in the honest range."""
     reported: dict[str, list[float]] = {}
     for num_examples, values in metrics:
         for name, value in values.items() if num_examples else ():
@@ -100,10 +87,10 @@ def _mean(pairs: list[tuple[int, float]]) -> float:
     total = sum(weight for weight, _ in pairs)
     counted = [value for weight, value in pairs if weight]
     mean = sum(weight / total * value for weight, value in pairs)
-    # A mean lies between its values; rounding must not push it out, where it might even overflow.
+    # Rounding must not push the mean outside the range of its values, where it could overflow.
     return min(max(mean, min(counted)), max(counted))
 
 
-def _written(number: float) -> Fraction:
-    # As it stands in the plan: 0.07 of 100 sites are 7, where 0.07 * 100 in floating point is above 7.
+def _to_fraction(number: float) -> Fraction:
+    # Use the decimal from the plan: 0.07 * 100 exceeds 7 in floating point and would round up to 8 sites.
     return Fraction(str(number))

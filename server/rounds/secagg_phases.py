@@ -1,4 +1,4 @@
-"""The phases of a secure sum, one after the other, whatever is summed."""
+"""The phase loop of a secure aggregation session, shared by training, evaluation and analytics."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..storage.records import Verdict
 
 
 class Participant(Protocol):
-    """A site's part in the work."""
+    """A site and its participation status."""
 
     @property
     def site(self) -> str: ...
@@ -28,17 +28,15 @@ async def run_phases(
     let_go: Callable[[SecAggSession], None],
     answers: Callable[[SecAggSession], Awaitable[object]],
 ) -> SecAggSession:
-    """Lead an open session until its last phase is over: then the sum can be opened, if enough has been said.
+    """Run an open session to the end of its unmasking phase.
 
     Args:
-        fed: the server's state.
-        work: what the session is for.
-        let_go: tells the sites that it goes on without.
-        answers: waits until all that are asked have answered, or the phase's time is over.
+        let_go: Notifies the sites that have dropped out. Called before each phase.
+        answers: Waits until all sites have responded or the phase times out.
 
     Raises:
-        SecureSumFailed: this attempt is over, and nothing was revealed.
-        StoreError: something could not be recorded, and has no effect.
+        SecureSumFailed: The attempt failed before anything was revealed.
+        StoreError: A step could not be stored and has no effect.
     """
     while True:
         session = fed.secagg.current(work)
@@ -46,7 +44,7 @@ async def run_phases(
         for id in session.state.waiting:
             fed.sessions.send(session.names[id], SecureMessage(work, session.outgoing[id]))
         await answers(session)
-        session = fed.secagg.current(work)  # another, if what was heard meanwhile could not be recorded
+        session = fed.secagg.current(work)  # the session is rebuilt if a message could not be stored
         if session.state.revealing:
             return session
         fed.secagg.close(work)
@@ -62,16 +60,13 @@ async def collect_phase(
     seconds: float,
     enough: int | None = None,
 ) -> None:
-    """Wait until everybody who is still in it has answered, or the phase's time is over.
+    """Wait until all remaining participants have responded or the phase times out.
 
     Args:
-        fed: the server's state.
-        work: what the session is for.
-        session: as it is.
-        asked: who was asked to do the work, and what became of each.
-        silence_seconds: for so long nothing of a site need move.
-        seconds: for so long the phase may last.
-        enough: so many masked updates end it early; None where everybody's answer is waited for.
+        asked: The assigned sites and their statuses.
+        silence_seconds: The time a site may go without progress.
+        seconds: The time limit of the phase.
+        enough: The number of masked updates that ends the phase early, or None to wait for all sites.
     """
     now = fed.clock.monotonic()
     collection = Collection(enough or len(session.descriptor.participants), 0, silence_seconds, now + seconds)

@@ -7,15 +7,13 @@ results. The session is recorded message by message, so a restarted server conti
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Iterator
+from dataclasses import replace
 
 from ...errors import ConfigError, SecureSumFailed
 from ...plan import DEFAULT_MIN_SITES
 from ...privacy.evaluation import decode_metrics, session_fields
-from ...privacy.secagg.crypto.prg import Suite
 from ...privacy.secagg.crypto.signing import site_id
-from ...privacy.secagg.parameters.descriptor import NUM_DEADLINES, SessionDescriptor
 from ...privacy.secagg.planning.session import choose_masking_parameters, resolve_colluders
 from ...privacy.secagg.server.state_machine import MaskingServer
 from ...privacy.secagg.server.unmasking import recover_masks, unmask_sum
@@ -23,6 +21,7 @@ from ...protos.config_digest import evaluation_sha256
 from ...protos.messages import Outcome, Phase, Question, Release, Work
 from ..federation import Federation
 from ..notices import record_notice
+from ..secagg.descriptor import build_integer_descriptor
 from ..secagg.sessions import SecAggSession
 from ..secagg.state import snapshot_state
 from ..storage.records import ALIVE, Notice, Round, Run, Verdict
@@ -85,7 +84,7 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float
 async def _run_phases(
     fed: Federation, run: Run, evaluation: Work, session: SecAggSession, silent: set[str]
 ) -> SecAggSession:
-    """Lead one attempt through its last phase, adding the sites that miss a phase to ``silent``."""
+    """Run one attempt through its last phase, adding the sites that miss a phase to ``silent``."""
     work, seconds = evaluation.pooling, run.plan.cohort.deadline_seconds
     for site in session.names.values():
         fed.sessions.send(site, _build_request(work, session))
@@ -124,24 +123,11 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: 
     if len(ready) < least:
         raise ConfigError(f"{len(ready)} sites in the roster have evaluated, and {least} are needed")
     # Where the cohort is large enough, also meet the limits of sites that require protection.
-    terms = choose_masking_parameters(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
-    survivors = min(len(ready), terms.min_survivors)
+    masking = choose_masking_parameters(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
+    masking = replace(masking, min_survivors=min(len(ready), masking.min_survivors))
     request_sha256 = evaluation_sha256(build_assignment(fed, run, round, Phase.EVALUATE))
-    descriptor = SessionDescriptor(
-        suite=Suite.AES_256_CTR,
-        federation=roster.federation,
-        run=work.run,
-        round=work.round,
-        attempt=attempt,
-        roster_digest=roster.digest,
-        participants=tuple(sorted(ready)),
-        degree=terms.degree,
-        threshold=terms.threshold,
-        dropouts=terms.dropouts,
-        colluders=colluders,
-        min_sites=survivors,
-        min_survivors=survivors,
-        deadlines_seconds=(math.ceil(plan.cohort.deadline_seconds),) * NUM_DEADLINES,
-        **session_fields(plan.evaluation.pooled_metrics, request_sha256),
+    fields = session_fields(plan.evaluation.pooled_metrics, request_sha256)
+    descriptor = build_integer_descriptor(
+        work, attempt, roster, ready, masking, colluders, masking.min_survivors, plan.cohort.deadline_seconds, fields
     )
     return fed.secagg.open(work, attempt, descriptor, roster)

@@ -1,4 +1,4 @@
-"""When a run is over: its rounds are done, its target is reached, or its privacy budget is spent."""
+"""Stopping criteria of a run: number of rounds, target metric and privacy budget."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from ..storage.records import Round, Run
 
 
 def is_last_round(run: Run, round: Round) -> bool:
-    """Whether no other round follows one that has a model."""
+    """Return whether the run ends after this committed round."""
     evaluation = run.plan.evaluation
-    # The best model may be that of an earlier round; in a run of gossip there is none to be recorded.
+    # Check both values: the best model may be from an earlier round, and gossip runs record no best model.
     known = (run.best_value, round.evaluation_metrics.get(evaluation.metric))
     reached = any(value is not None and evaluation.reached(value) for value in known)
     return round.number >= run.plan.rounds or reached or bool(check_privacy_budget(round))
 
 
 def check_privacy_budget(round: Round) -> str:
-    """That no further round fits into the run's privacy budget; "" if one does, or there is none."""
+    """Return the reason for stopping if the privacy budget allows no further round, otherwise ""."""
     account = read_account(round.account) if round.account else None
     if account is None or account.rounds_left != 0:
         return ""

@@ -1,4 +1,4 @@
-"""Sites that may no longer take part: what they have open ends at once, and what they owe is not waited for."""
+"""Suspension of sites, and cancellation of the work of suspended or revoked sites."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from .assignments import list_unanswered, make_query_work
 
 
 def disconnect_site(fed: Federation, member: Member) -> None:
-    """End what a site that was suspended or revoked has open, and settle what it was asked and has not sent."""
+    """End the session of a suspended or revoked site, and reject its unanswered assignments and queries."""
     reason = f"the site was {member.state}"
     session = fed.sessions.get(member.name)
     if session is not None:
         session.end(reason)
-    # Nothing it was asked for and has not sent yet will be taken, not even from a stream that is open.
+    # Recording the rejection also blocks uploads on streams that are still open.
     for work in list_unanswered(fed, member.name):
         fed.participations.settle(work, member.name, Verdict.REJECTED, code=NotApproved.__name__, reason=reason)
         fed.collector.settle(member.name, work, accepted=False)
@@ -25,16 +25,16 @@ def disconnect_site(fed: Federation, member: Member) -> None:
 
 
 def suspend_distrusted(fed: Federation) -> None:
-    """Suspend every active site whose updates were rejected too often, if the settings say how often that is.
+    """Suspend the active sites whose rejection rate exceeds ``reputation.suspend_above``, if it is set.
 
-    To be called after a round and when the server starts: one that was killed in between finds the same sites.
+    Call it after each round and at startup, in case the server was killed just after a commit.
     """
     policy = fed.config.reputation
     if policy.suspend_above is None:
         return
-    for site, standing in fed.registry.list_distrusted(policy.suspend_above, policy.after_rounds).items():
+    for site, reputation in fed.registry.list_distrusted(policy.suspend_above, policy.after_rounds).items():
         reason = (
-            f"its rejection rate is {standing.rejection_rate:.3g} after {standing.rounds_judged} rounds, "
+            f"its rejection rate is {reputation.rejection_rate:.3g} after {reputation.rounds_judged} rounds, "
             f"reputation.suspend_above is {policy.suspend_above:g}"
         )
         suspended = fed.registry.change("site", site, "suspend", reason)

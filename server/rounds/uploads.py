@@ -1,10 +1,12 @@
-"""Updates on their way in: resumable, checked against their header, decided once and for good."""
+"""Resumable uploads of updates. Each is verified against its header, then accepted or rejected exactly once."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -38,38 +40,37 @@ class IncomingUpdate:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Opening:
-    """An upload of which is looked up what has come before: so much has not."""
+class _Reservation:
+    """A disk space reservation for an upload whose partial file is still being hashed."""
 
     missing_bytes: int
 
 
 class UploadReceiver:
-    """Receives updates; for each, begin, then chunks, then finish."""
+    """Receives updates. Call ``begin``, then ``write`` for each chunk, then ``finish``."""
 
     def __init__(self, fed: Federation) -> None:
         self._fed = fed
         self._incoming: dict[tuple[str, int, str], IncomingUpdate] = {}
-        self._opening: dict[tuple[str, int, str], _Opening] = {}
+        self._reservations: dict[tuple[str, int, str], _Reservation] = {}
 
     async def begin(self, site: str, header: UploadHeader) -> IncomingUpdate | Receipt:
-        """Open an upload where it was left, or say what has been decided already.
+        """Start or resume an upload, or return its receipt if it is already decided.
 
         Raises:
-            StaleRound: the site was never asked for this, has begun again on another stream, or has masked
-                the update for an earlier attempt.
-            AccessDenied: shares of sums are in another site's name.
-            DiskFull: there is no room for the update.
+            StaleRound: The work was not assigned, a newer stream took over, or the masks are for an earlier attempt.
+            AccessDenied: Shares of sums name another sender.
+            DiskFull: The update does not fit on the disk.
         """
         admitted = self._admit(site, header)
         return admitted if isinstance(admitted, Receipt) else await self._open(site, header)
 
     def _admit(self, site: str, header: UploadHeader) -> tuple[Layout, bool] | Receipt:
-        """The layout of an update that may come, and whether it is late; or what has been decided."""
+        """Return (layout, is late) if the upload may proceed, otherwise its receipt."""
         fed = self._fed
         part = fed.participations.find(header.work, site)
         round = fed.rounds.find(header.run, header.round)
-        # The same answer for another site's run as for none at all: a site learns nothing about either.
+        # Unknown runs and other sites' runs give the same error, so that a site cannot discover runs.
         if part is None or round is None:
             raise StaleRound(f"{site} was not asked to train in {header.work}")
         run = fed.runs.find(header.run)
@@ -96,57 +97,57 @@ class UploadReceiver:
         """Append a chunk.
 
         Raises:
-            ProtocolError: it is empty, does not continue where the last one ended, or exceeds the header's size.
-            StaleRound: the same site has begun again on another stream.
-            DiskFull: the chunk could not be stored; what came before stays.
+            ProtocolError: The chunk is empty, has the wrong offset or exceeds the announced size.
+            StaleRound: A newer stream of the same site took over.
+            DiskFull: The chunk cannot be stored. Earlier chunks are kept.
         """
         if incoming.replaced:
-            raise StaleRound("the upload goes on in another stream of the same site")
-        with self._holding(incoming.header):
+            raise StaleRound("the upload continues in another stream of the same site")
+        with self._pause_on_store_error(incoming.header):
             incoming.file.write(offset, data)
         self._fed.collector.keep_alive(incoming.site)
 
     async def finish(self, incoming: IncomingUpdate) -> Receipt:
-        """Check the whole update and record the decision; the receipt may be sent after that.
+        """Verify the complete upload, store the decision and return the receipt.
 
         Raises:
-            CorruptTransfer: the bytes are not the ones announced; the site must send them again.
+            CorruptTransfer: The content does not match the header, and the site must resend it.
         """
         fed, header, site = self._fed, incoming.header, incoming.site
         partial = fed.inbox.partial(header.run, header.round, site, header.sha256)
         self._close(incoming)
         incoming.file.verify(header.sha256, partial)
         failed: InvalidUpdate | StoreError | SecureSumFailed | None = None
-        seen: DealInfo | None = None
+        deal: DealInfo | None = None
         try:
             if header.masked:
-                # Once the others have acknowledged it, its site cannot make it again.
-                with storage_errors(f"keeping the update of {site}"):
+                # A site cannot recreate a masked update once the other sites have acknowledged it.
+                with storage_errors(f"storing the update of {site}"):
                     await asyncio.to_thread(sync_file, partial)
             if awaits_sum_shares(header):
                 await asyncio.to_thread(require_elements, partial)
-            elif header.masked and self._deals_apart(header):
-                seen = await asyncio.to_thread(scan_deal_file, partial)
+            elif header.masked and self._is_out_of_band(header):
+                deal = await asyncio.to_thread(scan_deal_file, partial)
             elif not header.masked:
                 await asyncio.to_thread(scan, incoming.layout, partial)
-        except (InvalidUpdate, StoreError, SecureSumFailed) as error:  # of the disk too if the round was over meanwhile
+        except (InvalidUpdate, StoreError, SecureSumFailed) as error:  # a finished round deletes the file
             failed = error
         return (
-            self._decide_sums(incoming, failed) if awaits_sum_shares(header) else self._decide(incoming, failed, seen)
+            self._decide_sums(incoming, failed) if awaits_sum_shares(header) else self._decide(incoming, failed, deal)
         )
 
     def abandon(self, incoming: IncomingUpdate) -> None:
-        """The stream broke: what was received stays for the next attempt."""
+        """Close an interrupted upload, keeping the received bytes for a retry."""
         self._close(incoming)
 
     def _decide(
         self,
         incoming: IncomingUpdate,
         failed: InvalidUpdate | StoreError | SecureSumFailed | None,
-        seen: DealInfo | None,
+        deal: DealInfo | None,
     ) -> Receipt:
-        # No await in here: between looking at the round and recording the update nothing can close it.
-        # And a closed round stands: whoever is found out only then was late, and is not counted as exposed.
+        # No await here: the round must not close between the check and the write.
+        # A closed round is final, so an invalid update found afterwards is late and does not count against f.
         fed, header, site = self._fed, incoming.header, incoming.site
         admitted = self._admit(site, header)
         if isinstance(admitted, Receipt):
@@ -158,15 +159,15 @@ class UploadReceiver:
             return self._reject(site, header, failed, late=late)
         if failed is not None:
             raise failed
-        with storage_errors(f"keeping the update of {site}"):
-            _name(partial, fed.inbox.update(header.run, header.round, site), durable=bool(header.masked))
+        with storage_errors(f"storing the update of {site}"):
+            _move_into_place(partial, fed.inbox.update(header.run, header.round, site), durable=bool(header.masked))
         verdict = Verdict.LATE if late else Verdict.ACCEPTED
-        with self._holding(header):
-            refusal = self._masked(site, header, seen)
+        with self._pause_on_store_error(header):
+            refusal = self._pass_to_session(site, header, deal)
             if refusal is not None:
                 return self._reject(site, header, refusal, late=refusal.reason == AbortCode.LATE)
             fed.participations.settle(header.work, site, verdict, upload=header)
-        # After a crash an update may come again, when another answer of its site is awaited already.
+        # After a crash an update may be resent while a later phase is already waiting for the same site.
         if not header.masked or site not in fed.secagg.current(header.work).waiting:
             fed.collector.settle(site, header.work, accepted=not late)
         fed.metrics.count_update(verdict)
@@ -177,7 +178,7 @@ class UploadReceiver:
     def _decide_sums(
         self, incoming: IncomingUpdate, failed: InvalidUpdate | StoreError | SecureSumFailed | None
     ) -> Receipt:
-        """As ``_decide``, without an await; but what was decided about the site's update stays."""
+        """Accept or reject shares of sums without changing the status of the site's update. Must not await."""
         fed, header, site = self._fed, incoming.header, incoming.site
         admitted = self._admit(site, header)
         if isinstance(admitted, Receipt):
@@ -189,8 +190,8 @@ class UploadReceiver:
             partial.unlink(missing_ok=True)
             return Receipt(False, failed.code, str(failed))
         path, digest = fed.inbox.sums(header.run, header.round, site), bytes.fromhex(header.sha256)
-        with self._holding(header), storage_errors(f"keeping the shares of {site}"):
-            _name(partial, path, durable=True)
+        with self._pause_on_store_error(header), storage_errors(f"storing the shares of {site}"):
+            _move_into_place(partial, path, durable=True)
             refusal = fed.secagg.receive(
                 site,
                 header.work,
@@ -206,27 +207,23 @@ class UploadReceiver:
         fed.metrics.count_bytes("up", header.num_bytes)
         return Receipt(True)
 
-    def _deals_apart(self, header: UploadHeader) -> bool:
+    def _is_out_of_band(self, header: UploadHeader) -> bool:
         return is_out_of_band(self._fed.secagg.current(header.work).descriptor)
 
-    def _masked(self, site: str, header: UploadHeader, seen: DealInfo | None) -> SecureSumFailed | None:
-        """Tell the secure sum of the words or shares that have come; why it does not take them.
-
-        Raises:
-            StoreError: they could not be read or recorded.
-        """
+    def _pass_to_session(self, site: str, header: UploadHeader, deal: DealInfo | None) -> SecureSumFailed | None:
+        """Pass a masked or secret-shared update to its session. Return the error if the session rejects it."""
         if not header.masked:
             return None
-        sums, work = self._fed.secagg, header.work
-        if seen is not None:
-            refusal = sums.receive(site, work, seen.signed, boxes=seen.boxes)
-        elif uses_shares(sums.current(work).state):  # the file is a message by itself
+        sessions, work = self._fed.secagg, header.work
+        if deal is not None:
+            refusal = sessions.receive(site, work, deal.signed, boxes=deal.boxes)
+        elif uses_shares(sessions.current(work).state):  # the file is a message by itself
             path = self._fed.inbox.update(header.run, header.round, site)
             with storage_errors(f"reading {path}"):
-                refusal = sums.receive(site, work, path.read_bytes())
+                refusal = sessions.receive(site, work, path.read_bytes())
         else:
             digest = bytes.fromhex(header.sha256)
-            refusal = sums.receive(site, work, header.masked, words_digest=digest, num_bytes=header.num_bytes)
+            refusal = sessions.receive(site, work, header.masked, words_digest=digest, num_bytes=header.num_bytes)
         return abort(refusal.code, refusal.reason, refusal.blamed) if refusal else None
 
     async def _open(self, site: str, header: UploadHeader) -> IncomingUpdate | Receipt:
@@ -236,11 +233,11 @@ class UploadReceiver:
         if earlier is not None:
             earlier.replaced = True
             earlier.file.close()
-        with self._holding(header):
-            self._opening.pop(key, None)
-            mine = self._require_room(site, header)
-            # Hashing what a large update left takes seconds, in which the others are served.
-            self._opening[key] = mine
+        with self._pause_on_store_error(header):
+            self._reservations.pop(key, None)
+            reservation = self._reserve_space(site, header)
+            # Hashing a large partial file takes seconds, so it runs off the event loop.
+            self._reservations[key] = reservation
             opening = asyncio.to_thread(fed.inbox.open_partial, header.run, header.round, site, header.sha256)
             failed: StoreError | None = None
             try:
@@ -248,12 +245,12 @@ class UploadReceiver:
             except StoreError as error:
                 failed = error
             finally:
-                newest = self._opening.get(key) is mine
+                newest = self._reservations.get(key) is reservation
                 if newest:
-                    del self._opening[key]
-            # Meanwhile everything may have changed; from here to the end nothing can.
+                    del self._reservations[key]
+            # The state may have changed during the await, so check again. There is no await below.
             if not newest:
-                raise StaleRound("the upload goes on in another stream of the same site")
+                raise StaleRound("the upload continues in another stream of the same site")
             admitted = self._admit(site, header)
             if isinstance(admitted, Receipt):
                 return admitted
@@ -267,20 +264,20 @@ class UploadReceiver:
         self._incoming[key] = incoming
         return incoming
 
-    def _require_room(self, site: str, header: UploadHeader) -> _Opening:
-        """What is still to come of an upload, if it fits beside what is still to come of all others."""
+    def _reserve_space(self, site: str, header: UploadHeader) -> _Reservation:
+        """Reserve disk space for the rest of an upload, allowing for all other uploads in progress."""
         partial = self._fed.inbox.partial(header.run, header.round, site, header.sha256)
-        here = partial.stat().st_size if partial.exists() else 0
-        coming = sum(other.file.missing_bytes for other in self._incoming.values())
-        coming += sum(other.missing_bytes for other in self._opening.values())
+        stored = partial.stat().st_size if partial.exists() else 0
+        reserved = sum(other.file.missing_bytes for other in self._incoming.values())
+        reserved += sum(other.missing_bytes for other in self._reservations.values())
         free = shutil.disk_usage(self._fed.inbox.folder).free
-        if free - coming < header.num_bytes - here + min(DISK_RESERVE_BYTES, header.num_bytes):
+        if free - reserved < header.num_bytes - stored + min(DISK_RESERVE_BYTES, header.num_bytes):
             raise DiskFull(
                 f"an update of {header.num_bytes} bytes does not fit into the {free} bytes left on the disk"
-                + (f", of which {coming} are for others on their way" if coming else ""),
+                + (f", of which {reserved} are reserved for other uploads" if reserved else ""),
                 hint="free some space; the run can then be resumed",
             )
-        return _Opening(header.num_bytes - here)
+        return _Reservation(header.num_bytes - stored)
 
     def _close(self, incoming: IncomingUpdate) -> None:
         incoming.file.close()
@@ -297,26 +294,18 @@ class UploadReceiver:
         fed.feed.publish(f"update_{verdict}", run=header.run, round=header.round, site=site, detail=str(error))
         return Receipt(False, error.code, str(error))
 
-    def _holding(self, header: UploadHeader) -> _Holding:
-        return _Holding(self._fed, header.run)
+    @contextmanager
+    def _pause_on_store_error(self, header: UploadHeader) -> Iterator[None]:
+        """Pause the run if the block raises ``StoreError``."""
+        try:
+            yield
+        except StoreError as error:
+            self._fed.hold(header.run, str(error))
+            raise
 
 
-def _name(partial: Path, path: Path, *, durable: bool) -> None:
-    """Give what has come its name; what a site cannot make again has it after a power cut too."""
+def _move_into_place(partial: Path, path: Path, *, durable: bool) -> None:
+    """Move a complete upload into place. If ``durable``, the rename survives a power failure."""
     os.replace(partial, path)
     if durable:
         sync_folder(path.parent)
-
-
-@dataclass(frozen=True, slots=True)
-class _Holding:
-    """Pauses the run when the server cannot store what belongs to it."""
-
-    fed: Federation
-    run: str
-
-    def __enter__(self) -> None: ...
-
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if isinstance(error, StoreError):
-            self.fed.hold(self.run, str(error))

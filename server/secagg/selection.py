@@ -1,8 +1,8 @@
-"""Whom a plan's rule selects among sites of which the server knows nothing but the distances of their updates.
+"""Byzantine-robust selection from pairwise distances, for the modes ``sketch`` and ``shares``.
 
-Bulyan selects by its first stage; its second is over the means of groups of those selected.
+Bulyan's first stage selects sites. Its second stage runs on the means of groups of the selected sites.
 
-Shape suffixes: P points, the last of them the origin; N sites judged.
+Shape suffixes: P points, of which the last is the origin; N candidate sites.
 """
 
 from __future__ import annotations
@@ -26,59 +26,59 @@ from ...privacy.sharing.selection import integer_weights
 
 
 def apply_session_f(session: SessionDescriptor, plan: Plan) -> Plan:
-    """The plan with the session's f, which is lower where liars are left out already."""
+    """Return the plan with the session's f, which is lower if Byzantine sites are already excluded."""
     if plan.aggregator.f is None:
         return plan
     return plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"f": session.byzantine})})
 
 
-def evaluate_rule(plan: Plan, session: SessionDescriptor, judged: Candidates) -> Decision:
-    """What the rule decides of the sites judged, in their order; the same from the same.
+def evaluate_rule(plan: Plan, session: SessionDescriptor, candidates: Candidates) -> Decision:
+    """Apply the rule to the candidates' distances. The decision is deterministic and in candidate order.
 
     Raises:
-        TooFewUpdates, InvalidUpdate: it cannot decide about so few, or with so many found worthless.
+        TooFewUpdates, InvalidUpdate: There are too few candidates, or too many invalid updates.
     """
-    aggregator, geometry = aggregator_for(plan.aggregator), Geometry(judged.squared_PP / session.scale**2)
+    aggregator, geometry = aggregator_for(plan.aggregator), Geometry(candidates.squared_PP / session.scale**2)
     if session.in_groups:
-        aggregator = replace(aggregator, rule=_bulyan(aggregator).first_stage)
-    return decide_by_distances(aggregator, geometry, num_refused=judged.num_faulty)
+        aggregator = replace(aggregator, rule=_get_bulyan(aggregator).first_stage)
+    return decide_by_distances(aggregator, geometry, num_refused=candidates.num_faulty)
 
 
-def make_group_combination(plan: Plan, judged: Candidates, decision: Decision, num_groups: int) -> Coordinatewise:
-    """What Bulyan's second stage makes of the means of so many groups of those selected.
+def make_group_combination(plan: Plan, candidates: Candidates, decision: Decision, num_groups: int) -> Coordinatewise:
+    """Return Bulyan's second stage over the means of ``num_groups`` groups of selected sites.
 
-    Each liar among them spoils one group at the most; those that were found before are in none. As in
-    ``decide_by_distances``, a rule that withstands nobody goes on without those that are too long.
+    Each undetected Byzantine site corrupts at most one group, and detected ones are in none. As in
+    ``decide_by_distances``, a rule with f = 0 simply drops updates above the norm bound.
 
     Raises:
-        TooFewUpdates: the groups are no more than 2f.
+        TooFewUpdates: There are at most 2f groups.
     """
     aggregator = aggregator_for(plan.aggregator)
-    found = judged.num_faulty + (len(decision.refused) if aggregator.rule.f else 0)
-    able = aggregator.without(found, len(judged.sites) + len(judged.refused))
-    return _bulyan(able).second_stage(range(num_groups))
+    num_detected = candidates.num_faulty + (len(decision.refused) if aggregator.rule.f else 0)
+    reduced = aggregator.without(num_detected, len(candidates.sites) + len(candidates.refused))
+    return _get_bulyan(reduced).second_stage(range(num_groups))
 
 
-def _bulyan(aggregator: Aggregator) -> Bulyan:
+def _get_bulyan(aggregator: Aggregator) -> Bulyan:
     rule = aggregator.rule
-    assert isinstance(rule, Bulyan)  # noqa: S101  (the plan was checked: no other rule is given groups of those selected)
+    assert isinstance(rule, Bulyan)  # noqa: S101  (plan validation allows these groups only for Bulyan)
     return rule
 
 
-def select_sites(plan: Plan, session: SessionDescriptor, judged: Candidates) -> Collection[bytes]:
-    """The ids of those that it selects; where updates are shared, mapped to what each weighs, a whole number to 1024.
+def select_sites(plan: Plan, session: SessionDescriptor, candidates: Candidates) -> Collection[bytes]:
+    """Return the ids of the selected sites. In mode ``shares``, map each to an integer weight of at most 1024.
 
-    Such a weight is off by at most a 2048th of the largest.
+    The rounding error of a weight is at most 1/2048 of the largest weight.
     """
-    decision = evaluate_rule(apply_session_f(session, plan), session, judged)
+    decision = evaluate_rule(apply_session_f(session, plan), session, candidates)
     if session.mode is not Mode.SHARES:
-        return [judged.sites[index] for index in decision.selected]
-    whole_N = integer_weights(compute_site_weights(decision))
-    return {site: weight for site, weight in zip(judged.sites, whole_N.tolist(), strict=True) if weight}
+        return [candidates.sites[index] for index in decision.selected]
+    integers_N = integer_weights(compute_site_weights(decision))
+    return {site: weight for site, weight in zip(candidates.sites, integers_N.tolist(), strict=True) if weight}
 
 
 def compute_site_weights(decision: Decision) -> npt.NDArray[np.float64]:
-    """What each of the sites judged weighs; where they do not add up to 1, the rest is that of no update at all."""
+    """Return the candidates' weights. If they sum to less than 1, the remainder is the weight of the zero update."""
     weights_N = decision.weights_N
-    assert weights_N is not None  # noqa: S101  (what decides by distances combines by weights)
+    assert weights_N is not None  # noqa: S101  (distance-based rules always give weights)
     return weights_N

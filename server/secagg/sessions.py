@@ -1,4 +1,4 @@
-"""The secure sums under way: what sites say goes in, what each is sent next comes out, recorded in between."""
+"""Active secure aggregation sessions, with a message log from which they are rebuilt after a restart."""
 
 from __future__ import annotations
 
@@ -37,28 +37,27 @@ SECRET_BYTES = 32
 
 @dataclass(slots=True, eq=False)
 class SecAggSession:
-    """One secure sum under way.
+    """An active secure aggregation session.
 
     Attributes:
-        attempt: of the round.
-        state: what has been said.
-        names: the participants' names, by id.
-        outgoing: what each site that is still in it was last sent, by id.
+        attempt: The attempt at the round or query.
+        state: The protocol state machine.
+        names: The participants' names, by id.
+        outgoing: The last message sent to each remaining participant, by id.
     """
 
     attempt: int
     state: SumState
     names: Mapping[bytes, str]
     outgoing: Mapping[bytes, bytes] = field(default_factory=dict)
-    heard: set[tuple[bytes, Kind]] = field(default_factory=set)  # whose messages are recorded
+    recorded: set[tuple[bytes, Kind]] = field(default_factory=set)  # (sender, kind) of the stored messages
 
     @property
     def descriptor(self) -> SessionDescriptor:
-        """What it is about."""
         return self.state.descriptor
 
     def id_of(self, site: str) -> bytes | None:
-        """The id under which a site takes part, if it does."""
+        """Return a site's participant id, or None if it is not a participant."""
         return next((id for id, name in self.names.items() if name == site), None)
 
     def require_own(self, site: str, signed: SignedMessage) -> None:
@@ -68,21 +67,21 @@ class SecAggSession:
 
     @property
     def waiting(self) -> frozenset[str]:
-        """The names of the sites that have yet to answer."""
+        """Names of the sites that have not responded in this phase."""
         return frozenset(self.names[id] for id in self.state.waiting)
 
     @property
     def masked(self) -> frozenset[str]:
-        """The names of the sites whose masked updates have come."""
+        """Names of the sites whose masked updates have arrived."""
         return frozenset(self.names[id] for id in get_uploaders(self.state))
 
 
 @dataclass(slots=True)
 class SecAggSessions:
-    """Sessions by the work they are for. After a restart one is rebuilt from its records when it is asked for.
+    """All active sessions, by work. After a restart, each is rebuilt from its log on first use.
 
-    Every accepted message is recorded before it has an effect that anybody sees. Where that fails, the
-    session in memory is dropped, and the recorded one is what goes on.
+    An accepted message is stored before it has any visible effect. If storing fails, ``StoreError`` is raised and the
+    in-memory session is dropped, so the session continues from its log.
     """
 
     records: SecAggRecords
@@ -93,33 +92,28 @@ class SecAggSessions:
     _live: dict[Work, SecAggSession] = field(default_factory=dict)
 
     def open(self, work: Work, attempt: int, descriptor: SessionDescriptor, roster: Roster) -> SecAggSession:
-        """Begin a session; it replaces the one of an earlier attempt.
+        """Open a session, replacing that of an earlier attempt.
 
         Raises:
-            ConfigError: a participant is not in the roster.
-            StoreError: it could not be recorded, and is not begun.
+            ConfigError: A participant is not in the roster.
         """
         secret = Secret(secrets.token_bytes(SECRET_BYTES))
-        session = self._new(work, attempt, descriptor, roster, secret)
+        session = self._create(work, attempt, descriptor, roster, secret)
         self.records.open(work, attempt, descriptor.to_bytes(), roster.version, secret)
         self._live[work] = session
         return session
 
     def find(self, work: Work) -> SecAggSession | None:
-        """The newest session for a piece of work, if one was opened and is not forgotten."""
+        """Return the newest session for ``work``, or None."""
         if work not in self._live and (stored := self.records.newest(work)) is not None:
-            self._live[work] = self._rebuilt(work, stored)
+            self._live[work] = self._rebuild(work, stored)
         return self._live.get(work)
 
     def current(self, work: Work) -> SecAggSession:
-        """The same, where there must be one.
-
-        Raises:
-            StaleRound: there is none.
-        """
+        """Return the newest session for ``work``, or raise ``StaleRound``."""
         session = self.find(work)
         if session is None:
-            raise StaleRound(f"no secure sum is under way for {work}")
+            raise StaleRound(f"no secure aggregation session is active for {work}")
         return session
 
     def receive(
@@ -134,43 +128,42 @@ class SecAggSessions:
         boxes: Mapping[bytes, ShareInfo] | None = None,
         sums: ColumnReader | None = None,
     ) -> Rejection | None:
-        """Take a message of a site, or say why it is refused.
+        """Apply and store a site's message. Return the rejection if the protocol does not accept it.
 
-        Masked words lie in the inbox already, and then digest and size tell which they are, or are given here. So do
-        boxes and shares of sums that travel apart; what is in the file is then given.
+        A masked vector is either passed as ``words``, or already uploaded and identified by digest and size. ``boxes``
+        (encrypted shares) and ``sums`` describe the contents of files that were uploaded out of band.
 
         Raises:
-            StaleRound: no session is under way.
-            AccessDenied: the message is in another site's name.
-            StoreError: it could not be recorded, and has no effect.
+            StaleRound: There is no active session.
+            AccessDenied: The message names another sender.
         """
         session = self.current(work)
         try:
-            signed = SignedMessage.read(Reader(message, "a signed message"))  # what is sealed for others may follow it
+            signed = SignedMessage.read(Reader(message, "a signed message"))  # encrypted shares may follow it
         except SecureSumFailed as error:
             return to_rejection(error)
         session.require_own(site, signed)
         if words is not None:
             words_digest, num_bytes = hashlib.sha256(words).digest(), len(words)
-        refusal = apply_message(session.state, message, words_digest, num_bytes, boxes, sums)
-        # Of each kind one is taken; the same signed anew has no effect, and no place in the records.
-        if refusal is None and (signed.sender, signed.kind) not in session.heard:
+        rejection = apply_message(session.state, message, words_digest, num_bytes, boxes, sums)
+        # Only a sender's first message of each kind is stored. A re-signed duplicate has no effect.
+        if rejection is None and (signed.sender, signed.kind) not in session.recorded:
             self._record(work, session, message, words if signed.kind is Kind.MASKED else None)
-            session.heard.add((signed.sender, signed.kind))
-        return refusal
+            session.recorded.add((signed.sender, signed.kind))
+        return rejection
 
     def list_masked_vectors(self, work: Work) -> list[tuple[bytes, Words]]:
-        """The masked words that came with messages, by who is in the sum."""
+        """Return (site id, masked vector) for each contributor whose vector was sent inline."""
         session = self.current(work)
         rows = (
-            (SignedMessage.from_bytes(said).sender, words)
-            for said, words in self.records.list_masked_vectors(work, session.attempt)
+            (SignedMessage.from_bytes(message).sender, words)
+            for message, words in self.records.list_masked_vectors(work, session.attempt)
         )
         unsigned, masked = session.descriptor.ring.unsigned, get_uploaders(session.state)
         return [(id, np.frombuffer(words, unsigned)) for id, words in rows if id in masked]
 
     def list_answered(self, site: str, work: Work) -> list[str]:
-        """Of whom nothing is awaited any more, now that this site has said something: itself, or everybody."""
+        """Return the sites no longer awaited after a message from ``site``: none, that site or all."""
         session = self.current(work)
         waiting = session.waiting
         if not waiting:
@@ -178,11 +171,10 @@ class SecAggSessions:
         return [] if site in waiting else [site]
 
     def close(self, work: Work) -> SecAggSession:
-        """End the phase; ``outgoing`` is then what each site that is still in it is sent.
+        """End the current phase and set ``outgoing`` to the messages of the next one.
 
         Raises:
-            SecureSumFailed: the session is over, without a sum.
-            StoreError: it could not be recorded, and has no effect.
+            SecureSumFailed: The session was aborted.
         """
         session = self.current(work)
         outgoing = session.state.close()
@@ -191,34 +183,34 @@ class SecAggSessions:
         return session
 
     def blame(self, work: Work, sites: Collection[bytes]) -> None:
-        """Note who spoilt the session, so that the next attempt goes on without."""
+        """Record the sites that corrupted the session, so that the next attempt excludes them."""
         session = self.current(work)
         self.records.blame(work, session.attempt, sites)
 
     def list_blamed(self, work: Work) -> frozenset[str]:
-        """Who spoilt an attempt at this work."""
+        """Return the sites that corrupted an attempt at this work."""
         return frozenset(self.registry.find_signer(id) for id in self.records.list_blamed(work))
 
     def first_participants(self, run: str) -> tuple[bytes, ...]:
-        """The participants of a run's first session; none before it."""
+        """Return the participants of a run's first session, or () if it has had none."""
         stored = self.records.first_descriptor(run)
         return SessionDescriptor.from_bytes(stored).participants if stored else ()
 
     def forget(self, run: str, through: int) -> None:
-        """The rounds of a run up to one are over."""
+        """Discard the sessions of a run up to and including round ``through``."""
         for work in [work for work in self._live if work.run == run and work.round <= through]:
             del self._live[work]
         self.records.forget(run, through)
 
     def list_unanswered(self, site: str) -> Iterator[SecureMessage]:
-        """What a site that comes back has yet to answer, or to hear, in every session under way."""
+        """Yield the latest message of each active session for a reconnecting site."""
         for work, session in self._live.items():
             id = session.id_of(site)
             if id is not None and (message := session.outgoing.get(id)) is not None:
                 yield SecureMessage(work, message)
 
     def find_share(self, site: str, sha256: str) -> FileSlice | None:
-        """Where the box of this digest lies, if it is one that the site has to answer for now."""
+        """Locate the encrypted share with this digest, if the site needs it in the current phase."""
         for work, session in self._live.items():
             id, state = session.id_of(site), session.state
             if id is None or not isinstance(state, SharingServer):
@@ -235,7 +227,7 @@ class SecAggSessions:
             self._live.pop(work, None)
             raise
 
-    def _new(
+    def _create(
         self, work: Work, attempt: int, descriptor: SessionDescriptor, roster: Roster, secret: Secret
     ) -> SecAggSession:
         state = new_state(descriptor, roster, secret, partial(self.choose, work.run))
@@ -243,25 +235,23 @@ class SecAggSessions:
         names = {id: active.get(id) or self.registry.find_signer(id) for id in descriptor.participants}
         return SecAggSession(attempt, state, names, dict.fromkeys(descriptor.participants, state.offer()))
 
-    def _rebuilt(self, work: Work, stored: StoredSession) -> SecAggSession:
+    def _rebuild(self, work: Work, stored: StoredSession) -> SecAggSession:
         descriptor = SessionDescriptor.from_bytes(stored.descriptor)
         roster = self.rosters.roster(stored.roster_version)
-        session = self._new(work, stored.attempt, descriptor, roster, stored.secret)
+        session = self._create(work, stored.attempt, descriptor, roster, stored.secret)
         for message in stored.messages:
             if message is None:
                 session.outgoing = session.state.close()
                 continue
             signed = SignedMessage.read(Reader(message, "a recorded message"))
-            refusal = self._received_again(work, session, message, signed)
-            if refusal is not None:
-                raise StoreError(f"a recorded message of a secure sum is refused now: {refusal.reason}")
-            session.heard.add((signed.sender, signed.kind))
+            rejection = self._replay(work, session, message, signed)
+            if rejection is not None:
+                raise StoreError(f"a stored secure aggregation message was rejected on replay: {rejection.reason}")
+            session.recorded.add((signed.sender, signed.kind))
         return session
 
-    def _received_again(
-        self, work: Work, session: SecAggSession, message: bytes, signed: SignedMessage
-    ) -> Rejection | None:
-        """A recorded message; what came beside it was checked against it then."""
+    def _replay(self, work: Work, session: SecAggSession, message: bytes, signed: SignedMessage) -> Rejection | None:
+        """Replay a stored message. Its accompanying file was verified when it first arrived."""
         state, descriptor = session.state, session.descriptor
         if isinstance(state, SharingServer) and is_out_of_band(descriptor):
             if signed.kind is Kind.DEAL:

@@ -1,4 +1,4 @@
-"""The files of a secure sum in shares: what sites deal for each other, and their shares of sums."""
+"""Files uploaded in mode ``shares``: each dealer's encrypted shares, and each holder's shares of the sums."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from ...privacy.secagg.server.share_phases import SharingServer
 from ...privacy.sharing.field import ELEMENT_BYTES, Elements, P
 from ...privacy.sharing.sums import ColumnReader
 
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class FileSlice:
-    """Some bytes of a file."""
+    """A byte range of a file."""
 
     path: Path
     offset: int
@@ -31,24 +31,24 @@ class FileSlice:
 
 
 def scan_deal_file(path: Path) -> DealInfo:
-    """What a file with a deal holds; it is read from end to end.
+    """Read a dealer's whole file, and return its signed message and the size and digest of each share.
 
     Raises:
-        SecureSumFailed: "bad-message" or "bad-list": it is no deal.
-        StoreError: it cannot be read.
+        SecureSumFailed: The file is malformed ("bad-message" or "bad-list").
+        StoreError: The file cannot be read.
     """
     with storage_errors(f"reading {path}"), path.open("rb") as file:
         return read_deal(file)
 
 
 def read_recorded_shares(state: SharingServer, deal: SignedMessage) -> Mapping[bytes, ShareInfo]:
-    """The boxes of a deal that was recorded: its file was held against the message when it came."""
+    """Return the share sizes and digests of a stored deal message, whose file was verified on arrival."""
     num_bytes = ciphertext_size(ELEMENT_BYTES * state.dealing.num_elements(deal.sender))
     return {holder: ShareInfo(num_bytes, sha256) for holder, sha256 in Deal.from_bytes(deal.body).digests.items()}
 
 
 def open_sum_shares(path: Path) -> ColumnReader:
-    """Reads the shares of sums in a file, a part at a time."""
+    """Return a function that reads ranges of a file of sum shares."""
 
     def read(start: int, stop: int) -> Elements:
         data = bytearray(ELEMENT_BYTES * (stop - start))
@@ -59,13 +59,13 @@ def open_sum_shares(path: Path) -> ColumnReader:
 
 
 def require_elements(path: Path) -> None:
-    """Read a file once and make sure that it holds field elements.
+    """Check that a file contains only valid field elements.
 
     Raises:
-        SecureSumFailed: "bad-message": it does not.
-        StoreError: it cannot be read.
+        SecureSumFailed: An element is out of range or truncated ("bad-message").
+        StoreError: The file cannot be read.
     """
     with storage_errors(f"reading {path}"), path.open("rb") as file:
-        while piece := file.read(_PIECE_BYTES):
-            if len(piece) % ELEMENT_BYTES or (np.frombuffer(piece, "<u8") >= P).any():
+        while chunk := file.read(_CHUNK_BYTES):
+            if len(chunk) % ELEMENT_BYTES or (np.frombuffer(chunk, "<u8") >= P).any():
                 raise abort(AbortCode.BAD_MESSAGE, "a field element is not below 2^61 - 1")

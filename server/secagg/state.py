@@ -1,4 +1,4 @@
-"""The state of a secure sum at the server, whatever its protection."""
+"""A common interface to the server state machines of all secure aggregation modes."""
 
 from __future__ import annotations
 
@@ -19,42 +19,42 @@ from ...privacy.secrets import Secret
 from ...privacy.sharing.sums import ColumnReader
 
 SumState: TypeAlias = MaskingServer | GroupServer | SharingServer
-# Which of the sites judged are to be in the sum, of shares also how often; asked only where there are distances.
+# Selects the candidates to sum, with integer weights in mode "shares". Called only in modes that compute distances.
 Choose: TypeAlias = Callable[[SessionDescriptor, Candidates], Collection[bytes]]
 
 
 def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose: Choose) -> SumState:
-    """A session in which nobody has said anything.
+    """Create the state machine for the session's mode.
 
     Raises:
-        ConfigError: a participant is not in the roster.
+        ConfigError: A participant is not in the roster.
     """
     match session.mode:
         case Mode.GROUPS:
             return GroupServer(session, roster)
         case Mode.SKETCH | Mode.SHARES:
-            return SharingServer(session, roster, secret, lambda judged: choose(session, judged))
+            return SharingServer(session, roster, secret, lambda candidates: choose(session, candidates))
         case _:
             return MaskingServer(session, roster)
 
 
 def snapshot_state(state: SumState) -> SumState:
-    """The state as it is now: no message that comes later changes it, whatever thread reads it."""
-    now = copy.copy(state)
-    match now:
+    """Copy the state so that another thread can read it while late messages arrive."""
+    snapshot = copy.copy(state)
+    match snapshot:
         case MaskingServer():
-            now.unmask = dict(now.unmask)
+            snapshot.unmask = dict(snapshot.unmask)
         case GroupServer():
-            now.groups, now.lost = tuple(map(_sum_as_it_is, now.groups)), dict(now.lost)
+            snapshot.groups, snapshot.lost = tuple(map(_snapshot_masking, snapshot.groups)), dict(snapshot.lost)
         case SharingServer():
-            now.masks, now.sums = _sum_as_it_is(now.masks), dict(now.sums)
-    return now
+            snapshot.masks, snapshot.sums = _snapshot_masking(snapshot.masks), dict(snapshot.sums)
+    return snapshot
 
 
-def _sum_as_it_is(state: MaskingServer) -> MaskingServer:
-    now = copy.copy(state)
-    now.unmask = dict(now.unmask)
-    return now
+def _snapshot_masking(state: MaskingServer) -> MaskingServer:
+    snapshot = copy.copy(state)
+    snapshot.unmask = dict(snapshot.unmask)
+    return snapshot
 
 
 def apply_message(
@@ -65,32 +65,32 @@ def apply_message(
     boxes: Mapping[bytes, ShareInfo] | None = None,
     sums: ColumnReader | None = None,
 ) -> Rejection | None:
-    """Let a state take a message and what came as a file beside it, or say why it is refused."""
+    """Pass a message and the description of its uploaded file to the state machine. Return any rejection."""
     if isinstance(state, SharingServer):
         return state.receive(message, words_digest=words_digest, num_bytes=num_bytes, boxes=boxes, sums=sums)
     return state.receive(message, words_digest=words_digest, num_bytes=num_bytes)
 
 
 def get_uploaders(state: SumState) -> frozenset[bytes]:
-    """The ids of the sites whose updates have come, masked or in shares."""
+    """Return the ids of the sites whose masked or secret-shared updates have arrived."""
     return state.contributors if isinstance(state, SharingServer) else frozenset(state.masked)
 
 
 def get_contributors(state: SumState) -> frozenset[bytes]:
-    """The ids of the sites whose updates are in the sum, or in the sums of groups."""
+    """Return the ids of the sites whose updates are in the sum, or in a group's sum."""
     return frozenset(state.weights) if isinstance(state, SharingServer) else frozenset(state.masked)
 
 
 def uses_shares(state: SumState) -> bool:
-    """Whether sites send no masked words, but sealed shares of their updates for each other."""
+    """Return whether sites secret-share their updates instead of masking them."""
     return state.descriptor.mode is Mode.SHARES
 
 
 def compute_upload_size(state: SumState, site: bytes) -> int:
-    """How long the file is in which a site's update leaves: its masked words, or its sealed shares.
+    """Return the size in bytes of a site's masked vector or encrypted shares.
 
     Raises:
-        StaleRound: shares are not dealt yet, or without this site.
+        StaleRound: The sharing phase has not started, or does not include this site.
     """
     if isinstance(state, SharingServer) and uses_shares(state):
         if site not in state.survivors:
@@ -100,7 +100,7 @@ def compute_upload_size(state: SumState, site: bytes) -> int:
 
 
 def matches_session(state: SumState, sid: bytes) -> bool:
-    """Whether a message with this session id belongs here."""
+    """Return whether ``sid`` identifies this session or, in mode ``groups``, one of its groups."""
     if isinstance(state, GroupServer):
         return any(group.descriptor.sid == sid for group in state.groups)
     return state.descriptor.sid == sid

@@ -1,4 +1,4 @@
-"""From a session whose shares have come to what a rule combines: one mean of those in the sum, or one of each group.
+"""Unmasking of a finished session into one mean update, or one per group.
 
 Shape suffixes: D trainable values, N means.
 """
@@ -37,25 +37,25 @@ BLOCK_VALUES = 1 << 18
 
 @dataclass(frozen=True, slots=True)
 class UnmaskedAggregate:
-    """What a session has come to.
+    """The result of a session.
 
     Attributes:
-        means: the mean of each sum, as if one site had sent it.
-        combination: how they are combined.
-        judged: what became of each site that sent a masked update, by id; its round is filled in later.
-        buffers: how the floating buffers of the means are combined; None for ``combination``.
-        notices: where the result may differ from that of plain aggregation.
+        means: The mean of each sum, as an update file.
+        combination: The combination of the means.
+        scores: The weight and score of each site that uploaded, by id.
+        buffers: The combination for floating buffers. Defaults to ``combination``.
+        notices: Warnings that the result may differ from plain aggregation.
     """
 
     means: tuple[UpdateFile, ...]
     combination: Combination
-    judged: Mapping[bytes, UpdateScore]
+    scores: Mapping[bytes, UpdateScore]
     buffers: Combination | None = None
     notices: tuple[Notice, ...] = ()
 
 
 def require_unmaskable(state: SumState) -> None:
-    """Raise SecureSumFailed unless the shares revealed take the masks off."""
+    """Raise ``SecureSumFailed`` unless the revealed shares suffice to unmask the sum."""
     match state:
         case GroupServer():
             recover_group_masks(state)
@@ -74,23 +74,19 @@ def unmask_means(
     row: Callable[[bytes], Path],
     layout: Layout,
     out: Callable[[str], Path],
-    whole: float = 1.0,
+    scale: float = 1.0,
 ) -> UnmaskedAggregate:
-    """Add up masked words, take the masks off, and let the plan's rule decide about what the server then sees.
+    """Sum and unmask the uploads, and apply the plan's rule to the result.
 
     Args:
-        state: of a session whose last phase is over.
-        plan: the run's.
-        round: its round.
-        row: where a site's masked words are, by its id.
-        layout: of the model.
-        out: where a mean of a name appears.
-        whole: what the mean of those in the sum weighs; the rest is that of no update at all.
+        state: A session whose last phase has ended.
+        row: Maps a site id to the path of its masked vector.
+        out: Maps the name of a mean to its output path.
+        scale: The factor applied to the mean.
 
     Raises:
-        SecureSumFailed: shares are missing or wrong, or the sum is not of what was judged.
-        FoedusError: as the rule.
-        StoreError: a file could not be read or written.
+        SecureSumFailed: Shares are missing or invalid, or the sum does not match the updates that were scored.
+        FoedusError: The rule fails, or a file cannot be read or written.
     """
     notices = list(check_norms(state)) if isinstance(state, SharingServer) else []
     if layout.num_counters and plan.aggregator.buffers != "local":
@@ -101,105 +97,105 @@ def unmask_means(
         notices.extend(check_sum(plan, state.descriptor, total, norm))
         return mean
 
-    opened = _open(state, apply_session_f(state.descriptor, plan), round, row, write, whole)
-    return replace(opened, notices=tuple(notices))
+    aggregate = _unmask(state, apply_session_f(state.descriptor, plan), round, row, write, scale)
+    return replace(aggregate, notices=tuple(notices))
 
 
-def _open(
+def _unmask(
     state: SumState,
     plan: Plan,
     round: int,
     row: Callable[[bytes], Path],
     write: Callable[[str, UnmaskedSum], UpdateFile],
-    whole: float,
+    scale: float,
 ) -> UnmaskedAggregate:
     session = state.descriptor
 
-    def words(site: bytes) -> Words:
+    def read_vector(site: bytes) -> Words:
         with storage_errors(f"reading {row(site)}"):
             return np.memmap(row(site), session.ring.unsigned, "r", shape=(session.num_words,))
 
-    alike = {site: UpdateScore(round, weight=None, score=None) for site in get_uploaders(state)}
+    unscored = {site: UpdateScore(round, weight=None, score=None) for site in get_uploaders(state)}
     match state:
         case GroupServer():
             groups = {
-                place: (write(f"group-{place}", total), total.survivors)
-                for place, total in unmask_groups(state, recover_group_masks(state), words)
+                group_id: (write(f"group-{group_id}", total), total.survivors)
+                for group_id, total in unmask_groups(state, recover_group_masks(state), read_vector)
             }
             digests = [one.body.hex() for group in state.left.values() for _, one in sorted(group.masked.items())]
-            return _by_groups(plan, round, groups, alike, draw_seed(session.run, round, digests))
+            return _aggregate_groups(plan, round, groups, unscored, draw_seed(session.run, round, digests))
         case SharingServer() if session.in_groups:
-            return _by_selected_groups(state, plan, round, alike, write)
+            return _aggregate_selected_groups(state, plan, round, unscored, write)
         case SharingServer() if uses_shares(state):
-            decision = _decision(state, plan)
-            whole, (total,) = float(compute_site_weights(decision).sum()), reconstruct_sums(state)
-            judged = alike | _selection(state, plan, round, decision, whole)
+            decision = _decide(state, plan)
+            scale, (total,) = float(compute_site_weights(decision).sum()), reconstruct_sums(state)
+            scores = unscored | _score_candidates(state, plan, round, decision, scale)
         case SharingServer():
-            opening = recover_selected_masks(state)
-            total = unmask_selected(state, opening, ((site, words(site)) for site in opening.survivors))
-            judged = alike | _selection(state, plan, round, _decision(state, plan), whole)
+            masks = recover_selected_masks(state)
+            total = unmask_selected(state, masks, ((site, read_vector(site)) for site in masks.survivors))
+            scores = unscored | _score_candidates(state, plan, round, _decide(state, plan), scale)
         case _:
-            opening = recover_masks(state)
-            total = unmask_sum(session, opening, ((site, words(site)) for site in opening.survivors))
-            judged = alike
-            if plan.site_privacy is not None:  # the mean is divided by a public number, whoever is in the sum
-                whole = total.total_weight / expected_sites(plan)
-    return UnmaskedAggregate((write("sum", total),), WeightedSum(np.array([whole])), judged)
+            masks = recover_masks(state)
+            total = unmask_sum(session, masks, ((site, read_vector(site)) for site in masks.survivors))
+            scores = unscored
+            if plan.site_privacy is not None:  # central DP divides by the expected, public number of sites
+                scale = total.total_weight / expected_sites(plan)
+    return UnmaskedAggregate((write("sum", total),), WeightedSum(np.array([scale])), scores)
 
 
-def _by_groups(
+def _aggregate_groups(
     plan: Plan,
     round: int,
     groups: Mapping[int, tuple[UpdateFile, tuple[bytes, ...]]],
-    alike: Mapping[bytes, UpdateScore],
+    unscored: Mapping[bytes, UpdateScore],
     seed: int,
 ) -> UnmaskedAggregate:
-    """The rule sees one mean a group. What it makes of one is not held against those in it: it may be one of them."""
+    """Apply the rule to the group means. Members of an excluded group keep their reputation: most may be honest."""
     means = tuple(mean for mean, _ in groups.values())
     aggregator = aggregator_for(plan.aggregator)
     decision = aggregator.decide(map_trainable_rows(list(means)), np.ones(len(means)), seed=seed)
-    judged = dict(alike)
+    scores = dict(unscored)
     for index, (_, sites) in enumerate(groups.values()):
         weight = None if decision.weights_N is None else float(decision.weights_N[index]) / len(sites)
         if index not in decision.selected:
             weight = 0.0
-        judged |= dict.fromkeys(sites, UpdateScore(round, weight, get_score(decision, index)))
+        scores |= dict.fromkeys(sites, UpdateScore(round, weight, get_score(decision, index)))
     return UnmaskedAggregate(
-        means, decision.combination, judged, choose_buffer_combination(aggregator, decision, len(means))
+        means, decision.combination, scores, choose_buffer_combination(aggregator, decision, len(means))
     )
 
 
-def _by_selected_groups(
+def _aggregate_selected_groups(
     state: SharingServer,
     plan: Plan,
     round: int,
-    alike: Mapping[bytes, UpdateScore],
+    unscored: Mapping[bytes, UpdateScore],
     written: Callable[[str, UnmaskedSum], UpdateFile],
 ) -> UnmaskedAggregate:
-    """Bulyan: its first stage has selected, and its second is over one mean a group, in which no site has a weight."""
+    """Apply Bulyan's second stage to the group means. It is coordinate-wise, so sites have no weights."""
     assert state.candidates is not None  # noqa: S101  (as below)
-    decision = _decision(state, plan)
-    means = tuple(written(f"group-{place}", total) for place, total in enumerate(reconstruct_sums(state)))
+    decision = _decide(state, plan)
+    means = tuple(written(f"group-{group_id}", total) for group_id, total in enumerate(reconstruct_sums(state)))
     combination = make_group_combination(plan, state.candidates, decision, len(means))
-    return UnmaskedAggregate(means, combination, {**alike, **_selection(state, plan, round, decision, None)})
+    return UnmaskedAggregate(means, combination, {**unscored, **_score_candidates(state, plan, round, decision, None)})
 
 
-def _decision(state: SharingServer, plan: Plan) -> Decision:
+def _decide(state: SharingServer, plan: Plan) -> Decision:
     assert state.candidates is not None  # noqa: S101  (there is no last phase without a selection)
     return evaluate_rule(plan, state.descriptor, state.candidates)
 
 
-def _selection(
-    state: SharingServer, plan: Plan, round: int, decision: Decision, whole: float | None
+def _score_candidates(
+    state: SharingServer, plan: Plan, round: int, decision: Decision, scale: float | None
 ) -> dict[bytes, UpdateScore]:
-    """What became of the sites judged; those selected weigh ``whole`` together, None where there are no weights."""
-    judged = state.candidates
-    assert judged is not None  # noqa: S101  (as above)
-    found = {site: UpdateScore(round, 0.0, None, reason) for site, reason in judged.refused.items()}
-    for index, site in enumerate(judged.sites):
+    """Return the candidates' scores. The selected sites' weights sum to ``scale``, or are None if it is None."""
+    candidates = state.candidates
+    assert candidates is not None  # noqa: S101  (as above)
+    found = {site: UpdateScore(round, 0.0, None, reason) for site, reason in candidates.refused.items()}
+    for index, site in enumerate(candidates.sites):
         score = get_score(decision, index)
         if index in decision.selected:
-            weight = None if whole is None else whole * state.weights.get(site, 0) / sum(state.weights.values())
+            weight = None if scale is None else scale * state.weights.get(site, 0) / sum(state.weights.values())
             found[site] = UpdateScore(round, weight, score)
         else:
             reason = explain_exclusion(plan.aggregator.name, decision, index)

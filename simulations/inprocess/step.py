@@ -87,14 +87,14 @@ class ModelUpdater:
             self._states,
             self._scratch,
             seed=draw_seed("", self._number, digests),
-            num_worthless=num_invalid + len(excluded),
+            num_invalid=num_invalid + len(excluded),
             reference_site=self.reference_site,
         )
         decision = outcome.decision
         self._states = PreviousStates(_path(outcome.step.state), _path(outcome.step.aggregator_state))
         excluded |= {
             site: explain_exclusion(self.aggregator.name, decision, index)
-            for index, site in enumerate(outcome.hearing.updates)
+            for index, site in enumerate(outcome.inputs.updates)
             if index not in decision.selected
         }
         next_model = ModelFile.open(outcome.step.model.path).read()

@@ -133,11 +133,15 @@ def chunk(offset, data):
 
 
 BROKEN = {
-    "more than announced": (lambda r: [header(r), chunk(0, GOOD + b"x")], ProtocolError, "more bytes came than the 32"),
+    "more than announced": (
+        lambda r: [header(r), chunk(0, GOOD + b"x")],
+        ProtocolError,
+        "received more bytes than the 32",
+    ),
     "more than announced, in pieces": (
         lambda r: [header(r), chunk(0, GOOD[:30]), chunk(30, b"123")],
         ProtocolError,
-        "more bytes came than the 32",
+        "received more bytes than the 32",
     ),
     "truncated": (lambda r: [header(r), chunk(0, GOOD[:10])], CorruptTransfer, "ended after 10 of 32"),
     "nothing after the header": (lambda r: [header(r)], CorruptTransfer, "ended after 0 of 32"),
@@ -153,11 +157,11 @@ BROKEN = {
     "chunk before header": (lambda r: [chunk(0, GOOD)], ProtocolError, "must begin with its header"),
     "nothing at all": (lambda r: [], ProtocolError, "must begin with its header"),
     "an empty message": (lambda r: [transfer_pb2.UploadMessage()], ProtocolError, "must begin with its header"),
-    "a second header": (lambda r: [header(r), header(r)], ProtocolError, "after the header come chunks"),
+    "a second header": (lambda r: [header(r), header(r)], ProtocolError, "only chunks after the header"),
     "a second header after a chunk": (
         lambda r: [header(r), chunk(0, GOOD[:8]), header(r)],
         ProtocolError,
-        "after the header come chunks",
+        "only chunks after the header",
     ),
     "a message above the bound": (
         lambda r: [header(r), chunk(0, bytes(5 << 20))],
@@ -237,7 +241,7 @@ async def test_a_site_whose_name_begins_like_anothers_leaves_its_parts_alone(tmp
         assert replies[-1].receipt.accepted
 
 
-async def test_two_streams_at_once_the_older_gives_way(tmp_path):
+async def test_newer_upload_stream_replaces_the_older(tmp_path):
     async with loopback(tmp_path) as local:
         round = await Round(local).begin()
         stub, queue = transfer_pb2_grpc.TransferStub(round.hostile.channel), asyncio.Queue()
@@ -253,7 +257,7 @@ async def test_two_streams_at_once_the_older_gives_way(tmp_path):
         replies = await round.hostile.send([header(round), chunk(await resume_offset(round), GOOD[8:])])
         assert replies[-1].receipt.accepted
         queue.put_nowait(chunk(8, b"\xff" * 24))
-        with pytest.raises(StaleRound, match="goes on in another stream"):
+        with pytest.raises(StaleRound, match="continues in another stream"):
             await typed(older.read())
         shown, _ = await round.finish()
         np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.full(4, 2.0))

@@ -173,7 +173,7 @@ async def test_the_model_that_a_slow_site_was_given_is_kept_for_it(tmp_path):
         assert late.model_sha256 not in {path.name for path in local.fed.blobs.folder.iterdir()}
 
 
-async def test_an_update_from_too_old_or_another_model_is_refused_and_its_site_begins_anew(tmp_path):
+async def test_update_of_stale_or_wrong_model_is_rejected(tmp_path):
     async with loopback(tmp_path) as local:
         a, slow = await connected(local, "a", "slow")
         await local.submit(buffered(rounds=9, size=1, max_staleness=1))
@@ -181,7 +181,7 @@ async def test_an_update_from_too_old_or_another_model_is_refused_and_its_site_b
         for round in (1, 2):
             await trained(a, round, 1.0)
         release = await slow.hear("release")
-        assert (release.work.round, release.reason) == (1, "its model is 2 models old, buffer.max_staleness is 1")
+        assert (release.work.round, release.reason) == (1, "its model is 2 versions old, buffer.max_staleness is 1")
         receipt = await slow.upload(late, update_bytes(8.0))
         assert (receipt.accepted, receipt.code, receipt.reason) == (False, "StaleRound", release.reason)
         anew = await ordered(slow, 3)
@@ -205,13 +205,13 @@ async def test_a_buffer_has_one_update_of_a_site_however_fast_it_is(tmp_path):
         assert local.fed.rounds.last(run).number == 2
 
 
-async def test_a_late_update_is_dropped_where_none_may_be_stale(tmp_path):
+async def test_late_update_is_dropped_with_zero_max_staleness(tmp_path):
     async with loopback(tmp_path) as local:
         a, slow = await connected(local, "a", "slow")
         await local.submit(buffered(rounds=2, size=1, max_staleness=0))
         late = await ordered(slow, 1)
         await trained(a, 1, 2.0)
-        assert (await slow.hear("release")).reason == "its model is 1 models old, buffer.max_staleness is 0"
+        assert (await slow.hear("release")).reason == "its model is 1 versions old, buffer.max_staleness is 0"
         assert not (await slow.upload(late, update_bytes(8.0))).accepted
         await ordered(slow, 2)
 
@@ -276,7 +276,7 @@ async def test_a_site_that_comes_while_others_are_at_work_need_not_wait_for_them
         assert (await local.ended(run)).state == "finished"
 
 
-async def test_after_a_round_without_any_update_everybody_is_asked_once_more(tmp_path):
+async def test_empty_round_reassigns_all_sites(tmp_path):
     async with loopback(tmp_path, by_hand()) as local:
         (a,) = await connected(local, "a")
         wanted = buffered(rounds=1, size=1)
@@ -285,7 +285,7 @@ async def test_after_a_round_without_any_update_everybody_is_asked_once_more(tmp
         )
         await ordered(a, 1)
         local.let_pass(60, Work(run, 1, Phase.TRAIN))
-        assert (await a.hear("release")).reason == "nothing moved for 60 s"
+        assert (await a.hear("release")).reason == "no progress for 60 s"
         await trained(a, 1, 2.0)
         assert (await local.ended(run)).state == "finished"
 
@@ -393,13 +393,13 @@ async def test_the_target_ends_a_run_though_it_is_reached_beside_the_next_round(
         assert (shown.state, shown.round) == ("finished", 2)
 
 
-async def test_all_sites_measure_the_last_model_whatever_they_were_at(tmp_path):
+async def test_busy_sites_also_evaluate_the_final_model(tmp_path):
     async with loopback(tmp_path) as local:
         a, slow = await connected(local, "a", "slow")
         run = await local.submit(buffered(rounds=1, size=1).model_copy(update={"evaluation": EvaluationPlan()}))
         await ordered(slow, 1)
         await trained(a, 1, 2.0)
-        assert (await slow.hear("release")).reason == "the run has its last model"
+        assert (await slow.hear("release")).reason == "the run's final model is complete"
         for site, loss in ((a, 0.5), (slow, 0.7)):
             await measured(site, 1, loss)
         shown = await local.ended(run)

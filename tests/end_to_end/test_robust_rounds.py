@@ -190,16 +190,16 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
         with caplog.at_level(logging.INFO):
             event = await local.happened(run, "round_committed")
             shown = await local.ended(run)
-        assert "left out: eve (score " in event.detail
+        assert "excluded: eve (score " in event.detail
         data = describe_run(shown)
         (told,) = [p for p in data["rounds"][0]["participations"] if p["site"] == "eve"]
         others = [p["score"] for p in data["rounds"][0]["participations"] if p["site"] != "eve"]
-        assert (told["verdict"], told["code"], told["reason"]) == ("rejected", "LeftOut", "mda left it out")
+        assert (told["verdict"], told["code"], told["reason"]) == ("rejected", "LeftOut", "excluded by mda")
         assert (told["weight"], told["num_examples"]) == (0.0, 10)
         assert told["score"] > max(others)
         page = render(data)
         assert "eve was excluded from 1 of 1 rounds" in page
-        assert "LeftOut mda left it out" in page
+        assert "LeftOut excluded by mda" in page
         await observe_sites(local.fed)
         metrics = local.fed.metrics.page().decode()
         assert 'foedus_updates_left_out_total{aggregator="mda"} 1.0' in metrics
@@ -216,7 +216,7 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
         for words, expected in (
             (
                 ["run", "show", run],
-                f"eve rejected (LeftOut: mda left it out; score {told['score']:.3g}, highest accepted",
+                f"eve rejected (LeftOut: excluded by mda; score {told['score']:.3g}, highest accepted",
             ),
             (["server", "sites", "ls"], "0.10 of 1"),
         ):
@@ -226,7 +226,7 @@ async def test_the_rejected_site_is_seen_everywhere(tmp_path, caplog):
             assert expected in done.output
         # The site heard of it once, and keeps nothing.
         released = [record for record in caplog.records if record.msg == "work_released"]
-        assert [(r.fields["outcome"], r.fields["reason"]) for r in released] == [("rejected", "mda left it out")]
+        assert [(r.fields["outcome"], r.fields["reason"]) for r in released] == [("rejected", "excluded by mda")]
         assert not list((tmp_path / "eve" / "outbox").glob("*.update"))
 
 
@@ -443,7 +443,7 @@ async def test_a_site_that_is_rejected_too_often_is_suspended_by_the_server(tmp_
         for round in (1, 2, 3):
             await answered(sites, rows, round)
         release = await sites[4].hear("release")
-        assert (release.work.round, release.outcome, release.reason) == (3, 2, "mda left it out")
+        assert (release.work.round, release.outcome, release.reason) == (3, 2, "excluded by mda")
         with pytest.raises(NotApproved, match="was suspended"):  # the session it had open
             await sites[4].hear("assignment")
         with pytest.raises(NotApproved, match="is suspended"):  # and any other
@@ -493,7 +493,7 @@ async def test_without_a_threshold_nobody_is_suspended(tmp_path):
 # The site's side
 
 
-async def test_a_site_that_was_away_when_it_was_left_out_hears_of_it_once(tmp_path):
+async def test_excluded_site_is_notified_once_on_reconnect(tmp_path):
     async with loopback(tmp_path) as local:
         sites = await raw_sites(local, *"abcde")
         run = await local.submit(robust_plan(name="mda", f=1))
@@ -504,10 +504,10 @@ async def test_a_site_that_was_away_when_it_was_left_out_hears_of_it_once(tmp_pa
         for site, order, row_D in zip(sites[:4], orders, ROWS_ND[:4], strict=False):
             assert (await site.upload(order, row_bytes(row_D))).accepted
         assert (await local.ended(run)).state == "finished"
-        for site, outcome, reason in ((sites[4], 2, "mda left it out"), (sites[0], 1, "")):
+        for site, outcome, reason in ((sites[4], 2, "excluded by mda"), (sites[0], 1, "")):
             await site.connect()
             release = await site.hear("release")
             assert (release.outcome, release.reason) == (outcome, reason)
         # Sent again, the same update is refused for the same reason.
         receipt = await sites[4].upload(orders[4], row_bytes(HUGE))
-        assert (receipt.accepted, receipt.code, receipt.reason) == (False, "LeftOut", "mda left it out")
+        assert (receipt.accepted, receipt.code, receipt.reason) == (False, "LeftOut", "excluded by mda")

@@ -183,11 +183,11 @@ TRAINING = common_pb2.Work(run="r", round=1, phase=common_pb2.PHASE_TRAIN)
     [
         (
             session_pb2.ServerMessage(question=session_pb2.Question(work=TRAINING)),
-            "a question is of the phase train, expected query",
+            "a query request has the phase train, expected query",
         ),
         (
             session_pb2.ServerMessage(assignment=session_pb2.Assignment(work=QUESTION)),
-            "an assignment is of the phase query",
+            "an assignment has the phase query",
         ),
         (
             session_pb2.ServerMessage(
@@ -199,7 +199,7 @@ TRAINING = common_pb2.Work(run="r", round=1, phase=common_pb2.PHASE_TRAIN)
             session_pb2.ServerMessage(
                 secure=session_pb2.SecureMessage(work=QUESTION, words=bytes(bounds.MAX_WORDS_BYTES + 1))
             ),
-            "the list of masked words of a query has 1048577 bytes",
+            "the masked vector of a query has 1048577 bytes",
         ),
     ],
 )

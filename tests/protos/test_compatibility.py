@@ -157,8 +157,8 @@ def give_another_reply(described: FileDescriptorSet) -> None:
         (rename_enum_value, ["foedus.v1.Phase.PHASE_TRAIN: its name is now PHASE_FIT"]),
         (remove_service, ["service foedus.v1.Enrolment was removed"]),
         (remove_rpc, ["rpc foedus.v1.Enrolment.Renew was removed"]),
-        (stop_streaming, ["rpc foedus.v1.Transfer.Download: it streams otherwise than before"]),
-        (stop_client_streaming, ["rpc foedus.v1.Session.Open: it streams otherwise than before"]),
+        (stop_streaming, ["rpc foedus.v1.Transfer.Download: its streaming mode changed"]),
+        (stop_client_streaming, ["rpc foedus.v1.Session.Open: its streaming mode changed"]),
         (
             take_another_request,
             [

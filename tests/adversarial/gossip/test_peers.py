@@ -127,15 +127,15 @@ async def test_a_policy_may_name_the_key_with_which_a_site_signs(tmp_path):
                         )
 
 
-async def test_no_site_can_pose_as_the_server_nor_as_another(tmp_path):
-    """Whatever it is called."""
+async def test_site_cannot_impersonate_server_or_peer(tmp_path):
+    """The site's name makes no difference."""
     async with peer_trial(tmp_path, listening=("foedus.server",), dialling=("anna",)) as trial:
         async with connected(trial.homes["foedus.server"]) as impostor:
             credentials = trial.homes["anna"].credentials()
             for name in (SERVER_NAME, "berlin.site.foedus", "127.0.0.1"):
                 with pytest.raises(UNREACHABLE):
                     await bring(impostor.peer_transport.record.address, credentials, [], name)
-            with pytest.raises(ProtocolError, match="begins with its label"):
+            with pytest.raises(ProtocolError, match="must begin with its header"):
                 await bring(impostor.peer_transport.record.address, credentials, [], "foedus.server.site.foedus")
 
 
@@ -184,8 +184,8 @@ async def test_invalid_peer_messages_are_rejected(tmp_path):
             cases = [
                 (anna, [honest[0], short], CorruptTransfer, "ended after 100 of"),
                 (anna, [honest[0], wrong], (CorruptTransfer, ProtocolError), "digest announced|starts at byte"),
-                (anna, [honest[0], long], ProtocolError, "more bytes came|starts at byte"),
-                (anna, honest[1:], ProtocolError, "begins with its label"),
+                (anna, [honest[0], long], ProtocolError, "received more bytes|starts at byte"),
+                (anna, honest[1:], ProtocolError, "must begin with its header"),
                 (anna, [peers_pb2.ParcelMessage(label=bytes(3000))], ProtocolError, "at most 2048"),
                 (anna, parcel(exchange, anna, berlin, num_bytes=MAX_BYTES + 1), MessageTooLarge, "the limit is"),
                 (eve, honest, AccessDenied, "'eve' sent a message that names 'anna'"),
@@ -236,7 +236,7 @@ async def test_parcels_that_never_end_do_not_fill_the_disk(tmp_path, relayed):
             assert arrival.path.read_bytes() == CONTENT
 
 
-async def test_the_relay_takes_from_members_and_gives_to_the_receiver_alone(tmp_path):
+async def test_relay_accepts_members_and_serves_only_the_receiver(tmp_path):
     async with peer_trial(tmp_path, dialling=("anna", "berlin", "eve")) as trial:
         async with connected(trial.homes["anna"]) as anna, connected(trial.homes["berlin"]) as berlin:
             exchange = await trial.exchange(anna, berlin)
@@ -247,7 +247,7 @@ async def test_the_relay_takes_from_members_and_gives_to_the_receiver_alone(tmp_
                     (eve, parcel(exchange, eve, berlin), StaleRound, "eve and berlin are not both in"),
                     (anna, parcel(exchange, anna, eve), StaleRound, "anna and eve are not both in"),
                     (anna, parcel(outside, anna, berlin), StaleRound, "anna and berlin are not both in"),
-                    (eve, parcel(exchange, anna, berlin), AccessDenied, "in its own name"),
+                    (eve, parcel(exchange, anna, berlin), AccessDenied, "with its own name and key"),
                     (
                         anna,
                         parcel(exchange, anna, berlin, key=eve.home.signer()),

@@ -48,7 +48,7 @@ async def test_two_mask_dealers_that_spoil_an_attempt_are_left_out_and_so_many_f
     assert len(trial.verdicts(run, 2)) == 10  # another round, another chance
 
 
-async def test_after_a_dealer_is_named_at_the_opening_the_next_round_is_summed_without_it(trial, monkeypatch):
+async def test_next_round_excludes_dealer_identified_at_unmasking(trial, monkeypatch):
     await trial.enrol(*HONEST, policy=TRUSTING)
     (eve,) = await trial.enrol(7.0, policy=TRUSTING, names=("eve",))
     trial.sign()
@@ -61,7 +61,7 @@ async def test_after_a_dealer_is_named_at_the_opening_the_next_round_is_summed_w
         shown = await trial.local.ended(run)
     assert (shown.state, shown.reason) == ("finished", "")
     assert [round.state for round in shown.rounds] == ["spent", "evaluated"]
-    assert "to blame: eve" in shown.rounds[0].reason
+    assert "faulty sites: eve" in shown.rounds[0].reason
     assert trial.verdicts(run)["eve"] == "rejected"
     assert trial.reason(run, "eve").startswith("bad-dealer: ")
     asked = trial.verdicts(run, 2)
@@ -77,7 +77,7 @@ async def test_after_a_dealer_is_named_at_the_opening_the_next_round_is_summed_w
 
 
 @pytest.mark.slow
-async def test_in_an_asynchronous_run_those_go_on_who_have_not_sent_an_update_of_the_model(trial, monkeypatch):
+async def test_asynchronous_run_continues_with_unexposed_sites(trial, monkeypatch):
     policy = "secure = { mixed_models = true }\n"
     await trial.enrol(*HONEST, policy=policy)
     (eve,) = await trial.enrol(7.0, policy=policy, names=("eve",))
@@ -93,13 +93,13 @@ async def test_in_an_asynchronous_run_those_go_on_who_have_not_sent_an_update_of
         shown = await trial.local.ended(run)
     assert (shown.state, shown.reason) == ("finished", "")
     assert [round.state for round in shown.rounds] == ["spent", "evaluated", "evaluated"]
-    assert "to blame: eve" in shown.rounds[0].reason
+    assert "faulty sites: eve" in shown.rounds[0].reason
     assert set(trial.verdicts(run, 2)) == {home.path.name for home in later}
     everybody = trial.local.fed.participations.in_phase(run, 3, Phase.PREPARE)
     assert {part.site for part in everybody} >= {home.path.name for home in trial.homes[:4]}, "there is a new model"
 
 
-async def test_an_asynchronous_run_ends_if_everybody_has_sent_an_update_of_the_model(trial, monkeypatch):
+async def test_asynchronous_run_ends_if_all_sites_are_held_out(trial, monkeypatch):
     await trial.enrol(*HONEST[:5], policy="secure = { mixed_models = true }\n")
     trial.sign()
     deals_shares_of_another_seed(monkeypatch, trial.homes[0], lambda state: True)
@@ -107,11 +107,11 @@ async def test_an_asynchronous_run_ends_if_everybody_has_sent_an_update_of_the_m
     async with serving(trial.local, *trial.homes):
         shown = await trial.local.ended(await trial.submit(secure_plan(**changes, rounds=2, max_failed_rounds=1)))
     assert shown.state == "failed"
-    assert "5 sites sit out, and the 0 that are left are too few" in shown.reason
+    assert "exclude 5 sites, and the remaining 0 are too few" in shown.reason
 
 
-async def test_a_dealer_that_nobody_can_name_ends_the_run(trial, monkeypatch):
-    """Where as many holders may lie as shares are to spare, it could be their fault."""
+async def test_unidentified_bad_dealer_ends_the_run(trial, monkeypatch):
+    """If as many holders may be Byzantine as there are spare shares, the holders could be at fault."""
     await trial.enrol(*HONEST[:6])
     trial.sign()
     deals_shares_of_another_seed(monkeypatch, trial.homes[-1], lambda state: True)
@@ -121,4 +121,4 @@ async def test_a_dealer_that_nobody_can_name_ends_the_run(trial, monkeypatch):
         shown = await trial.local.ended(run)
     assert shown.state == "failed"
     assert [round.state for round in shown.rounds] == ["spent"]
-    assert "nobody knows who has spoilt it: begin another run with a model that nobody has trained from" in shown.reason
+    assert "the faulty site is unknown: start a new run from a different model" in shown.reason

@@ -183,6 +183,6 @@ async def test_a_message_too_long_ends_a_session(trial):
     id = await trial.submit(COUNT)
     await eve.hear(Kind.OFFER)
     eve.say(b"x", bytes((1 << 20) + 1))
-    with pytest.raises(ProtocolError, match="masked words"):
+    with pytest.raises(ProtocolError, match="masked vector"):
         await eve.raw.hear("release")
     assert honest(await trial.ended(id)) == ("absent", "")

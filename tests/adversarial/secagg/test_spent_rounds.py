@@ -101,7 +101,7 @@ async def test_who_spoils_every_sum_of_sketches_costs_every_other_round_and_is_m
 
 
 @pytest.mark.parametrize("fallback", ["none", "too few"])
-async def test_without_a_fallback_the_run_ends_and_says_how_to_go_on(trial, monkeypatch, fallback):
+async def test_run_without_fallback_fails_with_a_hint(trial, monkeypatch, fallback):
     eve = trial.homes[-1]
     masks_another_update_than_it_sketches(monkeypatch, eve, lambda state: True)
     wanted = sketch_plan(fallback="none") if fallback == "none" else sketch_plan(f=2, colluders=None)
@@ -109,7 +109,7 @@ async def test_without_a_fallback_the_run_ends_and_says_how_to_go_on(trial, monk
         shown = await trial.local.ended(await trial.submit(wanted))
     assert shown.state == "failed"
     assert "does not match their sketches" in shown.reason
-    assert ("the plan has no fallback" if fallback == "none" else "5 that are left are too few") in shown.reason
+    assert ("the plan has no fallback" if fallback == "none" else "remaining 5 are too few") in shown.reason
     assert [round.state for round in shown.rounds] == ["spent"]
 
 

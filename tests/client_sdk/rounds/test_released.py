@@ -69,11 +69,11 @@ def logged(caplog):
 
 
 @pytest.mark.parametrize("outcome", [Outcome.REJECTED, Outcome.LATE, Outcome.CANCELLED])
-def test_it_forgets_the_update_and_says_so_once(desk, box, caplog, outcome):
+def test_release_deletes_the_update_and_logs_once(desk, box, caplog, outcome):
     paths = [delivered(box, 1), delivered(box, 2)]
     with caplog.at_level(logging.INFO):
         for _ in range(3):  # with every new session the server says it again
-            release(desk, 2, outcome, "krum left it out")
+            release(desk, 2, outcome, "excluded by krum")
     assert not any(path.exists() for path in paths)
     assert box.find("run", 2, MODEL) is None
     assert logged(caplog) == [outcome]

@@ -102,7 +102,7 @@ async def test_analytics_run_ls_and_show(tmp_path):
 
 
 @pytest.mark.slow
-async def test_what_has_no_answer_says_why_and_exits_accordingly(tmp_path):
+async def test_failed_query_reports_reason_and_exit_code(tmp_path):
     (tmp_path / "ages.toml").write_text(QUERY)
     (tmp_path / "wrong.toml").write_text(QUERY.replace("edges", "edge"))
     async with query_trial(tmp_path, 5, policies=[""]) as trial:
@@ -124,7 +124,7 @@ async def test_what_has_no_answer_says_why_and_exits_accordingly(tmp_path):
         await shell.refused(2, "NotFound", "analytics", "show", "no such")
         (tmp_path / "soon.toml").write_text("deadline_seconds = 0.1\n" + QUERY)
         error = await shell.refused(1, "RoundFailed", "analytics", "run", "soon.toml")
-        assert "0 connected sites that the roster names would answer" in error["message"]
+        assert "0 connected sites in the roster can answer" in error["message"]
 
 
 @pytest.mark.slow

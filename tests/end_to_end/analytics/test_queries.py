@@ -159,11 +159,11 @@ async def test_records_that_cannot_be_read_do_not_end_a_site_and_are_told_to_nob
     assert b"Zarathustra" not in everything
 
 
-async def test_too_few_sites_that_would_answer_end_a_query_at_once(tmp_path):
+async def test_query_fails_immediately_with_too_few_sites(tmp_path):
     async with query_trial(tmp_path, 5, policies=[""]) as trial, serving(trial.local, *trial.homes):
         shown = await trial.ask(asked(MEAN))
     assert shown.state == "failed"
-    assert "4 connected sites that the roster names would answer, expected at least 5; site-0 refused" in shown.reason
+    assert "4 connected sites in the roster can answer, expected at least 5; site-0 refused" in shown.reason
     with pytest.raises(PolicyRefused, match="site-0: query 'q': this site does not allow"):
         read_answers(shown)
 

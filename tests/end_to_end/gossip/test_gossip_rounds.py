@@ -81,11 +81,11 @@ async def test_who_comes_later_begins_with_its_neighbours_models(tmp_path):
         assert GossipStore(homes["c"].gossip).load_model(run).trainable_D.tolist() == [10.0] * 4
 
 
-async def test_a_run_says_which_sites_exchange_no_models(tmp_path):
+async def test_run_reports_sites_with_gossip_disabled(tmp_path):
     async with loopback(tmp_path) as local:
         await local.site("hermit").connect()
         run = await local.submit(gossip(cohort={"minimum": 1, "patience_seconds": 0.1}))
-        assert "hermit would exchange models with nobody" in (await local.ended(run)).reason
+        assert "gossip is disabled at hermit" in (await local.ended(run)).reason
 
 
 @pytest.mark.slow

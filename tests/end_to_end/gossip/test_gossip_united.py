@@ -126,7 +126,7 @@ async def test_a_leader_that_dies_while_it_merges_is_replaced(tmp_path, monkeypa
         assert audited(homes, run)[0] == []
 
 
-async def test_models_of_which_none_was_mixed_are_made_one_when_sites_are_back(tmp_path, monkeypatch):
+async def test_unmixed_models_are_merged_after_sites_reconnect(tmp_path, monkeypatch):
     away, mix = asyncio.Event(), Peer.mix
 
     async def mixes(peer, order, hands):
@@ -140,7 +140,7 @@ async def test_models_of_which_none_was_mixed_are_made_one_when_sites_are_back(t
         while (await local.show(run)).state == "running":
             local.let_pass(30, Work(run, 1, Phase.MIX))
             await asyncio.sleep(0.01)
-        assert (await local.show(run)).reason.startswith("no site is left to make the models one")
+        assert (await local.show(run)).reason.startswith("no site is left for the global merge")
         away.set()
         await local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume"))
         assert (await local.ended(run)).state == "finished"

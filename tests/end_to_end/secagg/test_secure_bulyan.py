@@ -46,7 +46,7 @@ async def federated(local, operator, policy):
     return homes, {site_id(keys[f"site-{n}"]): n for n in range(NUM_SITES)}
 
 
-async def test_bulyan_over_shares_withstands_a_liar_that_its_selection_does_not_see(tmp_path, monkeypatch):
+async def test_bulyan_over_shares_tolerates_a_selected_byzantine_site(tmp_path, monkeypatch):
     opened, real = [], secure_sum.reconstruct_sums
     monkeypatch.setattr(secure_sum, "reconstruct_sums", lambda state: opened.append(real(state)) or opened[-1])
     async with loopback(tmp_path) as local:
@@ -61,7 +61,7 @@ async def test_bulyan_over_shares_withstands_a_liar_that_its_selection_does_not_
     chosen = Bulyan(1).judge(geometry(ROWS_ND), uniform(NUM_SITES)).selected
     assert LIAR in chosen
     assert tuple(n for n in sorted(parts) if parts[n].verdict == "accepted") == chosen
-    assert {part.reason for n, part in parts.items() if n not in chosen} == {"bulyan left it out"}
+    assert {part.reason for n, part in parts.items() if n not in chosen} == {"excluded by bulyan"}
     groups = [[numbers[id] for id in one.survivors] for one in opened[-1]]
     assert sorted(n for group in groups for n in group) == list(chosen)
     assert sorted(map(len, groups)) == [4, 4, 5]

@@ -97,7 +97,7 @@ async def test_a_slow_site_holds_nobody_up_and_the_sum_is_the_step_of_the_unmask
         assert {len(each) for each in found} == {5}
 
 
-async def test_who_vanishes_from_the_sum_is_done_without_and_begins_anew(tmp_path):
+async def test_dropout_is_excluded_and_trains_again(tmp_path):
     async with secure_trial(tmp_path, clock=ManualClock(time.time())) as trial:
         await trial.enrol(*VALUES, policy=MIXED)
         (home,) = await trial.enrol(SLOW, names=("eve",))
@@ -109,7 +109,7 @@ async def test_who_vanishes_from_the_sum_is_done_without_and_begins_anew(tmp_pat
             assert work_from_pb((await eve.raw.hear("assignment")).work) == Work(run, 1, Phase.TRAIN)
             await gives_up(trial, "eve", run, 1)
             release = await eve.raw.hear("release")
-            assert release.reason == "the secure sum of round 1 goes on without an answer"
+            assert release.reason == "no response; secure aggregation of round 1 continues without this site"
             await says_ready(eve.raw, 2)
             await gives_up(trial, "eve", run, 2)
             shown = await trial.local.ended(run)
@@ -190,7 +190,7 @@ async def test_a_sum_does_not_wait_until_a_site_is_done_with_another_run(tmp_pat
 
 
 @pytest.mark.slow
-async def test_an_update_that_is_too_old_is_let_go_and_its_site_begins_anew(tmp_path):
+async def test_stale_update_is_cancelled_and_site_trains_again(tmp_path):
     async with secure_trial(tmp_path) as trial:
         homes = await trial.enrol(*VALUES, SLOW, policy=MIXED)
         trial.sign()
@@ -202,7 +202,7 @@ async def test_an_update_that_is_too_old_is_let_go_and_its_site_begins_anew(tmp_
             shown = await trial.local.ended(run)
         assert (shown.state, shown.reason) == ("finished", "")
         part = trial.local.fed.participations.find(Work(run, 1, Phase.PREPARE), "site-5")
-        assert (part.verdict, part.reason) == ("absent", "its model is 2 models old, buffer.max_staleness is 1")
+        assert (part.verdict, part.reason) == ("absent", "its model is 2 versions old, buffer.max_staleness is 1")
         assert trial.local.fed.participations.find(Work(run, 3, Phase.PREPARE), "site-5") is not None
 
 

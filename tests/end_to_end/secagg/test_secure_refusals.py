@@ -81,25 +81,25 @@ async def test_a_site_without_roster_key_says_what_to_do(trial):
     assert "foedus site pin-roster-key" in trial.reason(run, "site-5")
 
 
-async def test_without_a_roster_the_run_waits_says_for_what_and_goes_on_once_there_is_one(trial):
+async def test_run_waits_for_a_roster(trial):
     await trial.enrol(*VALUES)
     async with serving(trial.local, *trial.homes):
         run = await trial.submit()
         await trial.until(lambda: trial.local.fed.runs.find(run).reason, "the run says for what it waits")
         reason = trial.local.fed.runs.find(run).reason
-        assert reason.startswith("waiting for 5 sites with task 'toy', 0 connected; no roster names any")
+        assert reason.startswith("waiting for 5 sites with task 'toy', 0 connected; there is no roster")
         assert "foedus roster sign" in reason
         await publish(trial)
         await trial.is_the_mean_of(run, *VALUES)
 
 
-async def test_a_site_that_the_roster_does_not_name_is_not_asked(trial):
+async def test_site_outside_the_roster_gets_no_assignment(trial):
     await trial.enrol(*VALUES[:4])
     trial.sign()
     await trial.enrol(VALUES[4], 8.0)
     async with serving(trial.local, *trial.homes):
         run = await trial.submit()
-        told = "waiting for 5 sites with task 'toy', 4 connected that the roster names"
+        told = "waiting for 5 sites with task 'toy', 4 connected and in the roster"
         await trial.until(lambda: trial.local.fed.runs.find(run).reason == told, told)
         await change_site(trial, "site-5", "suspend")
         await publish(trial)

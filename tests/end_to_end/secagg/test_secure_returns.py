@@ -64,7 +64,7 @@ async def test_a_site_that_reconnects_before_each_answer_is_told_again_what_it_h
 
 
 @pytest.mark.quick
-async def test_a_site_that_was_let_go_while_it_was_away_is_told_when_it_is_back(trial):
+async def test_dropped_site_is_released_on_reconnect(trial):
     homes = trial.homes[:5]
     trial.hold(*homes)
     async with serving(trial.local, *homes):
@@ -76,7 +76,7 @@ async def test_a_site_that_was_let_go_while_it_was_away_is_told_when_it_is_back(
         await eve.raw.connect()
         release = await eve.raw.hear("release")
         assert (release.work.run, release.work.round) == (run, 1)
-        assert "goes on without an answer" in release.reason
+        assert "continues without this site" in release.reason
         trial.let_go(*homes)
         await trial.is_the_mean_of(run, *VALUES)
 

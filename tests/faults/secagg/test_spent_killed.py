@@ -69,7 +69,7 @@ class Sweep:
         self.trial.finished(run)
         shown = self.fed.show(run)
         assert [round.state for round in shown.rounds] == ["spent", "evaluated"]
-        assert "to blame: eve" in shown.rounds[0].reason
+        assert "faulty sites: eve" in shown.rounds[0].reason
         asked = self.trial.verdicts(run, 2)
         assert set(asked.values()) == {"accepted"}
         assert ("eve" in asked, len(asked)) == (False, 6)

@@ -97,7 +97,7 @@ def test_a_run_without_rounds():
 
 
 def scored(site, score, verdict="accepted", weight=0.5):
-    left_out = {"code": "LeftOut", "reason": "multi-krum left it out"} if verdict == "rejected" else {}
+    left_out = {"code": "LeftOut", "reason": "excluded by multi-krum"} if verdict == "rejected" else {}
     return {**run()["rounds"][0]["participations"][0], "site": site, "score": score, "verdict": verdict} | left_out
 
 
@@ -122,7 +122,7 @@ def test_report_shows_scores_and_exclusions():
     assert "b 1 3" in text
     assert "eve 2 40" in text
     assert "round 2: excluded, score 40" in text
-    assert "1 eve train rejected LeftOut multi-krum left it out 300" in text
+    assert "1 eve train rejected LeftOut excluded by multi-krum 300" in text
     assert reader.tags.count("rect") == 9
     assert reader.tags.count("path") == 3  # a cross for each that was left out
     assert 'aria-label="eve was excluded from 2 of 3 rounds"' in page

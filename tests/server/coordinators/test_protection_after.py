@@ -34,16 +34,16 @@ def after(run: Plan, protection: Protection, *, named: bool = False, state: Roun
     return select_next_mode(fed, asked, previous)
 
 
-def test_after_a_spent_fallback_round_of_groups_none_can_rest() -> None:
+def test_aborted_groups_fallback_ends_the_run() -> None:
     assert after(SKETCHED, "sketch") == "groups"
-    with pytest.raises(SecureSumFailed, match="of no use; every group was summed, and none can rest"):
+    with pytest.raises(SecureSumFailed, match="of no use; every group was summed, so none can be held out"):
         after(SKETCHED, "groups", named=True)
 
 
-def test_after_a_spent_fallback_round_of_shares_the_others_share_once_more_if_it_is_known_who_spoilt_it() -> None:
+def test_aborted_shares_fallback_is_retried_if_faulty_site_is_known() -> None:
     run = SKETCHED.model_copy(update={"secure": SKETCHED.secure.model_copy(update={"fallback": "shares"})})
     assert after(run, "shares", named=True) == "shares"
-    with pytest.raises(SecureSumFailed, match="nobody knows who has spoilt it"):
+    with pytest.raises(SecureSumFailed, match="the faulty site is unknown"):
         after(run, "shares")
 
 

@@ -103,10 +103,8 @@ async def test_shares_of_sums_that_were_taken_are_not_replaced_in_another_sites_
     assert found.faulty == ()
 
 
-async def test_an_update_needs_room_beside_those_that_are_on_their_way(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Of 1000 bytes each, and as many again for the last; a disk of 3500 holds two."""
+async def test_disk_check_counts_other_uploads_in_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 1000 bytes per update and a reserve of 1000, a disk of 3500 bytes holds two."""
 
     def usage(_: Path) -> Any:
         used = sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file())
@@ -119,9 +117,7 @@ async def test_an_update_needs_room_beside_those_that_are_on_their_way(
     assert isinstance(first, IncomingUpdate)
     assert isinstance(second, IncomingUpdate)
     server.intake.write(first, 0, memoryview(updates[0])[:600])
-    with pytest.raises(
-        DiskFull, match="does not fit into the 2900 bytes left on the disk, of which 1400 are for others"
-    ):
+    with pytest.raises(DiskFull, match="does not fit into the 2900 bytes left on the disk, of which 1400 are reserved"):
         await server.begin("c", updates[2])
     assert server.held == ["spring"]
     server.intake.abandon(first)

@@ -141,7 +141,7 @@ def open_round(records, run, number, cohort=(), base_sha256=SHA):
 
 
 COUNTED = UpdateScore(1, weight=0.5, score=1.5)
-LEFT = UpdateScore(1, weight=0.0, score=9.5, reason="krum left it out")
+LEFT = UpdateScore(1, weight=0.0, score=9.5, reason="excluded by krum")
 
 
 def commit(records, run, number=1, **changes):
@@ -227,7 +227,7 @@ def test_a_prepared_updates_model_is_in_use_until_it_is_summed(records):
         commit(records, run, number, model_sha256=models[number], evaluates=False)
 
 
-def test_what_became_of_each_update(records):
+def test_commit_records_each_update_score(records):
     run, work = opened(records, ("a", "b", "c"))
     for site in ("a", "b", "c"):
         records.participations.settle(work, site, Verdict.ACCEPTED, upload=header(run))
@@ -236,7 +236,7 @@ def test_what_became_of_each_update(records):
     commit(records, run, judgements={"a": COUNTED, "b": LEFT, "c": scoreless})
     a, b, c = records.participations.in_phase(run.id, 1, Phase.TRAIN)
     assert (a.verdict, a.code, a.weight, a.score) == ("accepted", "", 0.5, 1.5)
-    assert (b.verdict, b.code, b.reason, b.weight, b.score) == ("rejected", "LeftOut", "krum left it out", 0.0, 9.5)
+    assert (b.verdict, b.code, b.reason, b.weight, b.score) == ("rejected", "LeftOut", "excluded by krum", 0.0, 9.5)
     assert (c.verdict, c.weight, c.score) == ("accepted", None, None)
     assert b.sha256 == header(run).sha256  # what was received is still known
     fields = json.loads(

@@ -39,7 +39,7 @@ def test_excluded_sites_are_reported_with_reason() -> None:
     made = ModelUpdater(rule("krum", f=2), FedAvg()).step(model(0), results(a=1, b=1, c=1, d=1, e=1, f=np.inf, g=9))
     assert made.model.trainable_D.tolist() == [1, 1]
     assert "inf" in made.excluded["f"]
-    assert made.excluded["g"] == "krum left it out"
+    assert made.excluded["g"] == "excluded by krum"
 
 
 def test_missing_reference_update_fails_round() -> None:
