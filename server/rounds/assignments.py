@@ -138,7 +138,7 @@ def _list_pending(fed: Federation, site: str, states: Iterable[RunState]) -> Ite
     for run in fed.runs.all(states):
         works = {make_training_work(run, number) for number, _ in list_training(fed, run, site)}
         works |= list_open_work(fed, run) | _list_pending_mixes(fed, run, site)
-        for work in sorted(works, key=lambda work: work.round):
+        for work in sorted(works, key=lambda work: (work.round, not work.phase.trains, work.phase)):
             round, part = fed.rounds.find(run.id, work.round), fed.participations.find(work, site)
             if round is not None and part is not None and part.verdict is Verdict.ASKED:
                 yield run, round, work

@@ -418,6 +418,19 @@ async def test_a_site_that_comes_back_is_still_at_work_on_its_old_order(tmp_path
         assert await slow.hear() == late, "neither a release, which would call its training off, nor another order"
 
 
+@pytest.mark.parametrize("first_in_set", [Phase.TRAIN, Phase.EVALUATE])
+async def test_reconnecting_site_gets_assignments_in_their_original_order(tmp_path, monkeypatch, first_in_set):
+    monkeypatch.setattr(Work, "__hash__", lambda work: 2 * work.round + (work.phase is not first_in_set))
+    async with loopback(tmp_path) as local:
+        a, slow = await connected(local, "a", "slow")
+        await local.submit(buffered(rounds=9, size=1).model_copy(update={"evaluation": EvaluationPlan()}))
+        training = await ordered(slow, 1)
+        await trained(a, 1, 1.0)
+        evaluation = await ordered(slow, 1, Phase.EVALUATE)
+        slow = await reconnected(local, slow)
+        assert [await slow.hear(), await slow.hear()] == [training, evaluation]
+
+
 GATED = TASK.replace("if SECRET_FAULT:", "with open({gate!r}, 'rb', 0) as gate:\n        gate.read(1)\n    if 0:")
 SATED = TASK.replace("if SECRET_FAULT:", "if job.round > 2:")
 
