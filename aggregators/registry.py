@@ -144,7 +144,8 @@ def _load_entry_point(name: str) -> Callable[..., Rule]:
         factory: Callable[..., Rule] = plugins[name].load()
     except Exception as error:
         raise ConfigError(f"aggregator {name!r} cannot be loaded: {type(error).__name__}: {error}") from error
-    if not (inspect.isfunction(factory) or inspect.isclass(factory)):
+    is_factory = inspect.isfunction(factory) or inspect.isclass(factory)
+    if not is_factory:
         raise ConfigError(
             f"aggregator {name!r} is a {type(factory).__name__}, expected a class or function that makes a rule"
         )

@@ -22,8 +22,8 @@ from ..protocols import Reference, require_count, require_positive, require_site
 class GeometricMedian:
     """Geometric median (RFA: Pillutla, Kakade & Harchaoui 2022, algorithm 2). Requires n > 2f.
 
-    Minimises Σ α_i ‖z - x_i‖ for input weights α by smoothed Weiszfeld steps on the coefficients of z: z ← Σ β_i x_i /
-    Σ β_i with β_i = α_i / max(ν, ‖z - x_i‖). Scores are the distances from the result.
+    Minimises Σ α_i ‖z - x_i‖ for input weights α by smoothed Weiszfeld steps on the coefficients of z:
+    z ← Σ β_i x_i / Σ β_i with β_i = α_i / max(ν, ‖z - x_i‖). Scores are the distances from the result.
 
     The start and scale come from the smallest ball around an update that holds over half of the weight, and therefore
     an honest update. With s its radius, the iteration starts from the mean of the updates clipped to that ball, and

@@ -100,7 +100,7 @@ def test_a_liar_without_examples_does_not_take_the_only_place() -> None:
 def test_bounds_on_n_f_and_m_are_enforced() -> None:
     with pytest.raises(TooFewUpdates, match=r"krum needs 13 sites to tolerate 5 Byzantine, got 3"):
         Krum(5).judge(geometry(np.ones((3, 1))), uniform(3))
-    with pytest.raises(TooFewUpdates, match="with m = 4 needs 8 sites to tolerate 2 Byzantine, got 7"):
+    with pytest.raises(TooFewUpdates, match="with m = 5 needs 8 sites to tolerate 1 Byzantine, got 7"):
         MultiKrum(1, 5).require(7)
     MultiKrum(1, 5).require(8)
     Krum(0).require(3)

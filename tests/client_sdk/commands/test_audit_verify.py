@@ -133,7 +133,7 @@ def test_a_model_that_was_swapped_on_the_way_into_a_merge_is_found(tmp_path):
     texts = [found["text"] for found in verified(tmp_path)["findings"]]
     assert texts == [
         "in round 2 munich merged a different model than berlin sent",
-        "in round 2 munich merged a model of cologne that it never handed over",
+        "in round 2 munich merged a model of cologne that it never sent",
     ]
 
 
