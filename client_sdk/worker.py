@@ -57,7 +57,7 @@ class SiteWorker(BaseWorker):
         home: SiteHome,
         tasks: dict[str, InstalledTask],
         outbox: Outbox,
-        sums: SecAggClient,
+        secagg: SecAggClient,
         accounts: PrivacyBudgets,
         connect: Connect,
         send: Send,
@@ -68,12 +68,12 @@ class SiteWorker(BaseWorker):
         self._home = home
         self._tasks = tasks
         self._outbox = outbox
-        self._secagg = sums
+        self._secagg = secagg
         self._budgets = accounts
         self._connect = connect
         self._send = send
         self._reporter = PrivacyReporter(accounts, send)
-        self._uploader = Uploader(outbox, sums, accounts, connect, self.add_progress, self._reporter)
+        self._uploader = Uploader(outbox, secagg, accounts, connect, self.add_progress, self._reporter)
         self._evaluations: dict[Work, Evaluation] = {}
         self.progress = 0
         self.last_rejected = ""

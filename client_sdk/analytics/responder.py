@@ -41,14 +41,14 @@ class QueryResponder:
     Args:
         home: holds the policy, which is reloaded for each query.
         records: the source of the records, if the site has any.
-        sums: the secure aggregation client.
+        secagg: the secure aggregation client.
         accounts: the privacy budgets that answers are charged to.
         send: sends a message, or drops it while disconnected; the server repeats open requests.
     """
 
     home: SiteHome
     records: RecordsEntry | None
-    sums: SecAggClient
+    secagg: SecAggClient
     accounts: PrivacyBudgets
     send: Callable[[SiteMessage], None]
     _answering: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
@@ -57,7 +57,7 @@ class QueryResponder:
     def ask(self, question: Question) -> None:
         """Start answering a query. A repeated request reuses the counters already computed."""
         self.cancel(question.work)
-        self.sums.announce(question)
+        self.secagg.announce(question)
         self._answering[question.work] = asyncio.create_task(self._answer(question))
 
     def cancel(self, work: Work) -> None:
@@ -70,7 +70,7 @@ class QueryResponder:
         self.cancel(release.work)
         self._counters.pop(release.work, None)
         # A released evaluation has no further attempt, so its state is erased like that of an earlier round.
-        self.sums.forget(release.work.run, release.work.round + bool(release.work.pooled_evaluation))
+        self.secagg.forget(release.work.run, release.work.round + bool(release.work.pooled_evaluation))
 
     def interrupt(self) -> None:
         """Cancel all queries for shutdown."""
@@ -80,7 +80,7 @@ class QueryResponder:
     async def _answer(self, question: Question) -> None:
         work = question.work
         try:
-            step = await (mask_metrics(self.sums, question) if work.pooled_evaluation else self._mask(question))
+            step = await (mask_metrics(self.secagg, question) if work.pooled_evaluation else self._mask(question))
             if step.reply is not None and step.words is not None:
                 self.send(SecureMessage(work, step.reply, step.words.tobytes()))
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
@@ -90,8 +90,8 @@ class QueryResponder:
 
     async def _mask(self, question: Question) -> Step:
         query, counters_K = await self._count(question)
-        await self.sums.expect(question, describe_local_query(query), query)
-        return await self.sums.mask(question, lambda session: self._charge(session, query, counters_K))
+        await self.secagg.expect(question, describe_local_query(query), query)
+        return await self.secagg.mask(question, lambda session: self._charge(session, query, counters_K))
 
     async def _count(self, question: Question) -> tuple[Query, Integers]:
         query = validate_json(Query, question.query_json, "the query")
@@ -114,7 +114,7 @@ class QueryResponder:
         Raises:
             BudgetExhausted: the query exceeds a privacy budget.
         """
-        store, event = self.sums.store, build_query_event(query, session)
+        store, event = self.secagg.store, build_query_event(query, session)
         load(Policy, self.home.policy).analytics.require_budget(query, [*store.spent(beside=session.sid), event])
         self.accounts.charge_answer(session, event)
         store.spend(session.sid, event)

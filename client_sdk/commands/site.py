@@ -18,6 +18,8 @@ from .options import home_option
 if TYPE_CHECKING:
     from ..home import SiteHome
 
+CHECK_LABELS = {"secure sums": "signing keys"}  # the names in ``doctor --json`` are a stable interface
+
 
 @click.group()
 def site() -> None:
@@ -109,7 +111,7 @@ def doctor(home: Path, as_json: bool) -> None:
 
     findings = asyncio.run(examine(SiteHome(home), SystemClock()))
     lines = [
-        f"{'ok  ' if f.ok else 'FAIL'} {f.name}: {escape(f.detail)}"
+        f"{'ok  ' if f.ok else 'FAIL'} {CHECK_LABELS.get(f.name, f.name)}: {escape(f.detail)}"
         + (f"\n     {escape(f.hint)}" if not f.ok and f.hint else "")
         for f in findings
     ]

@@ -26,7 +26,7 @@ class JobExecutor:
     Attributes:
         training: the job description that the task receives.
         reporter: sends the ledger's figures after each charge.
-        moved: reports progress, which keeps the round open.
+        on_progress: reports progress, which keeps the round open.
     """
 
     job: Job
@@ -34,7 +34,7 @@ class JobExecutor:
     training: TrainingJob
     accounts: PrivacyBudgets
     reporter: PrivacyReporter
-    moved: Callable[[int], None]
+    on_progress: Callable[[int], None]
 
     async def plan_use(self) -> Use:
         """Check the job against the privacy budget and return its data use (see ``PrivacyBudgets.plan_use``)."""
@@ -91,7 +91,7 @@ class JobExecutor:
             self.job.check()
             if (now := clock.monotonic()) - last >= 1:
                 last = now
-                self.moved(1)
+                self.on_progress(1)
 
         return check
 

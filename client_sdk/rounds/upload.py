@@ -67,16 +67,16 @@ class Uploader:
     """The uploader of a site's updates.
 
     Attributes:
-        sums: the secure aggregation client.
+        secagg: the secure aggregation client.
         accounts: blocks updates that were not charged.
         reporter: sends the ledger's figures after secure aggregation is charged.
     """
 
     outbox: Outbox
-    sums: SecAggClient
+    secagg: SecAggClient
     accounts: PrivacyBudgets
     connect: Connect
-    moved: ProgressCallback
+    on_progress: ProgressCallback
     reporter: PrivacyReporter
 
     async def deliver(self, job: Job) -> None:
@@ -96,7 +96,7 @@ class Uploader:
             times_assigned = job.times_assigned
             try:
                 outgoing = await self._mask(job, payload) if protected else payload
-                receipt = await upload(self.connect, outgoing, self.moved)
+                receipt = await upload(self.connect, outgoing, self.on_progress)
             except FoedusError as error:
                 if job.stop.is_set():
                     raise Interrupted from None
@@ -121,7 +121,7 @@ class Uploader:
         weight = compute_weight(payload.header.num_examples, per_weight) if per_weight else None
 
         def update(session: SessionDescriptor) -> Update:
-            joined = self.sums.store.find(session.run, session.round)
+            joined = self.secagg.store.find(session.run, session.round)
             if joined is None or joined.base_digest.hex() != payload.header.model_sha256:
                 # It would be recorded under the wrong model and could be aggregated a second time.
                 raise InvalidUpdate("the secure aggregation session was joined with an update from another model")
@@ -129,7 +129,7 @@ class Uploader:
                 self.accounts.charge(self.accounts.plan_secagg_use(job.assignment.task, session))
             return read_update(payload.path, session.num_values)
 
-        masking = asyncio.ensure_future(self.sums.mask(job.assignment, update, weight))
+        masking = asyncio.ensure_future(self.secagg.mask(job.assignment, update, weight))
         cancelled = asyncio.ensure_future(job.cancelled.wait())
         try:
             await asyncio.wait({masking, cancelled}, return_when=asyncio.FIRST_COMPLETED)
@@ -145,12 +145,12 @@ class Uploader:
             await self.reporter.report(job.work.run)
         # A prepared update counts for the current round, whichever round it was trained in.
         header = replace(payload.header, round=job.work.round, model_sha256=job.assignment.model_sha256)
-        policy = await asyncio.to_thread(load, Policy, self.sums.home.policy)
+        policy = await asyncio.to_thread(load, Policy, self.secagg.home.policy)
         dp_sgd_task = job.assignment.task if job.assignment.privacy else None
         limits = policy.for_updates(step.state.descriptor.mode, dp_sgd_task=dp_sgd_task)
         summed = replace(payload, header=replace(header, allows_repeats=limits.repeats == "always"))
         if step.words is None:
-            return summed.to_shared(self.sums.attachment_path(step.state, step.reply), step.reply)
+            return summed.to_shared(self.secagg.attachment_path(step.state, step.reply), step.reply)
         return summed.to_masked(step.words.data.cast("B"), step.reply)
 
 

@@ -15,14 +15,14 @@ from .client import SecAggClient
 from .steps import Update
 
 
-async def mask_metrics(sums: SecAggClient, request: Question) -> Step:
+async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
     """Join the request's session and mask the result, which was checked against the policy and charged before.
 
     Raises:
         NotFound: this site has no such result.
         SiteVeto: the session is not the one that the evaluation specifies.
     """
-    stored = await asyncio.to_thread(EvaluationStore(sums.home).find, request.query_json)
+    stored = await asyncio.to_thread(EvaluationStore(secagg.home).find, request.query_json)
     if stored is None or not stored.pooled or Work(stored.run, stored.round, Phase.EVALUATE).pooling != request.work:
         raise NotFound(f"this site has no evaluation result for {request.work}")
     counters_K = encode_metrics(stored.num_examples, stored.metrics, stored.pooled)
@@ -36,5 +36,5 @@ async def mask_metrics(sums: SecAggClient, request: Question) -> Step:
     local = LocalContext(
         num_coordinates=len(counters_K), layout_digest=LAYOUT_DIGEST, model_digest=digest, config_digest=digest
     )
-    await sums.expect(request, local)
-    return await sums.mask(request, read_counters)
+    await secagg.expect(request, local)
+    return await secagg.mask(request, read_counters)
