@@ -153,7 +153,7 @@ async def test_the_newest_roster_seen_is_remembered_though_its_offer_was_refused
 
     assert "policy: min_sites" in await said_to("one", second, min_sites=2, min_survivors=2)
     assert "the roster is not signed" in await said_to("two", forged)
-    assert "the roster has version 1, and version 2 has been seen" in await said_to("three", first)
+    assert "the roster has version 1, but version 2 has been seen" in await said_to("three", first)
     assert "model-reused" in await said_to("four", second)
 
 

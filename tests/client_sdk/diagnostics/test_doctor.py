@@ -213,7 +213,7 @@ def test_certificates(federation):
     assert doctor.check_certificate(good, fed.now).ok
     for credentials, detail in (
         (Credentials(federation().pem, certificate, key), "not issued by"),
-        (Credentials(fed.pem, certificate, fed.certify("site", "x")[0]), "another key"),
+        (Credentials(fed.pem, certificate, fed.certify("site", "x")[0]), "does not match key.pem"),
         (Credentials(fed.pem, b"x", key), "no identity"),
         (Credentials(fed.pem, certificate, b"x"), "private key"),
     ):

@@ -190,7 +190,7 @@ def test_what_the_words_hold_is_said(home):
         holds = {said["message"]: said["holds"] for said in previewed(home, wanted)[0]["secure"]}
         assert f"inner products of the {what}" in holds["products"]
         assert f"the sum of the selected {what}" in holds["sum"]
-        assert "who is selected" in holds["ack"]
+        assert "sites selected" in holds["ack"]
     clear = MASKED | {"protection": "none"}
     assert "the server sees it" in previewed(home, clear)[0]["holds"]
 
@@ -218,7 +218,7 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
         ("smallest_cohort = 11", SKETCHED, "the round has 10 sites, but the site's smallest_cohort is 11"),
         ("[secure]\nmin_noise_multiplier = 2.0", NOISY, "the noise multiplier is 1, this site expects at least 2"),
         ("[secure]\nmin_noise_multiplier = 0.5", SHARED, "the noise multiplier is 0, this site expects at least 0.5"),
-        ("[secure]\ncolluding_percent = 40", SKETCHED, "withstands 2 colluding sites, this site expects 4 of 10"),
+        ("[secure]\ncolluding_percent = 40", SKETCHED, "tolerates 2 colluding sites, this site expects 4 of 10"),
         ("[secure]\nlargest_clip_norm = 5", SHARED, "the clip norm 10 is outside 1e-06 to 5"),
         (
             "[secure]\nmin_sites = 7\ncolluding_percent_in_groups = 13",
@@ -230,8 +230,8 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
             IN_GROUPS | {"secure": 'regroup = "round"\ncolluders = 2'},
             "this site does not allow groups that change from round to round",
         ),
-        ("", IN_GROUPS, "withstands 2 colluding sites, this site expects 3 of 15"),
-        ("", BULYAN, "withstands 2 colluding sites, this site expects 4 of 20"),
+        ("", IN_GROUPS, "tolerates 2 colluding sites, this site expects 3 of 15"),
+        ("", BULYAN, "tolerates 2 colluding sites, this site expects 4 of 20"),
         (f'protections = ["shares"]\n{BULYAN_ALLOWED}', BULYAN, "needs sums of groups, which this site does not allow"),
         (BULYAN_ALLOWED.replace("true", "false"), BULYAN, "does not allow groups that change from round to round"),
     ],

@@ -254,7 +254,7 @@ async def says_ready(site, round):
         ({"buffer": {"size": 5, "staleness": "hinge", "max_staleness": 1000}}, "lower buffer.max_staleness"),
         ({"secure": {"fallback": "shares"}}, "remove secure.fallback"),
         ({"secure": {"min_sites": 5}, "buffer": {"size": 4}}, "above buffer.size 4"),
-        ({"secure": {"min_sites": 3, "min_honest": 3}, "buffer": {"size": 3}}, "sites expect 3 others"),
+        ({"secure": {"min_sites": 3, "min_honest": 3}, "buffer": {"size": 3}}, "Needs 4 sites .* 3 honest"),
         ({"aggregator": {"name": "median"}}, "use protection 'sketch' or 'groups'"),
     ],
 )

@@ -36,7 +36,7 @@ async def test_real_sites_train_and_evaluate(tmp_path):
     [
         ("smallest_cohort = 3\n", "SiteVeto", "has 2 sites, but the site's smallest_cohort is 3"),
         ("max_rounds = 1\n", "BudgetExhausted", "trained in 1 of the run's 2 rounds, its policy allows 1"),
-        ("hours = 'HOURS'\n", "SiteVeto", "works .* only"),
+        ("hours = 'HOURS'\n", "SiteVeto", "allows only the hours"),
     ],
 )
 async def test_a_policys_veto_is_the_operators_to_read(tmp_path, policy, code, reason):
