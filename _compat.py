@@ -28,6 +28,7 @@ def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
 
 
 MODULES, NAMES = _read_table()
+_OVERWRITTEN: dict[tuple[str, str], list[tuple[ModuleType, str, object]]] = {}
 
 
 def _locate(module: str, name: str) -> tuple[ModuleType, str] | None:
@@ -41,7 +42,7 @@ def _locate(module: str, name: str) -> tuple[ModuleType, str] | None:
 
 
 class _AliasingModule(ModuleType):
-    """A module that forwards reads, writes and deletions of old names to their current location."""
+    """A module that forwards reads and writes of old names to their current location."""
 
     def __getattr__(self, name: str) -> Any:
         if name == "__all__":
@@ -51,11 +52,19 @@ class _AliasingModule(ModuleType):
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
     def __setattr__(self, name: str, value: object) -> None:
-        module, name = _locate(self.__name__, name) or (self, name)
-        ModuleType.__setattr__(module, name, value)
+        target = _locate(self.__name__, name)
+        if target and hasattr(*target):
+            _OVERWRITTEN.setdefault((self.__name__, name), []).append((*target, getattr(*target)))
+            setattr(*target, value)
+        else:
+            super().__setattr__(name, value)
 
     def __delattr__(self, name: str) -> None:
-        ModuleType.__delattr__(*(_locate(self.__name__, name) or (self, name)))
+        # pytest and unittest.mock undo a patch by deleting the attribute, so restore the previous value.
+        if previous := _OVERWRITTEN.get((self.__name__, name)):
+            setattr(*previous.pop())
+        else:
+            super().__delattr__(name)
 
     def __dir__(self) -> list[str]:
         current = import_module(MODULES.get(self.__name__, self.__name__))
