@@ -10,24 +10,27 @@ INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints
 TEST_ENV := PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=0 OMP_NUM_THREADS=1
 PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile
 
-.PHONY: help demo test test-slow test-all flower check format protos baseline bench wheel clean
+.PHONY: help demo test test-slow test-all flower check format docs protos baseline bench wheel clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
 help:
-	@echo 'make demo    four hospitals train one model here; DEMO_JSON=FILE also writes the result as JSON;'
-	@echo '             CLUSTER=1: four sites train text, each on another layout of processes;'
-	@echo '             ATTACK=ipm lets a malicious site take part, AGGREGATOR=multi-krum holds against it;'
-	@echo '             PRIVACY=1: nobody can make out from the model whether a patient was in it;'
-	@echo '             COORDINATOR=asynchronous: a model whenever half of the updates are there;'
-	@echo '             COORDINATOR=gossip: models pass between the hospitals, and the server has none'
-	@echo 'make test    the quick tests, which cover every feature; ARGS="-k layout" chooses some'
-	@echo '             test-slow: exhaustive sweeps and tests that need outside services; test-all: both, and flower'
-	@echo 'make flower  the tests that need Flower'
-	@echo 'make check   format, lint, types, import rules, generated code'
-	@echo 'make bench   every benchmark, one JSON object each'
+	@echo 'make demo    train one model across four hospitals on this machine'
+	@echo '               PRIVACY=1                 use DP-SGD'
+	@echo '               ATTACK=ipm                add a Byzantine site'
+	@echo '               AGGREGATOR=multi-krum     use a robust aggregation rule'
+	@echo '               COORDINATOR=asynchronous  aggregate whenever half of the updates have arrived'
+	@echo '               COORDINATOR=gossip        exchange models between the hospitals'
+	@echo '               CLUSTER=1                 train a language model, with several processes per site'
+	@echo '               DEMO_JSON=FILE            also write the result as JSON'
+	@echo 'make test    run the quick tests, which cover every feature; ARGS="-k layout" selects some'
+	@echo '             test-slow: exhaustive sweeps and long runs; test-all: both tiers and Flower'
+	@echo 'make flower  run the tests that need Flower'
+	@echo 'make check   check formatting, lint, types, import rules and generated files'
+	@echo 'make bench   run every benchmark, printing one JSON object each'
+	@echo 'make docs    regenerate the reference pages'
 	@echo 'make protos  regenerate the protobuf modules'
-	@echo 'make wheel   dist/foedus-*.whl'
+	@echo 'make wheel   build dist/foedus-*.whl'
 	@echo 'make clean   remove everything that was built'
 
 # The command reads DEMO_JSON, ATTACK, AGGREGATOR, PRIVACY and COORDINATOR from the environment; `make demo ATTACK=…` exports them.
@@ -53,16 +56,20 @@ check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python docs/generate.py --check
 	PYTHON='$(PYTHON)' protos/check.sh
 
 format: $(VENV)/.installed-dev
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
+docs: $(VENV)/.installed-dev
+	$(BIN)/python docs/generate.py
+
 protos:
 	PYTHON='$(PYTHON)' protos/generate.sh
 
-# At a release only: what the wire promises from now on.
+# Run only at a release: records the wire format that later versions must stay compatible with.
 baseline: $(VENV)/.installed-dev
 	$(BIN)/python -m foedus.protos.compatibility --update
 
@@ -95,7 +102,7 @@ $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 	$(INSTALL) -e '.[dev]'
 	@touch $@ $(VENV)/.installed-demo
 
-# Flower wants older versions of some packages: those, and what else it needs, lie on top of the main environment.
+# Flower needs older versions of some packages, so its environment is layered on top of the main one.
 .venv-flower/.installed: $(VENV)/.installed-dev benchmarks/constraints.txt
 	$(BIN)/python -m venv --clear .venv-flower
 	$(BIN)/python -c 'import sysconfig; print("import site; site.addsitedir(%r)" % sysconfig.get_path("purelib"))' \

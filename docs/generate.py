@@ -1,0 +1,234 @@
+"""Generate the Python, command-line and TOML references from the code.
+
+``python docs/generate.py`` rewrites the pages in ``docs/reference``; with ``--check`` it fails if one is out of date.
+Either way it fails if a key, option or public name has no description.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import importlib.util
+import json
+import re
+import sys
+import textwrap
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, get_args
+
+import click
+from foedus import cli
+from foedus.client_sdk.config import SiteConfig
+from foedus.client_sdk.policy import Policy
+from foedus.plan import Plan
+from foedus.privacy.analytics.query import Query
+from foedus.server.config import ServerConfig
+from foedus.simulations.scenarios.settings import Scenario
+from pydantic import BaseModel
+from pydantic_core import to_jsonable_python
+
+ROOT = Path(__file__).resolve().parents[1]
+FORMATS: dict[str, tuple[str, type[BaseModel]]] = {
+    "plan": ("Plan files", Plan),
+    "query": ("Analytics query files", Query),
+    "scenario": ("Simulation scenario files", Scenario),
+    "server-config": ("Server configuration", ServerConfig),
+    "site-config": ("Site configuration", SiteConfig),
+    "policy": ("Site policy", Policy),
+}
+# The modules of the Python reference, each with the names to document besides its ``__all__``.
+API = {
+    "foedus": "",
+    "foedus.client_sdk.task": "Task Measurement",
+    "foedus.client_sdk.losses": "",
+    "foedus.client_sdk.training.conversion": "load_model",
+    "foedus.modelfile": "Model ModelFile write_model",
+    "foedus.layout": "Layout TensorSpec",
+    "foedus.aggregators": "",
+    "foedus.aggregators.protocols": "PlainRule DistanceRule SampleRule",
+    "foedus.privacy": "",
+    "foedus.simulations.history": "History Round",
+    "foedus.simulations.partitions": "",
+    "foedus.simulations.attacks": "",
+    "foedus.simulations.virtual.fleet": "Fleet Machine Line",
+    "foedus.simulations.virtual.federation": "VirtualFederation",
+    "foedus.simulations.local": "LocalFederation",
+    "foedus.simulations.flower": "",
+}
+SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):+\n((?:(?:    .*)?(?:\n|\Z))*)", re.MULTILINE)
+BOUNDS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
+
+Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
+Assignment = ast.Assign | ast.AnnAssign
+
+
+def require_description(text: str | None, subject: str) -> str:
+    if not text:
+        raise SystemExit(f"{subject} has no description; add one to its docstring or help text")
+    return text
+
+
+def parse_entries(section: str) -> dict[str, str]:
+    """Parse the ``name: text`` entries of a Google-style docstring section."""
+    entries = (entry.partition(":") for entry in re.split(r"\n(?=\S)", textwrap.dedent(section).strip()))
+    return {name: " ".join(text.split()) for name, _, text in entries}
+
+
+def render_docstring(docstring: str) -> str:
+    def render_section(match: re.Match[str]) -> str:
+        title, body = match[1], textwrap.dedent(match[2]).strip()
+        if title in ("Args", "Attributes", "Raises"):
+            body = "\n".join(f"- `{name}`: {text}" for name, text in parse_entries(body).items())
+        elif title.startswith("Example"):
+            body = f"```python\n{body}\n```"
+        return f"**{title}**\n\n{body}\n\n"
+
+    markdown = SECTION.sub(render_section, docstring.replace("``", "`"))
+    return markdown.replace("\n::\n\n", "\n").replace("::\n", ":\n").strip()
+
+
+def render_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+    lines = [header, ("---",) * len(header), *rows]
+    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in line) + " |" for line in lines)
+
+
+def describe_type(schema: dict[str, Any], definitions: dict[str, Any]) -> str:
+    """Describe the values that a JSON schema accepts, in TOML's terms."""
+    schema = definitions[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
+    if options := schema.get("anyOf") or schema.get("oneOf"):
+        return " or ".join(dict.fromkeys(describe_type(o, definitions) for o in options if o.get("type") != "null"))
+    if "enum" in schema or "const" in schema:
+        return ", ".join(f"`{json.dumps(value)}`" for value in schema.get("enum") or [schema["const"]])
+    kind = schema.get("type", "any").replace("object", "table")
+    if kind == "array":
+        items = ", ".join(describe_type(item, definitions) for item in schema.get("prefixItems") or [schema["items"]])
+        return f"[{items}]" if "prefixItems" in schema else f"list of {items}"
+    bounds = ", ".join(f"{sign} {schema[key]}" for key, sign in BOUNDS.items() if key in schema)
+    return f"{kind} {bounds}".strip()
+
+
+def find_tables(annotation: Any, path: str, repeated: bool = False) -> Iterator[tuple[type[BaseModel], str, bool]]:
+    """Yield each settings model in a field's type, with its TOML path and whether it is an array of tables."""
+    origin = getattr(annotation, "__origin__", None)
+    if origin is None and isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        yield annotation, path, repeated
+    for argument in get_args(annotation):
+        yield from find_tables(
+            argument, f"{path}.NAME" if origin is dict else path, repeated or origin in (tuple, list)
+        )
+
+
+def render_settings(model: type[BaseModel], path: str = "") -> Iterator[str]:
+    """Render one TOML table, followed by the tables nested in it."""
+    schema = model.model_json_schema()
+    descriptions: dict[str, str] = {}
+    for base in reversed(model.__mro__[: model.__mro__.index(BaseModel)]):
+        for _, section in SECTION.findall(textwrap.dedent("    " + (base.__doc__ or ""))):
+            descriptions |= parse_entries(section)
+    rows = []
+    for name, field in model.model_fields.items():
+        key = field.alias or name
+        value = None if field.is_required() else to_jsonable_python(field.get_default(call_default_factory=True))
+        default = "unset" if value is None else f"`{json.dumps(value)}`"
+        if isinstance(value, dict) and any(find_tables(field.annotation, key)):
+            default = ""
+        text = require_description(descriptions.get(key) or descriptions.get(name), f"{model.__name__}.{name}")
+        kind = describe_type(schema["properties"][key], schema.get("$defs", {}))
+        rows.append((f"`{key}`", kind, "required" if field.is_required() else default, render_docstring(text)))
+    yield render_docstring(SECTION.sub("", require_description(schema.get("description"), model.__name__)))
+    yield render_table(("Key", "Type", "Default", "Description"), rows)
+    for name, field in model.model_fields.items():
+        tables = list(find_tables(field.annotation, f"{path}.{field.alias or name}".lstrip(".")))
+        for table, nested, repeated in tables:
+            heading = f"`[[{nested}]]`" if repeated else f"`[{nested}]`"
+            yield f"## {heading}: {table.__name__}" if len(tables) > 1 else f"## {heading}"
+            yield from ["See [Plan files](plan.md)."] if table is Plan else render_settings(table, nested)
+
+
+def render_command(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
+    """Render the ``--help`` of a command and of its subcommands."""
+    context = click.Context(command, parent, name, terminal_width=100)
+    require_description(command.help, context.command_path)
+    for option in command.params:
+        if isinstance(option, click.Option) and not option.hidden:
+            require_description(option.help, f"{context.command_path} {option.opts[0]}")
+    yield f"{'###' if parent and parent.parent else '##'} {context.command_path}"
+    yield f"```text\n{command.get_help(context)}\n```"
+    if isinstance(command, click.Group):
+        for each in command.list_commands(context):
+            if (child := command.get_command(context, each)) and not child.hidden:
+                yield from render_command(child, each, context)
+
+
+def find_definition(module: str, name: str) -> Definition | Assignment:
+    """Find a name in the source, following imports. Parsing needs no optional dependency such as Flower."""
+    path = ROOT.joinpath(*module.split(".")[1:])
+    package = module if path.is_dir() else module.rpartition(".")[0]
+    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
+        if isinstance(node, Definition) and node.name == name:
+            return node
+        if isinstance(node, Assignment) and ast.unparse(node).startswith((f"{name} =", f"{name}:")):
+            return node
+        if isinstance(node, ast.ImportFrom) and name in (alias.name for alias in node.names):
+            return find_definition(importlib.util.resolve_name("." * node.level + (node.module or ""), package), name)
+    raise SystemExit(f"{module} does not define {name}; update API in docs/generate.py")
+
+
+def render_signature(node: Definition) -> str:
+    decorators = "".join(f"@{ast.unparse(each)}\n" for each in node.decorator_list)
+    if isinstance(node, ast.ClassDef):
+        fields = [ast.unparse(each) for each in node.body if isinstance(each, Assignment)]
+        lines = [field for field in fields if not field.startswith("_")]
+        lines += [render_signature(n) for n in node.body if isinstance(n, Definition) and n.name == "__init__"]
+        bases = f"({', '.join(map(ast.unparse, node.bases))})" if node.bases else ""
+        return "\n".join([f"{decorators}class {node.name}{bases}", *(textwrap.indent(line, "    ") for line in lines)])
+    arguments = ast.unparse(node.args)
+    if len(arguments) > 70:
+        arguments = "\n    " + re.sub(r", (?=\*|\w+: )", ",\n    ", arguments) + ",\n"
+    keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
+    return f"{decorators}{keyword} {node.name}({arguments}) -> {ast.unparse(node.returns or ast.Constant(None))}"
+
+
+def render_definition(node: Definition | Assignment, name: str) -> Iterator[str]:
+    yield f"{'####' if '.' in name else '###'} `{name}`"
+    if isinstance(node, Assignment):
+        yield f"```python\n{ast.unparse(node)}\n```"
+        return
+    yield f"```python\n{render_signature(node)}\n```"
+    yield render_docstring(require_description(ast.get_docstring(node), name))
+    for member in node.body if isinstance(node, ast.ClassDef) else ():
+        if isinstance(member, Definition) and (docstring := ast.get_docstring(member)):
+            if member.name == "__init__":
+                yield render_docstring(docstring)
+            elif not member.name.startswith("_"):
+                yield from render_definition(member, f"{name}.{member.name}")
+
+
+def render_api() -> Iterator[str]:
+    for module, names in API.items():
+        yield f"## `{module}`"
+        for name in [*vars(importlib.import_module(module)).get("__all__", ()), *names.split()]:
+            yield from render_definition(find_definition(module, name), name)
+
+
+@click.command()
+@click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
+@click.option(
+    "--out", type=click.Path(path_type=Path), default=ROOT / "docs" / "reference", help="Folder of the pages."
+)
+def main(check: bool, out: Path) -> None:
+    pages = {name: (title, render_settings(model)) for name, (title, model) in FORMATS.items()}
+    pages |= {"cli": ("Command line", render_command(cli.root, "foedus")), "python-api": ("Python API", render_api())}
+    for name, (title, blocks) in pages.items():
+        text = "\n\n".join([f"# {title}", "<!-- Generated from the code by `make docs`. -->", *blocks]) + "\n"
+        path = out / f"{name}.md"
+        if not check:
+            path.write_text(text, encoding="utf-8")
+        elif not path.exists() or path.read_text(encoding="utf-8") != text:
+            sys.exit(f"{path} is out of date; run 'make docs'")
+
+
+if __name__ == "__main__":
+    main()

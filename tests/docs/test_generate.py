@@ -1,0 +1,39 @@
+"""The generator of the reference pages. ``make check`` verifies that the committed pages are current."""
+
+import runpy
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from foedus.core.configuration import Settings
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture(scope="module")
+def generator():
+    return runpy.run_path(ROOT / "docs" / "generate.py")
+
+
+def test_check_fails_on_an_edited_page(generator, tmp_path):
+    def run(*flags):
+        return CliRunner().invoke(generator["main"], ["--out", str(tmp_path), *flags])
+
+    assert run().exit_code == run("--check").exit_code == 0
+    page = tmp_path / "plan.md"
+    row = "| `deadline_seconds` | number > 0 | `120.0` |"
+    assert row in page.read_text()
+    page.write_text(page.read_text().replace(row, row.replace("120", "60")))
+    result = run("--check")
+    assert result.exit_code == 1
+    assert "plan.md is out of date" in result.output
+
+
+def test_a_key_without_a_description_is_an_error(generator):
+    class Example(Settings):
+        """Example settings."""
+
+        rate: float = 0.1
+
+    with pytest.raises(SystemExit, match=r"Example\.rate"):
+        list(generator["render_settings"](Example))
