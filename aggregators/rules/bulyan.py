@@ -26,8 +26,8 @@ class Bulyan:
     """Bulyan (El Mhamdi, Guerraoui & Rouault 2018). Requires n >= 4f + 3.
 
     The first stage selects θ updates one at a time, by running Krum on the r remaining updates with max(1, r - f - 2)
-    neighbours. Unlike in Multi-Krum, the scores are recomputed after each selection. The second stage averages the θ -
-    2f values closest to the median in each coordinate. At n = 4f + 3 that is only 1 or 3 values, so the result is noisy
+    neighbours. Unlike in Multi-Krum, the scores are recomputed after each selection. The second stage averages the
+    θ - 2f values closest to each coordinate's median. At n = 4f + 3 that is only 1 or 3 values, so the result is noisy
     near the bound. The reported scores are the Krum scores over all n updates.
 
     Attributes:

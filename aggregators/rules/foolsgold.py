@@ -24,9 +24,11 @@ class FoolsGold:
     """FoolsGold (Fung et al. 2020, algorithm 1). Requires n > f.
 
     Let cos_ij be the cosine similarity of two sites' cumulative updates, and v_i = max(0, max_j≠i cos_ij). Pardoning
-    multiplies cos_ij by v_i / v_j if v_j > v_i, which protects an honest site that resembles a Sybil. Then α_i = 1 -
-    max_j cos_ij is clipped to [0, 1] and divided by its maximum. The weights are ln(α_i / (1 - α_i)) + ½, clipped to
-    [0, 1] and normalised. If every α_i is 0, the paper divides by zero; here the weights are equal. Scores are 1 minus
+    multiplies cos_ij by v_i / v_j if v_j > v_i, which protects an honest site that resembles a Sybil. Then
+    α_i = 1 - max_j cos_ij is clipped to [0, 1] and divided by its maximum. The weights are ln(α_i / (1 - α_i)) + ½,
+    clipped to [0, 1] and normalised.
+
+    If every α_i is 0, the paper divides by zero; here the weights are equal. Scores are 1 minus
     the unnormalised weight.
 
     It defends against any number of colluding Sybils, but nothing else: a lone attacker gets full weight whatever its
