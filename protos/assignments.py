@@ -8,8 +8,8 @@ from ..core.configuration import validate_json
 from ..errors import ConfigError, ProtocolError
 from ..plan import PROTECTIONS, AggregatorPlan, Evaluation, ExamplePrivacy, Gossip, LocalTraining, Protection
 from .bounds import (
-    MAX_CARD_BYTES,
     MAX_GOSSIP_BYTES,
+    MAX_PEER_RECORD_BYTES,
     MAX_QUERY_BYTES,
     MAX_STALENESS,
     bounded,
@@ -138,7 +138,7 @@ def _peers_from_pb(message: session_pb2.Peers) -> Peers:
     return Peers(
         settings,
         message.attempt,
-        tuple(bounded(record, MAX_CARD_BYTES, "a peer record") for record in message.cards),
+        tuple(bounded(record, MAX_PEER_RECORD_BYTES, "a peer record") for record in message.cards),
         frozenset(identifier(site, "a member") for site in message.ready),
         message.evaluates,
         frozenset(

@@ -24,7 +24,7 @@ from .address import split_address
 PREFIX: Final = "foedus1."
 MAX_TEXT_LENGTH: Final = 8 * 1024
 MAX_JSON_BYTES: Final = 32 * 1024
-LAST_MOMENT: Final = 1e11  # upper bound on the expiry time, in Unix seconds
+MAX_EXPIRY: Final = 1e11  # upper bound on the expiry time, in Unix seconds
 _ROSTER_KEY: Final = re.compile("([0-9a-f]{64})?")
 _MAX_CANDIDATES: Final = 100
 _HINT = "copy the whole line that 'foedus server invite' printed, or ask the operator for a new one"
@@ -159,6 +159,6 @@ def _unpack(text: str) -> dict[str, Any]:
     if not all(isinstance(values[key], str) and values[key].isascii() for key in texts):
         raise damaged
     # Compare exact types, because ``bool`` is a subclass of ``int``.
-    if type(values["expires"]) not in (int, float) or not abs(values["expires"]) < LAST_MOMENT:
+    if type(values["expires"]) not in (int, float) or not abs(values["expires"]) < MAX_EXPIRY:
         raise damaged
     return {**values, "expires": float(values["expires"])}

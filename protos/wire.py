@@ -11,10 +11,10 @@ from dataclasses import asdict
 from ..errors import ProtocolError
 from .assignments import assignment_from_pb, assignment_to_pb, work_from_pb, work_to_pb
 from .bounds import (
-    MAX_CARD_BYTES,
     MAX_EXAMPLES,
     MAX_LABEL_BYTES,
     MAX_MASKED_BYTES,
+    MAX_PEER_RECORD_BYTES,
     MAX_QUERY_BYTES,
     MAX_REASON_LENGTH,
     MAX_SEAL_BYTES,
@@ -279,7 +279,7 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
         TaskOffer(identifier(t.name, "a task's name"), digest(t.code_sha256, "code_sha256")) for t in message.tasks
     )
     seconds = message.unix_seconds if math.isfinite(message.unix_seconds) else 0.0
-    record = bounded(message.peer_card, MAX_CARD_BYTES, "the site's peer record")
+    record = bounded(message.peer_card, MAX_PEER_RECORD_BYTES, "the site's peer record")
     return Hello(identifier(message.version, "version"), offers, seconds, record, message.secagg_version)
 
 

@@ -24,7 +24,7 @@ from ..secagg.state import snapshot_state
 from ..storage.queries import StoredQuery
 from ..storage.records import Verdict
 from .assignments import build_query_request
-from .descriptor import count_required_sites, describe_query
+from .descriptor import build_query_descriptor, count_required_sites
 
 MAX_ATTEMPTS = 2
 GATHER_SECONDS = 5.0  # the wait for disconnected sites when enough others are connected
@@ -134,7 +134,7 @@ def _open_session(fed: Federation, stored: StoredQuery, work: Work) -> SecAggSes
         raise ConfigError(f"{', '.join(gone)} left the federation before the query was sent")
     assert roster is not None  # noqa: S101  (the cohort was chosen from the roster)
     participants = tuple(site_id(keys[site]) for site in cohort)
-    descriptor = describe_query(stored.query, work, stored.attempt, roster, participants)
+    descriptor = build_query_descriptor(stored.query, work, stored.attempt, roster, participants)
     return fed.secagg.open(work, stored.attempt, descriptor, roster)
 
 

@@ -18,7 +18,7 @@ def count_required_sites(query: Query, num_sites: int) -> int:
     return max(query.min_sites, _resolve_colluders(query, num_sites) + MIN_HONEST, math.ceil(num_sites / 2))
 
 
-def describe_query(
+def build_query_descriptor(
     query: Query, work: Work, attempt: int, roster: Roster, participants: tuple[bytes, ...]
 ) -> SessionDescriptor:
     """Build the descriptor of one attempt at a query. ``participants`` are site ids, in any order.

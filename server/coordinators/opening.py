@@ -11,7 +11,7 @@ from ...plan import Cohort, Protection
 from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probability
 from ..federation import Federation
 from ..notice_sources.metrics import format_choices
-from ..rounds.peers import find_model_holder
+from ..rounds.peers import find_cyclic_holder
 from ..rounds.sampling import Selection, sample_poisson, sample_uniform
 from ..storage.records import Round, Run, with_protection
 from .asynchronous import cancel_outdated
@@ -93,7 +93,7 @@ async def _sample_cohort(
     If sites are excluded after an abort and the plan's cohort cannot be filled, a reduced cohort is used.
     """
     plan, rest = run.plan, count_rest_rounds(run.plan)
-    reference = plan.aggregator.reference or find_model_holder(fed, run, number)
+    reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
     patience = fed.clock.monotonic() + (plan.cohort.patience_seconds or float("inf"))
     announced = False
     while True:

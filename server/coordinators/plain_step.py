@@ -11,7 +11,7 @@ from ...modelfile import ModelFile
 from ..federation import Federation
 from ..model_update.combine import StepFiles
 from ..model_update.fedasync import write_fedasync_update
-from ..model_update.selection import draw_seed, list_site_decisions
+from ..model_update.selection import build_update_scores, draw_seed
 from ..model_update.staleness import discount
 from ..model_update.step import PreviousStates, run_aggregation_step
 from ..model_update.update_file import UpdateFile
@@ -72,4 +72,4 @@ def run_plain_step(
     finally:
         for update in mixed.values():
             update.path.unlink(missing_ok=True)
-    return list_site_decisions(aggregator, parts, result.inputs, result.decision), result.step
+    return build_update_scores(aggregator, parts, result.inputs, result.decision), result.step

@@ -33,7 +33,7 @@ from ..rounds.summaries import describe_absent
 from ..rounds.suspension import suspend_distrusted
 from ..secagg.descriptor import build_descriptor
 from ..secagg.sessions import SecAggSession
-from ..secagg.state import SumState, get_contributors, snapshot_state, uses_shares
+from ..secagg.state import SecAggState, get_contributors, snapshot_state, uses_shares
 from ..secagg.unmasking import require_unmaskable, unmask_means
 from ..storage.records import NoisedRelease, Notice, Round, Run, UpdateScore, Verdict
 from .dp_step import CentralDpRound, account_secagg_release, new_noise_secret
@@ -119,7 +119,7 @@ def run_secagg_step(
     fed: Federation,
     run: Run,
     round: Round,
-    state: SumState,
+    state: SecAggState,
     names: Mapping[bytes, str],
     weights: Mapping[str, int],
     noise: CentralDpRound | None = None,
@@ -176,7 +176,7 @@ def run_secagg_step(
     return scores, step, noise.release(noise.clip_norm) if noise else None, notices
 
 
-def _compute_step_scale(weights: Mapping[str, int], state: SumState, names: Mapping[bytes, str]) -> float:
+def _compute_step_scale(weights: Mapping[str, int], state: SecAggState, names: Mapping[bytes, str]) -> float:
     """Return the factor that restores the step size after staleness weights were capped so that none dominates."""
     session = state.descriptor
     if not session.staleness:

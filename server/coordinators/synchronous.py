@@ -22,7 +22,7 @@ from .dp_step import account_secagg_release, load_central_dp_round, new_noise_se
 from .plain_step import run_plain_step
 from .secure import ABORTS_AFTER_UNMASKING, abort_after_unmasking, run_secagg_step
 
-SMALL_BYTES = 1 << 20  # the heap is trimmed only after aggregating a model larger than this
+TRIM_HEAP_ABOVE_BYTES = 1 << 20  # the heap is trimmed only after aggregating a model larger than this
 
 
 async def collect_updates(fed: Federation, run: Run, round: Round) -> Round:
@@ -133,7 +133,7 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
         detail=describe_commit(round, excluded),
     )
     suspend_distrusted(fed)
-    if fed.blobs.path(step.model.sha256).stat().st_size > SMALL_BYTES:
+    if fed.blobs.path(step.model.sha256).stat().st_size > TRIM_HEAP_ABOVE_BYTES:
         await asyncio.to_thread(trim_heap)
     return round
 

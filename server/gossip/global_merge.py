@@ -15,7 +15,7 @@ from ...aggregators.gossip.topology import elect_leader
 from ...protos.messages import Delivery, Evaluation
 from ..collection import CollectionDecision, CollectionState, GossipCollection
 
-TIMES_AGAIN: Final = 3  # resends of a lost model before its site counts as unreachable
+MAX_RESENDS: Final = 3  # resends of a lost model before its site counts as unreachable
 
 
 @dataclass(slots=True)
@@ -105,7 +105,7 @@ class MergeCollection(GossipCollection):
         lost, merged = [], self.leader in self.adopted
         for site in sorted(silent & self.connected - {self.leader}):
             link = (self.leader, site) if merged else (site, self.leader)
-            if self._resends[link] < TIMES_AGAIN:
+            if self._resends[link] < MAX_RESENDS:
                 self._resends[link] += 1
                 self.keep_alive(site, now)
                 lost.append(link)

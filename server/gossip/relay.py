@@ -24,10 +24,10 @@ from ..federation import Federation
 from ..rounds.uploads import DISK_RESERVE_BYTES
 from ..storage.records import ALIVE
 
-MODELS_IN_A_PARCEL: Final = 2  # size limit in models: sparse indices or masking can double the size
-BESIDE_BYTES: Final = 64 << 10
-TAKEN: Final = ".taken"  # marks a fetched message, because its sender may have missed the receipt
-TOLD_AT_ONCE: Final = 64  # a session queues only a few hundred messages
+MAX_MODELS_PER_MESSAGE: Final = 2  # size limit in models: sparse indices or masking can double the size
+MAX_OVERHEAD_BYTES: Final = 64 << 10
+FETCHED_SUFFIX: Final = ".taken"  # marks a fetched message, because its sender may have missed the receipt
+MAX_NOTIFICATIONS: Final = 64  # a session queues only a few hundred messages
 
 
 class Relay:
@@ -58,7 +58,7 @@ class Relay:
         header = MessageHeader.from_bytes(await read_label(messages))
         self._validate(site, header)
         path, digest = self._path(header), header.sealed_sha256.hex()
-        if not path.with_suffix(TAKEN).exists():
+        if not path.with_suffix(FETCHED_SUFFIX).exists():
             if digest not in self._stored:
                 partial = self._partials.begin(_link(header), path.with_suffix(".part"))
                 async for reply in self._incoming.receive(messages, partial, header.num_sealed_bytes, digest):
@@ -67,13 +67,13 @@ class Relay:
                 self._fed.metrics.count_bytes("up", header.num_sealed_bytes)
             await asyncio.to_thread(_persist, path, header.to_bytes())
             self._replace(header)
-            if header in self._list_stored(header.receiver.site)[:TOLD_AT_ONCE]:
+            if header in self._list_stored(header.receiver.site)[:MAX_NOTIFICATIONS]:
                 self._fed.sessions.send(header.receiver.site, ParcelWaits(header.to_bytes()))
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
 
     def list_waiting(self, site: str) -> list[ParcelWaits]:
         """Return the first notifications for a connecting site. ``acknowledge`` sends the rest one at a time."""
-        return [ParcelWaits(header.to_bytes()) for header in self._list_stored(site)[:TOLD_AT_ONCE]]
+        return [ParcelWaits(header.to_bytes()) for header in self._list_stored(site)[:MAX_NOTIFICATIONS]]
 
     def find_file(self, site: str, sealed_sha256: str) -> Path | None:
         """Return the path of a stored message addressed to ``site``, or None."""
@@ -89,9 +89,9 @@ class Relay:
         header = self._stored[message.sealed_sha256]
         if not message.code:
             with storage_errors("marking a relayed message as fetched"):
-                self._path(header).with_suffix(TAKEN).touch()
+                self._path(header).with_suffix(FETCHED_SUFFIX).touch()
         self._remove(header)
-        for next_one in self._list_stored(site)[TOLD_AT_ONCE - 1 : TOLD_AT_ONCE]:
+        for next_one in self._list_stored(site)[MAX_NOTIFICATIONS - 1 : MAX_NOTIFICATIONS]:
             self._fed.sessions.send(site, ParcelWaits(next_one.to_bytes()))
         if message.code:
             if message.code != StaleRound.__name__:  # StaleRound means that the sender restarted and will resend
@@ -120,7 +120,7 @@ class Relay:
         if run.state not in ALIVE or last is None or last.number != exchange.round:
             raise StaleRound(f"{work} is over")
         model_bytes = fed.blobs.path(run.initial_sha256).stat().st_size
-        limit = MODELS_IN_A_PARCEL * model_bytes + BESIDE_BYTES
+        limit = MAX_MODELS_PER_MESSAGE * model_bytes + MAX_OVERHEAD_BYTES
         if header.num_bytes > limit:
             raise MessageTooLarge(f"a peer message has {header.num_bytes} bytes, at most {limit} are allowed in {work}")
         if header.sealed_sha256.hex() not in self._stored:

@@ -99,7 +99,7 @@ def draw_seed(run: str, round: int, update_digests: Iterable[str]) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
 
-def list_site_decisions(
+def build_update_scores(
     aggregator: Aggregator, parts: Sequence[tuple[int, Participation]], inputs: RoundInput, decision: Decision
 ) -> dict[str, UpdateScore]:
     """Return the weight, score and exclusion reason of each site's update.

@@ -25,7 +25,7 @@ def find_receipt(part: Participation, header: UploadHeader) -> Receipt | None:
     return None
 
 
-def awaits_sum_shares(header: UploadHeader) -> bool:
+def is_sum_shares_upload(header: UploadHeader) -> bool:
     """Return whether the upload holds shares of sums, which are too large for a message, instead of an update."""
     return header.masked[:1] == bytes([Kind.SUM])
 
@@ -52,7 +52,7 @@ def find_sum_shares_receipt(fed: Federation, site: str, header: UploadHeader, ro
     return None
 
 
-def require_current(fed: Federation, header: UploadHeader, round: Round) -> None:
+def require_current_session(fed: Federation, header: UploadHeader, round: Round) -> None:
     """Check that an update is masked for the current session. A failure is not recorded, so the site can mask again.
 
     Raises:

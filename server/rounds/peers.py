@@ -72,7 +72,7 @@ def _list_model_holders(fed: Federation, run: Run, round: Round) -> frozenset[st
     return frozenset({choose_cyclic_site(holders & members or members, run.plan.seed, round.number)})
 
 
-def find_model_holder(fed: Federation, run: Run, number: int) -> str | None:
+def find_cyclic_holder(fed: Federation, run: Run, number: int) -> str | None:
     """Return the only site that holds the model in the cyclic topology, or None. The round needs that site."""
     if run.plan.gossip is None or run.plan.gossip.topology != "cyclic":
         return None

@@ -23,7 +23,7 @@ from ..model_update.update_file import scan
 from ..secagg.share_files import open_sum_shares, require_elements, scan_deal_file
 from ..secagg.state import uses_shares
 from ..storage.records import RoundState, Verdict
-from .admission import awaits_sum_shares, find_receipt, find_sum_shares_receipt, is_late, require_current
+from .admission import find_receipt, find_sum_shares_receipt, is_late, is_sum_shares_upload, require_current_session
 
 DISK_RESERVE_BYTES = 64 << 20
 
@@ -76,17 +76,17 @@ class UploadReceiver:
         run = fed.runs.find(header.run)
         receipt = (
             find_sum_shares_receipt(fed, site, header, round)
-            if awaits_sum_shares(header)
+            if is_sum_shares_upload(header)
             else find_receipt(part, header)
         )
         if receipt is not None:
             return receipt
         if header.masked and run.plan.protection != "none" and round.state is RoundState.COLLECTING:
-            require_current(fed, header, round)
+            require_current_session(fed, header, round)
         try:
             # The run's layout never changes; the model of an earlier round may be gone.
             layout = fed.layout(run.initial_sha256)
-            if awaits_sum_shares(header):
+            if is_sum_shares_upload(header):
                 return layout, False
             late = is_late(fed, run, round, site, header, layout)
         except (StaleRound, LayoutMismatch, InvalidUpdate) as error:
@@ -124,7 +124,7 @@ class UploadReceiver:
                 # A site cannot recreate a masked update once the other sites have acknowledged it.
                 with storage_errors(f"storing the update of {site}"):
                     await asyncio.to_thread(sync_file, partial)
-            if awaits_sum_shares(header):
+            if is_sum_shares_upload(header):
                 await asyncio.to_thread(require_elements, partial)
             elif header.masked and self._is_out_of_band(header):
                 deal = await asyncio.to_thread(scan_deal_file, partial)
@@ -133,7 +133,9 @@ class UploadReceiver:
         except (InvalidUpdate, StoreError, SecureSumFailed) as error:  # a finished round deletes the file
             failed = error
         return (
-            self._decide_sums(incoming, failed) if awaits_sum_shares(header) else self._decide(incoming, failed, deal)
+            self._decide_sums(incoming, failed)
+            if is_sum_shares_upload(header)
+            else self._decide(incoming, failed, deal)
         )
 
     def abandon(self, incoming: IncomingUpdate) -> None:

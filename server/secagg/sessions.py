@@ -30,7 +30,7 @@ from ..storage.registry import Registry
 from ..storage.rosters import Rosters
 from ..storage.secagg import SecAggRecords, StoredSession
 from .share_files import FileSlice, open_sum_shares, read_recorded_shares
-from .state import SumState, apply_message, get_uploaders, new_state
+from .state import SecAggState, apply_message, get_uploaders, new_state
 
 SECRET_BYTES = 32
 
@@ -47,7 +47,7 @@ class SecAggSession:
     """
 
     attempt: int
-    state: SumState
+    state: SecAggState
     names: Mapping[bytes, str]
     outgoing: Mapping[bytes, bytes] = field(default_factory=dict)
     recorded: set[tuple[bytes, Kind]] = field(default_factory=set)  # (sender, kind) of the stored messages

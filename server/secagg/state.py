@@ -18,12 +18,12 @@ from ...privacy.secagg.server.state_machine import MaskingServer
 from ...privacy.secrets import Secret
 from ...privacy.sharing.sums import ColumnReader
 
-SumState: TypeAlias = MaskingServer | GroupServer | SharingServer
+SecAggState: TypeAlias = MaskingServer | GroupServer | SharingServer
 # Selects the candidates to sum, with integer weights in mode "shares". Called only in modes that compute distances.
-Choose: TypeAlias = Callable[[SessionDescriptor, Candidates], Collection[bytes]]
+SiteSelector: TypeAlias = Callable[[SessionDescriptor, Candidates], Collection[bytes]]
 
 
-def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose: Choose) -> SumState:
+def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose: SiteSelector) -> SecAggState:
     """Create the state machine for the session's mode.
 
     Raises:
@@ -38,7 +38,7 @@ def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose
             return MaskingServer(session, roster)
 
 
-def snapshot_state(state: SumState) -> SumState:
+def snapshot_state(state: SecAggState) -> SecAggState:
     """Copy the state so that another thread can read it while late messages arrive."""
     snapshot = copy.copy(state)
     match snapshot:
@@ -58,7 +58,7 @@ def _snapshot_masking(state: MaskingServer) -> MaskingServer:
 
 
 def apply_message(
-    state: SumState,
+    state: SecAggState,
     message: bytes,
     words_digest: bytes | None = None,
     num_bytes: int = 0,
@@ -71,22 +71,22 @@ def apply_message(
     return state.receive(message, words_digest=words_digest, num_bytes=num_bytes)
 
 
-def get_uploaders(state: SumState) -> frozenset[bytes]:
+def get_uploaders(state: SecAggState) -> frozenset[bytes]:
     """Return the ids of the sites whose masked or secret-shared updates have arrived."""
     return state.contributors if isinstance(state, SharingServer) else frozenset(state.masked)
 
 
-def get_contributors(state: SumState) -> frozenset[bytes]:
+def get_contributors(state: SecAggState) -> frozenset[bytes]:
     """Return the ids of the sites whose updates are in the sum, or in a group's sum."""
     return frozenset(state.weights) if isinstance(state, SharingServer) else frozenset(state.masked)
 
 
-def uses_shares(state: SumState) -> bool:
+def uses_shares(state: SecAggState) -> bool:
     """Return whether sites secret-share their updates instead of masking them."""
     return state.descriptor.mode is Mode.SHARES
 
 
-def compute_upload_size(state: SumState, site: bytes) -> int:
+def compute_upload_size(state: SecAggState, site: bytes) -> int:
     """Return the size in bytes of a site's masked vector or encrypted shares.
 
     Raises:
@@ -99,7 +99,7 @@ def compute_upload_size(state: SumState, site: bytes) -> int:
     return state.descriptor.num_words * state.descriptor.ring.word_bytes
 
 
-def matches_session(state: SumState, sid: bytes) -> bool:
+def matches_session(state: SecAggState, sid: bytes) -> bool:
     """Return whether ``sid`` identifies this session or, in mode ``groups``, one of its groups."""
     if isinstance(state, GroupServer):
         return any(group.descriptor.sid == sid for group in state.groups)

@@ -30,7 +30,7 @@ from ..model_update.update_file import UpdateFile
 from ..notice_sources.precision import COUNTERS_KEPT, check_norms, check_sum
 from ..storage.records import Notice, UpdateScore
 from .selection import apply_session_f, compute_site_weights, evaluate_rule, make_group_combination
-from .state import SumState, get_uploaders, uses_shares
+from .state import SecAggState, get_uploaders, uses_shares
 
 BLOCK_VALUES = 1 << 18
 
@@ -54,7 +54,7 @@ class UnmaskedAggregate:
     notices: tuple[Notice, ...] = ()
 
 
-def require_unmaskable(state: SumState) -> None:
+def require_unmaskable(state: SecAggState) -> None:
     """Raise ``SecureSumFailed`` unless the revealed shares suffice to unmask the sum."""
     match state:
         case GroupServer():
@@ -68,7 +68,7 @@ def require_unmaskable(state: SumState) -> None:
 
 
 def unmask_means(
-    state: SumState,
+    state: SecAggState,
     plan: Plan,
     round: int,
     row: Callable[[bytes], Path],
@@ -102,7 +102,7 @@ def unmask_means(
 
 
 def _unmask(
-    state: SumState,
+    state: SecAggState,
     plan: Plan,
     round: int,
     row: Callable[[bytes], Path],

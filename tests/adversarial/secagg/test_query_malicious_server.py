@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from foedus.privacy.secagg.parameters.descriptor import Noise
 from foedus.server.analytics import coordinator
-from foedus.server.analytics.descriptor import describe_query
+from foedus.server.analytics.descriptor import build_query_descriptor
 from query_federation import asked, query_trial
 from real_sites import serving
 
@@ -28,9 +28,9 @@ LIES = {
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
 async def test_a_session_that_is_not_the_querys_is_left(tmp_path, monkeypatch, lie):
     def lying(*args):
-        return replace(describe_query(*args), **lie)
+        return replace(build_query_descriptor(*args), **lie)
 
-    monkeypatch.setattr(coordinator, "describe_query", lying)
+    monkeypatch.setattr(coordinator, "build_query_descriptor", lying)
     async with query_trial(tmp_path, 6) as trial, serving(trial.local, *trial.homes):
         shown = await trial.ask(NOISY)
         assert trial.local.fed.queries.find(shown.id).attempt == 1

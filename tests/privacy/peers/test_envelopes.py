@@ -12,7 +12,7 @@ from foedus.errors import AccessDenied, CorruptTransfer, ProtocolError
 from foedus.privacy.peers.envelopes import ExchangeId, MessageHeader, decrypt_file, encrypt_file, sign_header
 from foedus.privacy.peers.records import PeerRecord, sign_peer_record
 from foedus.privacy.secagg.crypto.keys import generate_secret, public_key
-from foedus.protos.bounds import MAX_CARD_BYTES, MAX_LABEL_BYTES
+from foedus.protos.bounds import MAX_LABEL_BYTES, MAX_PEER_RECORD_BYTES
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -128,7 +128,7 @@ def test_signature_covers_every_peer_record_field():
 def test_cards_and_labels_are_read_as_they_were_written():
     longest = replace(ANNA.card, site="a" * 63, address="b" * 249 + ":65535")
     assert PeerRecord.from_bytes(longest.to_bytes()) == longest
-    assert len(longest.to_bytes()) <= MAX_CARD_BYTES
+    assert len(longest.to_bytes()) <= MAX_PEER_RECORD_BYTES
     label = replace(LABEL, exchange=ExchangeId("r" * 128, 2**32 - 1, 2**32 - 1), sender=longest, receiver=longest)
     assert MessageHeader.from_bytes(label.to_bytes()) == label
     assert len(label.to_bytes()) <= MAX_LABEL_BYTES

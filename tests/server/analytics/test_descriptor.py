@@ -10,7 +10,7 @@ from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.protos.messages import Phase, Work
-from foedus.server.analytics.descriptor import count_required_sites, describe_query
+from foedus.server.analytics.descriptor import build_query_descriptor, count_required_sites
 
 WORK = Work("q1", 1, Phase.QUERY)
 NOISE = {"multiplier": 4.0}
@@ -24,7 +24,7 @@ def query(**fields):
 def described(asked, num_sites, attempt=1):
     keys = [bytes([place >> 8, place & 255]) + bytes(30) for place in range(num_sites)]
     roster = create_roster(Ed25519PrivateKey.generate(), "hearts", 1, tuple(sorted(keys)))
-    return describe_query(asked, WORK, attempt, roster, tuple(map(site_id, keys)))
+    return build_query_descriptor(asked, WORK, attempt, roster, tuple(map(site_id, keys)))
 
 
 @pytest.mark.parametrize("noise", [None, NOISE])

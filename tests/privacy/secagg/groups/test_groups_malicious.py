@@ -368,8 +368,7 @@ def test_policy_assumes_worst_case_colluders_per_group() -> None:
 
 def test_control_counted_by_their_share_of_the_sites_they_learn_an_update(monkeypatch: pytest.MonkeyPatch) -> None:
     """Three of eight are one or two of four on average; the server tries names until all three are with the victim."""
-    for module in ("groups", "grouping"):
-        monkeypatch.setattr(f"foedus.privacy.secagg.{module}.colluders_in_group", lambda *_: 1)
+    monkeypatch.setattr("foedus.privacy.secagg.parameters.groups.colluders_in_group", lambda *_: 1)
     victim, *colluders = SMALL.ids[:4]
     described = ground(described_small(3), victim, colluders)
     allowed = policy(min_sites=4, min_survivors=4, colluding_percent_in_groups=30)
