@@ -97,7 +97,9 @@ def run(plan: Plan, tasks: Mapping[str, Task], fleet: Fleet | None = None, *, ve
 
 
 def can_run_untimed(plan: Plan) -> bool:
-    """Return whether the plan can be simulated without the server's clock and database."""
+    """Return whether the plan can be simulated without the server's clock and database, or storage at the sites."""
+    if plan.aggregator.buffers == "local":
+        return False
     has_leader = plan.gossip is not None and plan.gossip.topology == "leader"
     return not (plan.coordinator == "asynchronous" or plan.protection != "none" or plan.site_privacy or has_leader)
 

@@ -70,6 +70,8 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     tasks = _load_tasks(case_json)
     plan = adapt_plan(plan, tasks)
     model = next(iter(tasks.values())).initial(plan.seed)
+    if plan.aggregator.buffers == "local" and (model.buffers_B.size or model.counters_C.size):
+        raise ConfigError('the Flower engine does not support aggregator.buffers = "local"', hint="use --engine inproc")
     app = _make_client_app(plan, case_json)
     if not on_ray:
         return _run_on_grid(plan, model, InProcessGrid(app, len(tasks)), len(tasks))

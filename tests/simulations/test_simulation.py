@@ -151,3 +151,23 @@ def test_without_pandas_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pandas", None)
     with pytest.raises(ConfigError, match="a DataFrame needs the package pandas"):
         history().frame()
+
+
+@pytest.mark.parametrize(("buffers", "loss", "stored"), [("local", 0.0, 0.0), ("average", 4.0, 3.0)])
+def test_batchnorm_statistics_follow_the_plan(buffers, loss, stored):
+    """Two sites have means 1 and 5. The loss is the squared error of the running mean that a site evaluates with."""
+
+    def make_task(mean):
+        data = TensorDataset(mean + torch.tensor([[-1.0], [1.0]]))
+        return foedus.TorchTask(
+            name="norm",
+            model=lambda: nn.BatchNorm1d(1, momentum=1.0),
+            loss=lambda model, batch: 0 * model(batch[0]).sum() + (model.running_mean[0] - mean) ** 2,
+            train_data=lambda: data,
+            test_data=lambda: data,
+        )
+
+    tasks = {"a": make_task(1.0), "b": make_task(5.0)}
+    history = foedus.simulate(tasks, rounds=2, aggregator=AggregatorPlan(buffers=buffers))
+    assert history.rounds[-1].metrics["loss"] == pytest.approx(loss)
+    assert history.model.buffers_B[0] == pytest.approx(stored)
