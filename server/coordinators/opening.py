@@ -158,7 +158,7 @@ def _reduce_cohort(fed: Federation, run: Run, number: int, base_sha256: str, exc
     except ConfigError as error:
         why = f": {error}"
     left, needed = filter_eligible(fed, run, list_roster_sites(fed), exclusions), run.plan.cohort.sites_needed
-    if exclusions.resting and len(left) < (run.plan.fewest_updates if asynchronous else needed):
+    if exclusions.held_out and len(left) < (run.plan.fewest_updates if asynchronous else needed):
         (aborted, *_) = fed.rounds.list_aborted_before(run.id, number)
         shortage = (
             f"the next round must exclude {len(exclusions.all)} sites, and the remaining {len(left)} are too few{why}"
