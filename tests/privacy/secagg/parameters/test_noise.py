@@ -113,7 +113,7 @@ def test_ties_are_decided_by_the_seed_as_well(monkeypatch: pytest.MonkeyPatch) -
 def test_pieces_do_not_show(monkeypatch: pytest.MonkeyPatch) -> None:
     described = noisy(num_coordinates=1003)
     whole = noise_of(described)
-    monkeypatch.setattr("foedus.privacy.secagg.parameters.noise._PER_PIECE", 64)
+    monkeypatch.setattr("foedus.privacy.secagg.parameters.noise._CHUNK_WORDS", 64)
     assert np.array_equal(whole, noise_of(described))
 
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from by_definition import geometry
-from foedus.privacy.secagg.client import sketching
 from foedus.privacy.secagg.crypto.prg import Words, stream
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters.sketch import sketch_shift
@@ -73,7 +72,7 @@ def test_a_vector_hidden_from_a_guessed_matrix_is_seen_by_one_drawn_from_the_upl
 ) -> None:
     guess, d = Secret(b"guessed in advance: all 32 bytes"), 4000
     if known:
-        monkeypatch.setattr(sketching, "stream", lambda _: stream(guess))
+        monkeypatch.setattr("foedus.privacy.secagg.parameters.sketch.stream", lambda _: stream(guess))
     run = sketch_server(TEN, sketched(TEN, num_coordinates=d, clip_norm=200.0, scale=1024.0))
     J = matrix(d, stream(guess))
     honest_D = as_steps(run, TEN.ids[5]).view("<i4").astype(np.float64)
