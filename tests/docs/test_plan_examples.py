@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from foedus.plan import Plan
-from foedus.server.validation import require_coherent
+from foedus.server.validation import validate_plan
 
 GUIDES = Path(__file__).resolve().parents[2] / "docs" / "guides"
 BASE = {"name": "n", "task": "t", "rounds": 10, "training": {"steps": 1}, "cohort": {"minimum": 5}}
@@ -19,4 +19,4 @@ def test_plans_are_valid(guide):
     blocks = re.findall(r"^```toml\n(.*?)^```", (GUIDES / f"{guide}.md").read_text(), re.DOTALL | re.MULTILINE)
     assert blocks
     for block in blocks:
-        require_coherent(Plan.model_validate(BASE | tomllib.loads(block)))
+        validate_plan(Plan.model_validate(BASE | tomllib.loads(block)))
