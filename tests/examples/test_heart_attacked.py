@@ -93,7 +93,7 @@ def test_every_rule_that_five_sites_suffice_for_fits(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "message"), [("bulyan", "at least 7"), ("krumm", "no aggregator 'krumm'"), ("Krum", "aggregator: name")]
+    ("name", "message"), [("bulyan", "needs 7 sites"), ("krumm", "no aggregator 'krumm'"), ("Krum", "aggregator: name")]
 )
 def test_a_rule_that_does_not_fit_is_refused_before_anything_starts(name: str, message: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=message):
