@@ -24,7 +24,7 @@ from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import SignedMessage, site_id
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 
 FEDERATION = "bench"
 DIGEST = hashlib.sha256(b"the same work for all").digest()
@@ -63,7 +63,7 @@ class Session:
 
     group: Group
     collection: MaskingServer
-    before: dict[Phase, tuple[SiteState, bytes]] = field(default_factory=dict)
+    before: dict[MaskingPhase, tuple[SiteState, bytes]] = field(default_factory=dict)
     messages: list[tuple[bytes, bytes | None] | None] = field(default_factory=list)
     rows: dict[bytes, Words] = field(default_factory=dict)
 
@@ -114,7 +114,7 @@ def record_session(group: Group, update_D: npt.NDArray[np.float32], dropouts: in
         step = join(collection.offer(), member, group.local)
         assert isinstance(step, Step), step
         _deliver(session, states, site, step)
-    for phase in (Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK):
+    for phase in (MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS, MaskingPhase.UNMASK):
         session.messages.append(None)
         for site, message in collection.close().items():
             first = site == group.members[0].site
@@ -122,7 +122,7 @@ def record_session(group: Group, update_D: npt.NDArray[np.float32], dropouts: in
                 session.before[phase] = states[site], message
             step = receive(states[site], message, members[site])
             _deliver(session, states, site, step)
-            if phase is Phase.MASKED and site not in dropped:
+            if phase is MaskingPhase.MASKED and site not in dropped:
                 step = mask(states[site], update_D, members[site])
                 assert step.words is not None
                 session.rows[site] = step.words
@@ -132,11 +132,11 @@ def record_session(group: Group, update_D: npt.NDArray[np.float32], dropouts: in
 
 def masked_state(session: Session) -> SiteState:
     """Return the first site's state just before masking."""
-    state, delivery = session.before[Phase.MASKED]
+    state, delivery = session.before[MaskingPhase.MASKED]
     return receive(state, delivery, session.group.members[0]).state
 
 
-def time_server_phases(session: Session) -> Mapping[Phase, float]:
+def time_server_phases(session: Session) -> Mapping[MaskingPhase, float]:
     """Replay the session and return the server's CPU seconds per phase."""
     collection, seconds, started = (
         MaskingServer(session.group.descriptor, session.group.roster),
@@ -150,7 +150,7 @@ def time_server_phases(session: Session) -> Mapping[Phase, float]:
             refusal = collection.receive(item[0], words_digest=item[1], num_bytes=num_bytes)
             assert refusal is None, refusal
             continue
-        if phase is not Phase.UNMASK:
+        if phase is not MaskingPhase.UNMASK:
             collection.close()
         now = time.process_time()
         seconds[phase], started = now - started, now

@@ -34,7 +34,7 @@ from foedus.privacy.secagg.client.join import join
 from foedus.privacy.secagg.client.masking import mask
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.crypto.prg import KEYSTREAM_BYTES, Keystream, apply_masks, make_keystream_buffer
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import RecoveredMasks, recover_masks, unmask_sum
 from foedus.privacy.secrets import Secret
 
@@ -89,7 +89,7 @@ def measure_steps(n: int, d: int, repeats: int, with_peers: bool) -> Rows:
     )
     rows = [_row(name, timings, peak_mb(work)) for name, work in ours.items()]
     phases = [time_server_phases(full) for _ in range(max(repeats, 3))]
-    for phase in (Phase.KEYS, Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK):
+    for phase in (MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS, MaskingPhase.UNMASK):
         seconds = statistics.median(samples[phase] for samples in phases)
         rows.append(make_row(f"server: collect {phase.name.lower()}", seconds))
     plain_bytes, masked_bytes = update_D.nbytes, count_upload_bytes(full)
@@ -143,7 +143,7 @@ def _site_workloads(session: Session, update_D: npt.NDArray[np.float32]) -> dict
     add, subtract = _seeds(len(session.rows) // 2), _seeds(len(session.rows) - len(session.rows) // 2)
     offer = session.collection.offer()
 
-    def answer(phase: Phase) -> Workload:
+    def answer(phase: MaskingPhase) -> Workload:
         before, message = session.before[phase]
         return lambda: receive(before, message, member)
 
@@ -151,10 +151,10 @@ def _site_workloads(session: Session, update_D: npt.NDArray[np.float32]) -> dict
         "masks": lambda: apply_masks(masked_D, add=add, subtract=subtract),
         "masked upload": lambda: mask(state, update_D, member),
         "site: join": lambda: join(offer, member, session.group.local),
-        "site: check keys, deal shares": answer(Phase.SHARES),
-        "site: open shares": answer(Phase.MASKED),
-        "site: acknowledge": answer(Phase.ACKS),
-        "site: reveal shares": answer(Phase.UNMASK),
+        "site: check keys, deal shares": answer(MaskingPhase.SHARES),
+        "site: open shares": answer(MaskingPhase.MASKED),
+        "site: acknowledge": answer(MaskingPhase.ACKS),
+        "site: reveal shares": answer(MaskingPhase.UNMASK),
     }
 
 

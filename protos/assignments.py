@@ -12,11 +12,11 @@ from .bounds import (
     MAX_PEER_RECORD_BYTES,
     MAX_QUERY_BYTES,
     MAX_STALENESS,
-    bounded,
-    digest,
-    identifier,
     printable,
-    round_number,
+    require_digest,
+    require_identifier,
+    require_round,
+    require_size,
 )
 from .messages import Assignment, Peers, Phase, Work
 from .v1 import common_pb2, session_pb2
@@ -44,7 +44,7 @@ def work_from_pb(message: common_pb2.Work) -> Work:
     phase = _PHASES_FROM_PB.get(message.phase)
     if phase is None:
         raise ProtocolError(f"phase {message.phase} is unknown, expected {', '.join(Phase)}")
-    return Work(identifier(message.run, "run"), round_number(message.round), phase)
+    return Work(require_identifier(message.run, "run"), require_round(message.round), phase)
 
 
 def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
@@ -84,11 +84,11 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
     return Assignment(
         work=work,
         run_name=printable(message.run_name),
-        task=identifier(message.protected_task or message.task, "task"),
+        task=require_identifier(message.protected_task or message.task, "task"),
         evaluation=_parse_evaluation(message.evaluation_json) if message.evaluation_json else None,
-        model_sha256=digest(message.model_sha256, "model_sha256"),
+        model_sha256=require_digest(message.model_sha256, "model_sha256"),
         model_bytes=message.model_bytes,
-        layout_sha256=digest(message.layout_sha256, "layout_sha256"),
+        layout_sha256=require_digest(message.layout_sha256, "layout_sha256"),
         training=_training_from_pb(message.training),
         cohort_size=message.cohort_size,
         rounds=message.rounds,
@@ -105,7 +105,7 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
 
 def _parse_evaluation(text: str) -> Evaluation:
     what = "the assignment's table evaluation"
-    bounded(text.encode(), MAX_QUERY_BYTES, what)
+    require_size(text.encode(), MAX_QUERY_BYTES, what)
     try:
         return validate_json(Evaluation, text, what)
     except ConfigError as error:
@@ -138,14 +138,15 @@ def _peers_from_pb(message: session_pb2.Peers) -> Peers:
     return Peers(
         settings,
         message.attempt,
-        tuple(bounded(record, MAX_PEER_RECORD_BYTES, "a peer record") for record in message.cards),
-        frozenset(identifier(site, "a member") for site in message.ready),
+        tuple(require_size(record, MAX_PEER_RECORD_BYTES, "a peer record") for record in message.cards),
+        frozenset(require_identifier(site, "a member") for site in message.ready),
         message.evaluates,
         frozenset(
-            (identifier(one.sender, "a sender"), identifier(one.receiver, "a receiver")) for one in message.delivered
+            (require_identifier(one.sender, "a sender"), require_identifier(one.receiver, "a receiver"))
+            for one in message.delivered
         ),
         aggregator,
-        frozenset(identifier(site, "a member") for site in message.left),
+        frozenset(require_identifier(site, "a member") for site in message.left),
     )
 
 

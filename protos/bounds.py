@@ -26,21 +26,21 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 _IDENTIFIER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
-def digest(text: str, what: str) -> str:
+def require_digest(text: str, what: str) -> str:
     """Validate a lower-case hexadecimal SHA-256 digest."""
     if not _DIGEST.fullmatch(text):
         raise ProtocolError(f"{what} is {text[:80]!r}, expected 64 lower-case hexadecimal digits")
     return text
 
 
-def identifier(text: str, what: str) -> str:
+def require_identifier(text: str, what: str) -> str:
     """Validate a short name that is safe to use as a file name."""
     if not _IDENTIFIER.fullmatch(text):
         raise ProtocolError(f"{what} is {text[:80]!r}, expected letters, digits, dots, dashes and underscores")
     return text
 
 
-def bounded(data: bytes, limit: int, what: str) -> bytes:
+def require_size(data: bytes, limit: int, what: str) -> bytes:
     """Validate that ``data`` has at most ``limit`` bytes."""
     if len(data) > limit:
         raise ProtocolError(f"{what} has {len(data)} bytes, expected at most {limit}")
@@ -52,7 +52,7 @@ def printable(text: str) -> str:
     return "".join(c if c.isprintable() else " " for c in text[:MAX_REASON_LENGTH])
 
 
-def metrics(values: Mapping[str, float]) -> dict[str, float]:
+def require_metrics(values: Mapping[str, float]) -> dict[str, float]:
     """Validate the number, names and finiteness of metrics."""
     if len(values) > MAX_METRICS:
         raise ProtocolError(f"{len(values)} metrics were sent, at most {MAX_METRICS} are allowed")
@@ -60,18 +60,18 @@ def metrics(values: Mapping[str, float]) -> dict[str, float]:
     for name, value in sorted(values.items()):
         if not math.isfinite(value):
             raise ProtocolError(f"metric {name[:80]!r} is {value}, expected a finite number")
-        found[identifier(name, "a metric's name")] = value
+        found[require_identifier(name, "a metric's name")] = value
     return found
 
 
-def round_number(number: int) -> int:
+def require_round(number: int) -> int:
     """Validate a round number."""
     if not 1 <= number <= MAX_ROUND:
         raise ProtocolError(f"round is {number}, expected 1 to {MAX_ROUND}")
     return number
 
 
-def examples(number: int) -> int:
+def require_examples(number: int) -> int:
     """Validate a number of examples."""
     if number > MAX_EXAMPLES:
         raise ProtocolError(f"num_examples is {number}, expected at most {MAX_EXAMPLES}")

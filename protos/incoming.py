@@ -11,7 +11,7 @@ from typing import BinaryIO, Final, TypeVar
 
 from ..core.files import hash_file, storage_errors
 from ..errors import CorruptTransfer, ProtocolError, StaleRound
-from .bounds import MAX_LABEL_BYTES, bounded
+from .bounds import MAX_LABEL_BYTES, require_size
 from .chunks import ChunkView
 from .v1 import peers_pb2, transfer_pb2
 
@@ -166,4 +166,4 @@ async def read_label(messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage
     first = await receive_next(messages)
     if first is None or isinstance(first, ChunkView) or not first.label:
         raise ProtocolError("a peer message must begin with its header")
-    return bounded(first.label, MAX_LABEL_BYTES, "a peer message's header")
+    return require_size(first.label, MAX_LABEL_BYTES, "a peer message's header")

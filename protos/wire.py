@@ -20,13 +20,13 @@ from .bounds import (
     MAX_SEAL_BYTES,
     MAX_TASKS,
     MAX_WORDS_BYTES,
-    bounded,
-    digest,
-    examples,
-    identifier,
-    metrics,
     printable,
-    round_number,
+    require_digest,
+    require_examples,
+    require_identifier,
+    require_metrics,
+    require_round,
+    require_size,
 )
 from .channel import SECURE_BYTES
 from .messages import (
@@ -125,17 +125,17 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             return Heartbeat(work_from_pb(beat.work) if beat.HasField("work") else None, beat.progress)
         case "refusal":
             refusal = message.refusal
-            code = identifier(refusal.code, "refusal code")
+            code = require_identifier(refusal.code, "refusal code")
             return Refusal(work_from_pb(refusal.work), code, printable(refusal.reason))
         case "evaluation":
             evaluation = message.evaluation
             return Evaluation(
                 work_from_pb(evaluation.work),
-                digest(evaluation.model_sha256, "model_sha256"),
-                examples(evaluation.num_examples),
-                metrics(evaluation.metrics),
+                require_digest(evaluation.model_sha256, "model_sha256"),
+                require_examples(evaluation.num_examples),
+                require_metrics(evaluation.metrics),
                 evaluation.attempt,
-                bounded(evaluation.seal.encode(), MAX_SEAL_BYTES, "a signed ledger head").decode(),
+                require_size(evaluation.seal.encode(), MAX_SEAL_BYTES, "a signed ledger head").decode(),
                 evaluation.leaves,
             )
         case "secure":
@@ -144,12 +144,12 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             return _delivery_from_pb(message.delivery)
         case "parcel_taken":
             taken = message.parcel_taken
-            code = identifier(taken.code, "refusal code") if taken.code else ""
-            return ParcelTaken(digest(taken.sealed_sha256, "sealed_sha256"), code, printable(taken.reason))
+            code = require_identifier(taken.code, "refusal code") if taken.code else ""
+            return ParcelTaken(require_digest(taken.sealed_sha256, "sealed_sha256"), code, printable(taken.reason))
         case "privacy_report":
             return _parse_privacy_report(message.privacy_report)
         case "ready":
-            return Ready(work_from_pb(message.ready.work), digest(message.ready.model_sha256, "model_sha256"))
+            return Ready(work_from_pb(message.ready.work), require_digest(message.ready.model_sha256, "model_sha256"))
         case _:
             raise ProtocolError("the site sent an empty message")
 
@@ -216,9 +216,9 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
         case "question":
             return _question_from_pb(message.question)
         case "parcel_waits":
-            return ParcelWaits(bounded(message.parcel_waits.label, MAX_LABEL_BYTES, "a peer message's header"))
+            return ParcelWaits(require_size(message.parcel_waits.label, MAX_LABEL_BYTES, "a peer message's header"))
         case "roster":
-            return PublishedRoster(bounded(message.roster, SECURE_BYTES, "the roster"))
+            return PublishedRoster(require_size(message.roster, SECURE_BYTES, "the roster"))
         case "lost":
             return _delivery_from_pb(message.lost)
         case _:
@@ -248,16 +248,16 @@ def upload_header_to_pb(header: UploadHeader) -> transfer_pb2.UploadHeader:
 def upload_header_from_pb(message: transfer_pb2.UploadHeader) -> UploadHeader:
     """Decode and validate an upload header."""
     return UploadHeader(
-        run=identifier(message.run, "run"),
-        round=round_number(message.round),
-        model_sha256=digest(message.model_sha256, "model_sha256"),
-        layout_sha256=digest(message.layout_sha256, "layout_sha256"),
+        run=require_identifier(message.run, "run"),
+        round=require_round(message.round),
+        model_sha256=require_digest(message.model_sha256, "model_sha256"),
+        layout_sha256=require_digest(message.layout_sha256, "layout_sha256"),
         num_bytes=message.num_bytes,
-        sha256=digest(message.sha256, "sha256"),
-        num_examples=examples(message.num_examples),
+        sha256=require_digest(message.sha256, "sha256"),
+        num_examples=require_examples(message.num_examples),
         num_steps=min(message.num_steps, MAX_EXAMPLES),
-        metrics=metrics(message.metrics),
-        masked=bounded(message.masked, MAX_MASKED_BYTES, "the signed message of a masked update"),
+        metrics=require_metrics(message.metrics),
+        masked=require_size(message.masked, MAX_MASKED_BYTES, "the signed message of a masked update"),
         allows_repeats=message.allows_repeats,
     )
 
@@ -276,19 +276,20 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
     if len(message.tasks) > MAX_TASKS:
         raise ProtocolError(f"the site offers {len(message.tasks)} tasks, at most {MAX_TASKS} are allowed")
     offers = tuple(
-        TaskOffer(identifier(t.name, "a task's name"), digest(t.code_sha256, "code_sha256")) for t in message.tasks
+        TaskOffer(require_identifier(t.name, "a task's name"), require_digest(t.code_sha256, "code_sha256"))
+        for t in message.tasks
     )
     seconds = message.unix_seconds if math.isfinite(message.unix_seconds) else 0.0
-    record = bounded(message.peer_card, MAX_PEER_RECORD_BYTES, "the site's peer record")
-    return Hello(identifier(message.version, "version"), offers, seconds, record, message.secagg_version)
+    record = require_size(message.peer_card, MAX_PEER_RECORD_BYTES, "the site's peer record")
+    return Hello(require_identifier(message.version, "version"), offers, seconds, record, message.secagg_version)
 
 
 def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
     if not (message.training_epsilon >= 0 and message.held_out_epsilon >= 0 and 0 < message.delta < 1):
         raise ProtocolError("a privacy report is out of range, expected ε ≥ 0 and 0 < δ < 1")
     return PrivacyReport(
-        identifier(message.run, "run"),
-        round_number(message.round),
+        require_identifier(message.run, "run"),
+        require_round(message.round),
         message.training_epsilon,
         message.held_out_epsilon if message.HasField("held_out_epsilon") else None,
         message.delta,
@@ -310,9 +311,9 @@ def _delivery_from_pb(message: session_pb2.Delivery) -> Delivery:
     return Delivery(
         work_from_pb(message.work),
         message.attempt,
-        identifier(message.sender, "a sender"),
-        identifier(message.receiver, "a receiver"),
-        digest(message.sha256, "sha256") if message.sha256 else "",
+        require_identifier(message.sender, "a sender"),
+        require_identifier(message.receiver, "a receiver"),
+        require_digest(message.sha256, "sha256") if message.sha256 else "",
     )
 
 
@@ -323,8 +324,8 @@ def _secure_to_pb(message: SecureMessage) -> session_pb2.SecureMessage:
 def _secure_from_pb(message: session_pb2.SecureMessage) -> SecureMessage:
     return SecureMessage(
         work_from_pb(message.work),
-        bounded(message.body, SECURE_BYTES, "a secure aggregation message"),
-        bounded(message.words, MAX_WORDS_BYTES, "the masked vector of a query"),
+        require_size(message.body, SECURE_BYTES, "a secure aggregation message"),
+        require_size(message.words, MAX_WORDS_BYTES, "the masked vector of a query"),
     )
 
 

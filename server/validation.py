@@ -45,8 +45,9 @@ def validate_plan(plan: Plan) -> None:
     try:
         aggregator.require(fewest)
     except TooFewUpdates as error:
+        inputs = "groups, each counting as one site" if plan.protection == "groups" else "updates"
         raise ConfigError(
-            f"a round may close with {fewest} {'groups' if plan.protection == 'groups' else 'updates'}: {error}",
+            f"a round may close with {fewest} {inputs}: {error}",
             hint="raise cohort.quorum or cohort.minimum, or lower aggregator.f",
         ) from None
     if (fallback := make_fallback_plan(plan)) is not None:

@@ -27,7 +27,7 @@ class GeometricMedian:
 
     The start and scale come from the smallest ball around an update that holds over half of the weight, and therefore
     an honest update. With s its radius, the iteration starts from the mean of the updates clipped to that ball, and
-    treats updates beyond 1e5 s as lying at that distance. If s = 0, the ball's centre is the median.
+    treats updates beyond 1e5 s as being at that distance. If s = 0, the ball's centre is the median.
 
     Byzantine sites must hold less than half of the weight. They can still cause a bounded shift that grows with the
     spread of the honest updates, so use nearest-neighbour mixing on non-IID data.

@@ -34,6 +34,7 @@ class Records:
 
     columns: Mapping[str, Values] = field(repr=False)
     people_R: Values | None = field(default=None, repr=False)
+    person_column: str = "person ID"
 
     def compute_counters(self, query: Query) -> Integers:
         """Return this site's contribution to a query as int64 counters.
@@ -42,7 +43,7 @@ class Records:
             ConfigError: a column is missing or has the wrong type.
             InvalidUpdate: the site has more records than the query allows.
         """
-        return encode(query, self.columns, self.people_R)
+        return encode(query, self.columns, self.people_R, self.person_column)
 
 
 def read_records(entry: RecordsEntry, base_folder: Path) -> Records:
@@ -66,7 +67,7 @@ def read_records(entry: RecordsEntry, base_folder: Path) -> Records:
     if entry.person is None:
         return Records(columns)
     try:
-        return Records(columns, find_column(columns, entry.person))
+        return Records(columns, find_column(columns, entry.person), entry.person)
     except ConfigError as error:
         hint = f"correct person under [records]; {error.hint}"
         raise ConfigError(f"{entry.entry} returns no column {entry.person!r}", hint=hint) from None

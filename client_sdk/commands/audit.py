@@ -15,7 +15,7 @@ from ...errors import EXIT_FAILED, ConfigError, Corrupt
 
 if TYPE_CHECKING:
     from ...privacy.merges.entries import Seal
-    from ...privacy.merges.ledger import Finding
+    from ...privacy.merges.ledger import LedgerFinding
 
 
 @click.command()
@@ -42,7 +42,7 @@ def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as
 
     key_ids, heads = _read_key_ids(roster) if roster else None, _read_heads(server) if server else []
     ledgers = {path: read_ledger(path) for path in files}
-    findings: list[Finding] = []
+    findings: list[LedgerFinding] = []
     rows, lines = [], []
     for federation, run in dict.fromkeys(ledger.run for ledger in ledgers.values()):
         run_ledgers = {path: ledger for path, ledger in ledgers.items() if ledger.run == (federation, run)}

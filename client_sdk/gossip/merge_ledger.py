@@ -21,7 +21,7 @@ from ...privacy.merges.entries import (
     Kind,
     MergeAction,
     MergeInput,
-    Receipt,
+    MergeReceipt,
     Seal,
     SendAction,
     hash_action,
@@ -94,7 +94,7 @@ class MergeLedger:
         )
         return self._append(action, ordered, tuple(self._verify_heads(heads)))
 
-    def adopt(self, receipt: Receipt, leader: str, leader_key: bytes, output: str) -> None:
+    def adopt(self, receipt: MergeReceipt, leader: str, leader_key: bytes, output: str) -> None:
         """Verify and countersign a leader's merge before adopting the model with the SHA-256 ``output``.
 
         Raises:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...errors import InvalidUpdate, ProtocolError, TaskFailed
-from ...protos.bounds import MAX_EXAMPLES, metrics
+from ...protos.bounds import MAX_EXAMPLES, require_metrics
 from ..task import LocalResult, Measurement
 
 
@@ -62,4 +62,4 @@ def _validate_metrics(values: Mapping[Any, Any]) -> dict[str, float]:
             plain[name] = float(value)
         except (TypeError, ValueError, OverflowError):
             raise ProtocolError(f"metric {name[:80]!r} is {str(value)[:80]}, expected a finite number") from None
-    return metrics(plain)
+    return require_metrics(plain)

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 
 from ...core.files import private_folder, storage_errors, write_private
 from ...errors import Corrupt
-from ...protos.bounds import digest
+from ...protos.bounds import require_digest
 from ..home import SiteHome
 
 MAX_KEPT = 256  # an older result is evaluated and charged again if the server still asks for it
@@ -32,7 +32,7 @@ class EvaluationStore:
 
     def find(self, request_sha256: str) -> StoredEvaluation | None:
         """Return the stored result of a request, if any."""
-        path = self._folder / f"{digest(request_sha256, 'the evaluation request')}.json"
+        path = self._folder / f"{require_digest(request_sha256, 'the evaluation request')}.json"
         try:
             with storage_errors(f"reading {path}"):
                 return StoredEvaluation(**json.loads(path.read_bytes())) if path.exists() else None

@@ -19,19 +19,22 @@ from .cells import Values, find_column, find_present, normalise, parse_numbers, 
 from .query import Count, Histogram, Mean, Part, Quantile, Query, Question, Sum, Top, Variance
 
 
-def encode(query: Query, records: Mapping[str, Values], people_R: Values | None = None) -> Integers:
+def encode(
+    query: Query, records: Mapping[str, Values], people_R: Values | None = None, person_column: str = "person ID"
+) -> Integers:
     """Encode a site's records as K int64 counters, skipping missing values (None, NaN, ``pandas.NA``, blanks).
 
     Args:
         records: The queried columns, by name.
         people_R: Person ID of each record. By default, every record belongs to a different person.
+        person_column: Name of the column that ``people_R`` came from, for error messages.
 
     Raises:
         ConfigError: A column is missing, non-numeric or of the wrong length, or a row has no person ID.
         InvalidUpdate: The site has more than ``max_records_per_site`` records.
     """
     counters_K = np.zeros(query.shape.num_counters, np.int64)
-    person_R = None if people_R is None else _index_people(to_array(people_R))
+    person_R = None if people_R is None else _index_people(to_array(people_R), person_column)
     for part in query.parts:
         counters_K[part.start : part.stop] = part.stretch * _encode_part(query, part.question, records, person_R)
     return counters_K
@@ -120,12 +123,12 @@ def _num_records(question: Question, counters_K: Integers) -> float:
             assert_never(question)
 
 
-def _index_people(people_R: npt.NDArray[Any]) -> Integers:
+def _index_people(people_R: npt.NDArray[Any], column: str) -> Integers:
     """Give each person a number. 7, 7.0 and " 7" are the same person."""
     if not (present_R := find_present(people_R)).all():
         raise ConfigError(
-            "a row has no person ID",
-            hint=f"row {present_R.argmin() + 1} is blank in the person ID column: fill it in, or drop such rows",
+            f"a row has no {column}",
+            hint=f"row {present_R.argmin() + 1} is blank in that column: fill it in, or drop such rows",
         )
     indices: dict[str, int] = {}
     names = (normalise(int(p) if isinstance(p, float) and p.is_integer() else p) for p in people_R.tolist())

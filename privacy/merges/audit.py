@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from ..secagg.crypto.signing import site_id
-from .entries import AdoptAction, Entry, MergeAction, MergeInput, Receipt, Seal, SendAction
-from .ledger import Finding, Ledger
+from .entries import AdoptAction, Entry, MergeAction, MergeInput, MergeReceipt, Seal, SendAction
+from .ledger import Ledger, LedgerFinding
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class Evidence:
         """Iterate over all entries, each with its site."""
         return ((site, entry) for site, ledger in self.ledgers.items() for entry in ledger.entries)
 
-    def receipts(self) -> Iterator[tuple[str, Receipt]]:
+    def receipts(self) -> Iterator[tuple[str, MergeReceipt]]:
         """Iterate over all receipts, each with the site that countersigned it."""
         return ((site, entry.deed.receipt) for site, entry in self.entries() if isinstance(entry.deed, AdoptAction))
 
@@ -58,7 +58,7 @@ def is_same_entry(seal: Seal, other: Seal) -> bool:
 
 def audit(
     ledgers: Iterable[Ledger], key_ids: Mapping[str, str] | None = None, reported: Iterable[Seal] = ()
-) -> tuple[Evidence, tuple[Finding, ...]]:
+) -> tuple[Evidence, tuple[LedgerFinding, ...]]:
     """Verify and cross-check merge ledgers. Return the authentic ones and all inconsistencies.
 
     Args:
@@ -66,14 +66,16 @@ def audit(
         key_ids: Hex key ID of each site on the roster, if known.
         reported: Signed heads that sites reported to the server. Forged heads and those of other runs are ignored.
     """
-    findings: list[Finding] = []
+    findings: list[LedgerFinding] = []
     verified: dict[str, Ledger] = {}
     for ledger in sorted(ledgers, key=lambda ledger: -len(ledger.entries)):
         longest = verified.get(ledger.site, ledger)
         if fault := ledger.find_fault():
             findings.append(fault)
         elif ledger.hashes != longest.hashes[: len(ledger.hashes)]:
-            findings.append(Finding("two-histories", ledger.site, f"{ledger.site} presented two different ledgers"))
+            findings.append(
+                LedgerFinding("two-histories", ledger.site, f"{ledger.site} presented two different ledgers")
+            )
         else:
             verified[ledger.site] = longest
     runs = {ledger.run for ledger in verified.values()}
@@ -91,10 +93,10 @@ def audit(
     return evidence, tuple(findings)
 
 
-def check_histories(evidence: Evidence) -> Iterator[Finding]:
+def check_histories(evidence: Evidence) -> Iterator[LedgerFinding]:
     """Report each site's first signed head that contradicts its ledger or another head."""
     seen: dict[tuple[str, str, int], tuple[str, Seal]] = {}
-    findings: dict[str, Finding] = {}
+    findings: dict[str, LedgerFinding] = {}
     for holder, seal in sorted(evidence.seals(), key=lambda held: held[1].number):
         site, number = seal.site, seal.number
         other, first = seen.setdefault((site, seal.key, number), (holder, seal))
@@ -102,19 +104,19 @@ def check_histories(evidence: Evidence) -> Iterator[Finding]:
         if ledger is None or ledger.entries[0].seal.key != seal.key:
             if not is_same_entry(seal, first):
                 text = f"{other} and {holder} hold different signed heads for entry {number} of {site}'s ledger"
-                findings.setdefault(site, Finding("two-histories", site, text))
+                findings.setdefault(site, LedgerFinding("two-histories", site, text))
         elif number > len(ledger.entries):
             text = f"{site}'s ledger ends with entry {len(ledger.entries)}, but {holder} holds signed head {number}"
-            findings.setdefault(site, Finding("cut-off", site, f"{text}: the end is missing"))
+            findings.setdefault(site, LedgerFinding("cut-off", site, f"{text}: the end is missing"))
         elif not is_same_entry(seal, ledger.entries[number - 1].seal):
             text = (
                 f"entry {number} of {site}'s ledger was rewritten: it contradicts the signed head that {holder} holds"
             )
-            findings.setdefault(site, Finding("rewritten", site, text))
+            findings.setdefault(site, LedgerFinding("rewritten", site, text))
     yield from findings.values()
 
 
-def check_keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterator[Finding]:
+def check_keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterator[LedgerFinding]:
     """Report sites that sign with several keys, or with a key that the roster does not list for them."""
     used = defaultdict(set)
     for seal in (*(entry.seal for _, entry in evidence.entries()), *(seal for _, seal in evidence.seals())):
@@ -123,13 +125,13 @@ def check_keys(evidence: Evidence, key_ids: Mapping[str, str] | None) -> Iterato
         unlisted = ids - {key_ids.get(site)} if key_ids is not None else set()
         if unlisted:
             text = f"{site} signs with key {' and '.join(sorted(unlisted))}, which the roster does not list for it"
-            yield Finding("wrong-key", site, text)
+            yield LedgerFinding("wrong-key", site, text)
         elif len(ids) > 1:
             text = f"{site} signs with keys {' and '.join(sorted(ids))}: only one of them can be its own"
-            yield Finding("wrong-key", site, text)
+            yield LedgerFinding("wrong-key", site, text)
 
 
-def check_inputs(evidence: Evidence) -> Iterator[Finding]:
+def check_inputs(evidence: Evidence) -> Iterator[LedgerFinding]:
     """Report merge inputs that differ from the models that their sites sent."""
     sent = defaultdict(set)
     for site, entry in evidence.entries():
@@ -143,10 +145,10 @@ def check_inputs(evidence: Evidence) -> Iterator[Finding]:
         digests = sent[one.site, merger, round, attempt]
         if one.site != merger and one.site in evidence.ledgers and one.sha256 not in digests:
             what = f"a different model than {one.site}" if digests else f"a model of {one.site} that it never"
-            yield Finding("swapped", merger, f"in round {round} {merger} merged {what} sent")
+            yield LedgerFinding("swapped", merger, f"in round {round} {merger} merged {what} sent")
 
 
-def check_countersignatures(evidence: Evidence) -> Iterator[Finding]:
+def check_countersignatures(evidence: Evidence) -> Iterator[LedgerFinding]:
     """Report sites that sent a model to a leader, but neither adopted the result nor began another attempt."""
     signed = {(site, receipt.seal) for site, receipt in evidence.receipts()}
     attempts: dict[tuple[str, int], int] = {}
@@ -159,10 +161,10 @@ def check_countersignatures(evidence: Evidence) -> Iterator[Finding]:
         for site in (one.site for one in entry.inputs if one.site in evidence.ledgers and one.site != leader):
             if (site, entry.seal) not in signed and attempts.get((site, round), 0) <= attempt:
                 text = f"{site} has not countersigned the merge that {leader} led in round {round}"
-                yield Finding("not-countersigned", site, f"{text}: it was offline or received a different result")
+                yield LedgerFinding("not-countersigned", site, f"{text}: it was offline or received a different result")
 
 
-def check_results(evidence: Evidence) -> Iterator[Finding]:
+def check_results(evidence: Evidence) -> Iterator[LedgerFinding]:
     """Report global merges that have more than one result."""
     results: dict[tuple[int, int], str] = {}
     for leader, merged, _ in evidence.merges():
@@ -170,4 +172,4 @@ def check_results(evidence: Evidence) -> Iterator[Finding]:
             first = results.setdefault((merged.round, merged.attempt), merged.output)
             if first != merged.output:
                 text = f"the merge that {leader} led in round {merged.round} has two different results"
-                yield Finding("two-results", leader, text)
+                yield LedgerFinding("two-results", leader, text)

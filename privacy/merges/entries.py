@@ -93,7 +93,7 @@ class MergeAction:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Receipt:
+class MergeReceipt:
     """Proof that a merge includes a site's model, which does not list the other inputs.
 
     Attributes:
@@ -125,7 +125,7 @@ class Receipt:
 class AdoptAction:
     """Record that the site adopted a leader's merged model, which countersigns the receipt."""
 
-    receipt: Receipt
+    receipt: MergeReceipt
     deed: Literal["adopted"] = "adopted"
 
     @property
@@ -157,12 +157,12 @@ class Entry:
     inputs: tuple[MergeInput, ...] = ()
     heads: tuple[Seal, ...] = ()
 
-    def receipt(self, site: str) -> Receipt:
+    def receipt(self, site: str) -> MergeReceipt:
         """Build the receipt for a site whose model is an input of this merge."""
         assert isinstance(self.deed, MergeAction)  # noqa: S101  (nothing else has inputs)
         index = [one.site for one in self.inputs].index(site)
         siblings = proof([_leaf(one) for one in self.inputs], index)
-        return Receipt(
+        return MergeReceipt(
             seal=self.seal,
             merged=self.deed,
             input=self.inputs[index],
@@ -171,7 +171,9 @@ class Entry:
         )
 
 
-def to_canonical_json(value: Seal | MergeInput | SendAction | MergeAction | AdoptAction | Receipt | Entry) -> bytes:
+def to_canonical_json(
+    value: Seal | MergeInput | SendAction | MergeAction | AdoptAction | MergeReceipt | Entry,
+) -> bytes:
     """Serialise a value as JSON with sorted keys and no whitespace."""
     return json.dumps(value, default=_as_dict, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
@@ -210,13 +212,13 @@ def read_seal(text: bytes) -> Seal:
     return _read(_SEAL, text)
 
 
-def read_receipt(text: bytes) -> Receipt:
+def read_receipt(text: bytes) -> MergeReceipt:
     """Parse an untrusted receipt, like ``read_entry``."""
     return _read(_RECEIPT, text)
 
 
-_Record = TypeVar("_Record", Entry, Seal, Receipt)
-_ENTRY, _SEAL, _RECEIPT = TypeAdapter(Entry), TypeAdapter(Seal), TypeAdapter(Receipt)
+_Record = TypeVar("_Record", Entry, Seal, MergeReceipt)
+_ENTRY, _SEAL, _RECEIPT = TypeAdapter(Entry), TypeAdapter(Seal), TypeAdapter(MergeReceipt)
 
 
 def _read(kind: TypeAdapter[_Record], text: bytes) -> _Record:

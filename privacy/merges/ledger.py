@@ -21,7 +21,7 @@ Fault: TypeAlias = Literal[
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class LedgerFinding:
     """Inconsistency that cannot occur in the ledgers of honest sites.
 
     Attributes:
@@ -58,7 +58,7 @@ class Ledger:
         """Federation and run."""
         return self.entries[0].seal.federation, self.entries[0].seal.run
 
-    def find_fault(self) -> Finding | None:
+    def find_fault(self) -> LedgerFinding | None:
         """Verify the signatures and the hash chain. Return the first fault, or None."""
         first = self.entries[0].seal
         for index, entry in enumerate(self.entries):
@@ -72,10 +72,10 @@ class Ledger:
             )
             if entry.seal != expected or not entry.seal.genuine or not _has_valid_evidence(entry):
                 text = f"entry {index + 1} of {self.site}'s ledger does not match its signature"
-                return Finding("forged", self.site, text)
+                return LedgerFinding("forged", self.site, text)
         if not self.whole:
             text = f"line {len(self.entries) + 1} of {self.site}'s ledger was changed, or one before it is missing"
-            return Finding("changed", self.site, text)
+            return LedgerFinding("changed", self.site, text)
         return None
 
 

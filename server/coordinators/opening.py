@@ -12,7 +12,7 @@ from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probabi
 from ..federation import Federation
 from ..notice_sources.metrics import format_choices
 from ..rounds.peers import find_cyclic_holder
-from ..rounds.sampling import Selection, sample_poisson, sample_uniform
+from ..rounds.sampling import SampledCohort, sample_poisson, sample_uniform
 from ..storage.records import Round, Run, with_protection
 from .asynchronous import cancel_outdated
 from .secure import describe_ineligible, filter_eligible, list_roster_sites
@@ -87,7 +87,7 @@ async def _open_attempt(
 
 async def _sample_cohort(
     fed: Federation, run: Run, number: int, attempt: int, base_sha256: str
-) -> tuple[list[str], Selection]:
+) -> tuple[list[str], SampledCohort]:
     """Wait until enough sites are available, and return them with the sampled cohort.
 
     If sites are excluded after an abort and the plan's cohort cannot be filled, a reduced cohort is used.
@@ -115,9 +115,9 @@ async def _sample_cohort(
             if selection is not None and sampling_probability(plan) < 1:
                 selection = sample_poisson(available, sampling_probability(plan), secrets.SystemRandom())
             if selection is not None and plan.buffer is not None:
-                selection = Selection((), plan.buffer.size, plan.fewest_updates)  # sites are assigned when idle
+                selection = SampledCohort((), plan.buffer.size, plan.fewest_updates)  # sites are assigned when idle
             if selection is not None and plan.gossip is not None:
-                selection = Selection(selection.cohort, selection.target, plan.fewest_updates)
+                selection = SampledCohort(selection.cohort, selection.target, plan.fewest_updates)
             if selection is not None:
                 return available, selection
         among = f" ({reference} among them)" if reference else ""

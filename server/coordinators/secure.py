@@ -19,8 +19,8 @@ from ...privacy.secagg.client.dp_events import max_update_norm
 from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, FRESH_WEIGHT
 from ...privacy.secagg.protocol.share_sizes import is_out_of_band
+from ...privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from ...privacy.secagg.server.state_machine import MaskingServer
-from ...privacy.secagg.server.state_machine import Phase as SumPhase
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..federation import Federation
 from ..model_update.combine import StepFiles, step_model

@@ -109,7 +109,7 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
             [(p.num_examples, p.metrics) for _, p in parts if not scores[p.site].reason],
             run.plan.aggregator.max_examples,
         ),
-        judgements=scores,
+        scores=scores,
         memory=fed.config.reputation.memory,
         evaluates=run.plan.evaluation.due(round.number, round.number if noised and noised.last else run.plan.rounds),
         noised=noised,

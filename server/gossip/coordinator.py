@@ -59,7 +59,7 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
         delivered=exchange.counted,
         metrics=weighted_mean(trained, plan.aggregator.max_examples),
         absent=absent,
-        unites=plan.gossip.topology == "leader",
+        merges=plan.gossip.topology == "leader",
     )
     for site in absent:
         fed.metrics.count_update(Verdict.ABSENT)

@@ -27,7 +27,7 @@ class PreviousStates:
 
 
 @dataclass(frozen=True, slots=True)
-class StepResult:
+class AggregationResult:
     """The rule's input, its decision and the files written."""
 
     inputs: RoundInput
@@ -50,7 +50,7 @@ def run_aggregation_step(
     buffers: Literal["average", "local"] = "average",
     discounts: Mapping[str, float] | None = None,
     workers: Workers | None = None,
-) -> StepResult:
+) -> AggregationResult:
     """Score and aggregate the updates, then write the next model.
 
     Args:
@@ -87,4 +87,4 @@ def run_aggregation_step(
     )
     if inputs.state is not None:
         step = replace(step, aggregator_state=inputs.state)
-    return StepResult(inputs, decision, step)
+    return AggregationResult(inputs, decision, step)

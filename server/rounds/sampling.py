@@ -13,7 +13,7 @@ from ...plan import Cohort, Plan
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class SampledCohort:
     """A sampled cohort. ``target`` updates close the round immediately, and ``quorum`` is the minimum."""
 
     cohort: tuple[str, ...]
@@ -23,7 +23,7 @@ class Selection:
 
 def sample_uniform(
     cohort: Cohort, available: Collection[str], *, seed: int, round: int, attempt: int = 1, always: str | None = None
-) -> Selection | None:
+) -> SampledCohort | None:
     """Sample a cohort uniformly without replacement, or return None if too few sites are available.
 
     The site ``always`` must be available and is always included. The sample depends only on the seed, round, attempt
@@ -37,17 +37,17 @@ def sample_uniform(
     chosen = rng.sample(sorted(available), asked)
     if always is not None and always not in chosen:
         chosen[0] = always
-    return Selection(tuple(sorted(chosen)), size, cohort.quorum or size)
+    return SampledCohort(tuple(sorted(chosen)), size, cohort.quorum or size)
 
 
-def sample_poisson(available: Collection[str], probability: float, chance: random.Random) -> Selection:
+def sample_poisson(available: Collection[str], probability: float, chance: random.Random) -> SampledCohort:
     """Sample each site independently with the given probability. The cohort may be empty.
 
     The round waits for all sampled sites but has no quorum, because retries would leak the sample size. ``chance`` must
     be an unpredictable generator.
     """
     chosen = tuple(site for site in sorted(available) if chance.random() < probability)
-    return Selection(chosen, len(chosen), 0)
+    return SampledCohort(chosen, len(chosen), 0)
 
 
 def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:

@@ -10,7 +10,7 @@ from ...errors import StaleRound
 from ...privacy.secagg.abort import Rejection
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from ...privacy.secagg.server.groups import GroupServer
+from ...privacy.secagg.server.groups import GroupServer, create_masking_server
 from ...privacy.secagg.server.share_files import ShareInfo
 from ...privacy.secagg.server.share_phases import SharingServer
 from ...privacy.secagg.server.share_verification import Candidates
@@ -29,13 +29,9 @@ def new_state(session: SessionDescriptor, roster: Roster, secret: Secret, choose
     Raises:
         ConfigError: A participant is not in the roster.
     """
-    match session.mode:
-        case Mode.GROUPS:
-            return GroupServer(session, roster)
-        case Mode.SKETCH | Mode.SHARES:
-            return SharingServer(session, roster, secret, lambda candidates: choose(session, candidates))
-        case _:
-            return MaskingServer(session, roster)
+    if session.mode in (Mode.SKETCH, Mode.SHARES):
+        return SharingServer(session, roster, secret, lambda candidates: choose(session, candidates))
+    return create_masking_server(session, roster)
 
 
 def snapshot_state(state: SecAggState) -> SecAggState:

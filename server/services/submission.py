@@ -15,7 +15,7 @@ from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...plan import Plan
 from ...privacy.secagg.planning.small_cohorts import fit_quorum_to_federation
-from ...protos.bounds import digest
+from ...protos.bounds import require_digest
 from ...protos.incoming import receive_next
 from ...protos.v1 import operations_pb2
 from ..coordinators.repeated_starts import warn_of_repeated_start
@@ -50,7 +50,7 @@ async def receive_submission(fed: Federation, requests: AsyncIterator[operations
     if plan.protection == "none" and plan.evaluation.protection != "none" and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
-    sha256 = digest(header.model_sha256, "model_sha256")
+    sha256 = require_digest(header.model_sha256, "model_sha256")
     scratch = fed.blobs.scratch(f"submitted-{secrets.token_hex(6)}")
     try:
         await _receive(fed, scratch, header.model_bytes, sha256, requests)

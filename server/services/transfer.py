@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 
 from ...errors import AccessDenied, ProtocolError
-from ...protos.bounds import digest
+from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView, decode_upload, encode_chunk
 from ...protos.incoming import receive_chunks, receive_next
 from ...protos.messages import Receipt
@@ -47,7 +47,7 @@ class TransferService:
 
     async def Download(self, request: transfer_pb2.DownloadRequest, context: Context) -> AsyncIterator[bytes]:
         """Stream a model that the site's work needs, or encrypted shares or a peer message addressed to the site."""
-        sha256, who = digest(request.sha256, "sha256"), caller.get()
+        sha256, who = require_digest(request.sha256, "sha256"), caller.get()
         site = who.name
         source: Path | FileSlice | None = self._fed.secagg.find_share(site, sha256) or self._relay.find_file(
             site, sha256

@@ -89,7 +89,7 @@ class GossipRecords:
         delivered: Mapping[tuple[str, str], str],
         metrics: Mapping[str, float],
         absent: Mapping[str, str],
-        unites: bool,
+        merges: bool,
     ) -> Round:
         """Fix the deliveries that count, before any site mixes, and assign mixing to the sites that trained and stay.
 
@@ -101,7 +101,7 @@ class GossipRecords:
             delivered: Message digests by (sender, receiver).
             metrics: Training metrics over all sites.
             absent: Reason for each missing site.
-            unites: Assign a global merge instead of mixing.
+            merges: Assign a global merge instead of mixing.
         """
         work = Work(run, number, Phase.TRAIN)
         with self.store.transaction(f"closing round {number} of run {run}") as db:
@@ -117,7 +117,7 @@ class GossipRecords:
                 (json.dumps(dict(metrics)), run, number),
             )
             staying = {site for site, report in trained.items() if not report.leaves}
-            if unites:
+            if merges:
                 _assign_merge(db, run, number, staying)
             else:
                 ask(db, Work(run, number, Phase.MIX), staying)

@@ -230,7 +230,7 @@ class RoundRecords:
         optimizer_sha256: str | None,
         aggregator_sha256: str | None,
         metrics: Mapping[str, float],
-        judgements: Mapping[str, UpdateScore],
+        scores: Mapping[str, UpdateScore],
         memory: float,
         evaluates: bool = True,
         noised: NoisedRelease | None = None,
@@ -258,8 +258,8 @@ class RoundRecords:
             if changed:
                 if noised is not None:
                     record_release(db, run, number, noised)
-                record_scores(db, run, judgements)
-                rejected = {site: bool(result.reason) for site, result in judgements.items()}
+                record_scores(db, run, scores)
+                rejected = {site: bool(result.reason) for site, result in scores.items()}
                 invalid = ParticipationRecords(self.store, self.clock).list_invalid(run, number)
                 update_reputations(db, rejected | dict.fromkeys(invalid, True), memory)
                 append_event(
@@ -270,8 +270,8 @@ class RoundRecords:
                         "run": run,
                         "round": number,
                         "model": model_sha256,
-                        "weights": {site: result.weight for site, result in judgements.items()},
-                        "left_out": {site: result.score for site, result in judgements.items() if result.reason},
+                        "weights": {site: result.weight for site, result in scores.items()},
+                        "left_out": {site: result.score for site, result in scores.items() if result.reason},
                         **to_audit_fields(noised),
                     },
                 )

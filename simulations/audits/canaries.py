@@ -29,7 +29,7 @@ from ...errors import ConfigError
 from ...plan import ExamplePrivacy, Plan
 from ...privacy.accounting.accountant import epsilon
 from .epsilon_bound import Guesses, epsilon_lower_bound, guess_membership
-from .finding import Finding
+from .finding import AuditFinding
 
 CANARIES = 50_000
 MAX_STEPS = 1000  # an audit need not take as long as training
@@ -153,7 +153,7 @@ def make_plan_terms(plan: Plan, num_examples: int) -> DpSgdParameters:
     return make_audit_terms(privacy, per_round.noise_multiplier, rate, per_round.steps * plan.rounds)
 
 
-def audit_canaries(terms: DpSgdParameters) -> list[Finding]:
+def audit_canaries(terms: DpSgdParameters) -> list[AuditFinding]:
     """Audit the given parameters and, as a control that must be detected, the same with half the noise."""
     steps = f"{terms.steps} step{'s' if terms.steps > 1 else ''}, sampling rate {terms.sampling_probability:.3g}"
     label = f"noise multiplier {terms.noise_multiplier:.3g}, {steps}"
@@ -164,8 +164,8 @@ def audit_canaries(terms: DpSgdParameters) -> list[Finding]:
     ]
 
 
-def _make_finding(protection: str, audit: Audit, *, control: bool = False) -> Finding:
-    return Finding(
+def _make_finding(protection: str, audit: Audit, *, control: bool = False) -> AuditFinding:
+    return AuditFinding(
         attack="canaries",
         protection=protection,
         measure="ε at least",

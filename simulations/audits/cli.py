@@ -12,7 +12,7 @@ import click
 from ...client_sdk.commands.audit import verify
 from ...core.output import emit, json_option, table
 from ...errors import EXIT_FAILED, ConfigError
-from .finding import Finding
+from .finding import AuditFinding
 
 # Display names for the identifiers in the JSON output.
 _LABELS = {
@@ -67,7 +67,7 @@ def privacy(plan: Path | None, examples: int | None, as_json: bool) -> None:
         raise SystemExit(EXIT_FAILED)
 
 
-def _audit_plan(path: Path, examples: int) -> list[Finding]:
+def _audit_plan(path: Path, examples: int) -> list[AuditFinding]:
     from ...core.configuration import load
     from ...plan import Plan
     from .canaries import audit_canaries, make_plan_terms
@@ -75,7 +75,7 @@ def _audit_plan(path: Path, examples: int) -> list[Finding]:
     return audit_canaries(make_plan_terms(load(Plan, path), examples))
 
 
-def _audit_defaults() -> list[Finding]:
+def _audit_defaults() -> list[AuditFinding]:
     from .canaries import audit_canaries, make_default_terms
     from .inversion import audit_inversion
     from .membership import audit_membership

@@ -9,7 +9,7 @@ Verdict = Literal["holds", "leaks", "attack works", "attack too weak"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class AuditFinding:
     """Result of one attack against one defence.
 
     Attributes:

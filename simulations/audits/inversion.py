@@ -7,7 +7,7 @@ from collections.abc import Callable
 from torch import Tensor, nn
 
 from .digits import make_digits, make_network
-from .finding import Finding
+from .finding import AuditFinding
 from .gradient_matching import match_by_cosine, match_by_distance
 from .server_view import (
     SITES,
@@ -53,7 +53,7 @@ def recovery_rate(attack: InversionAttack, protection: ServerView, pictures: int
     return count / pictures
 
 
-def audit_inversion() -> list[Finding]:
+def audit_inversion() -> list[AuditFinding]:
     """Run each attack on controls, where it must succeed, and on defences, where it must fail."""
     unprotected: dict[str, ServerView] = {"nothing": raw_gradient}
     only_clipped: dict[str, ServerView] = {"nothing": raw_gradient, "clipping alone": clipped_gradient}
@@ -64,9 +64,11 @@ def audit_inversion() -> list[Finding]:
     ]
 
 
-def _run_attack(name: str, attack: InversionAttack, controls: dict[str, ServerView], pictures: int) -> list[Finding]:
+def _run_attack(
+    name: str, attack: InversionAttack, controls: dict[str, ServerView], pictures: int
+) -> list[AuditFinding]:
     return [
-        Finding(
+        AuditFinding(
             attack=name,
             protection=protection,
             measure="share of pictures",

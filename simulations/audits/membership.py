@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from .finding import Finding
+from .finding import AuditFinding
 from .shadow_models import NOISE_MULTIPLIER, make_records, sample_members, train_private_shadows, train_shadows
 
 SHADOWS = 8
@@ -58,7 +58,7 @@ def summarise_roc(scores_K: Tensor, members_K: Tensor) -> RocSummary:
     return RocSummary(float(below.double().mean()) / (2 * len(outside)), float((inside > limit).double().mean()))
 
 
-def audit_membership() -> list[Finding]:
+def audit_membership() -> list[AuditFinding]:
     """Attack non-private training, as a control, and DP-SGD."""
     data, included_SN = make_records(seed=0), sample_members(SHADOWS, seed=0)
     return [
@@ -69,11 +69,15 @@ def audit_membership() -> list[Finding]:
     ]
 
 
-def _run_attacks(protection: str, losses_SN: Tensor, included_SN: Tensor, *, control: bool = False) -> list[Finding]:
+def _run_attacks(
+    protection: str, losses_SN: Tensor, included_SN: Tensor, *, control: bool = False
+) -> list[AuditFinding]:
     simple, calibrated = run_loss_attack(losses_SN, included_SN), run_calibrated_attack(losses_SN, included_SN)
     area, tpr = "area under the curve", "found at 1 % false alarms"
     return [
-        Finding(attack=attack, protection=protection, measure=measure, measured=measured, limit=limit, control=control)
+        AuditFinding(
+            attack=attack, protection=protection, measure=measure, measured=measured, limit=limit, control=control
+        )
         for attack, measure, measured, limit in (
             ("membership by loss", area, simple.area, 0.7 if control else 0.6),
             ("membership, calibrated", area, calibrated.area, 0.7 if control else 0.6),

@@ -15,7 +15,7 @@ from ...cluster_settings import MULTI_STAGE_SCHEDULES, ClusterSettings, Parallel
 from ...task import no_report
 from ..elastic.machine import default_processes
 from ..model.micro_batches import micro_batch_size
-from ..planner.estimate import Candidate, Estimate, estimate
+from ..planner.estimate import Candidate, CostEstimate, estimate
 from ..planner.explain import describe, explain_choice
 from ..planner.hardware import Hardware
 from ..planner.model import ParameterBytes, parameter_bytes
@@ -96,7 +96,7 @@ def plan_layout(
 
 def estimate_layout(
     site: ProbedSite, layout: ParallelLayout, settings: ClusterSettings, training: LocalTraining
-) -> Estimate:
+) -> CostEstimate:
     """Estimate the step time and memory of a probed task under a given layout."""
     candidate = Candidate(
         dp=layout.dp,

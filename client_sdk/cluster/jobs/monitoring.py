@@ -12,7 +12,7 @@ from ...tasks.torch_task import TorchTask
 from ..elastic.job_folder import ClusterJob
 from ..monitor.devices import peak_flops
 from ..monitor.flops import count_tokens, step_flops
-from ..monitor.sinks import JsonLines, PrometheusFile, Sink, TensorBoard
+from ..monitor.sinks import JsonLinesSink, PrometheusFile, Sink, TensorBoard
 from ..monitor.watch import TrainingMonitor, Workload
 from ..parallel.sharded import ShardedModel
 from ..training.step import list_trainable
@@ -56,7 +56,7 @@ def open_sinks(settings: ObserveSettings, labels: dict[str, str]) -> tuple[Sink,
     """Open the configured metric sinks. Raise ``ConfigError`` if TensorBoard is configured but not installed."""
     sinks: list[Sink] = []
     if settings.json_lines is not None:
-        sinks.append(JsonLines(Path(settings.json_lines)))
+        sinks.append(JsonLinesSink(Path(settings.json_lines)))
     if settings.prometheus is not None:
         sinks.append(PrometheusFile(Path(settings.prometheus), labels))
     if settings.tensorboard is not None:

@@ -49,7 +49,7 @@ class Sink(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class JsonLines:
+class JsonLinesSink:
     """Sink that writes one JSON object per line. A full file is rotated to ``NAME.1``, replacing the previous one."""
 
     path: Path

@@ -37,7 +37,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Estimate:
+class CostEstimate:
     """Estimated step time of the slowest rank, in seconds, and memory of the fullest rank.
 
     Attributes:
@@ -118,7 +118,7 @@ def _sum(blocks: Sequence[Block]) -> Block:
 
 def estimate(
     model: CostModel, hardware: Hardware, batch: int, numbers: ParameterBytes, candidate: Candidate
-) -> Estimate:
+) -> CostEstimate:
     """Estimate a step of ``batch`` examples under ``candidate``. See ``estimate_parts``."""
     blocks = model.blocks(candidate.tp)
     hop = max(block.output_bytes for block in blocks)
@@ -134,7 +134,7 @@ def estimate_parts(
     batch: int,
     numbers: ParameterBytes,
     candidate: Candidate,
-) -> Estimate:
+) -> CostEstimate:
     """Estimate a step of ``batch`` examples, each sending at most ``hop_bytes`` between stages.
 
     The step time is set by the slowest stage of the replica with the most micro-batches. With p equal stages and m
@@ -152,7 +152,7 @@ def estimate_parts(
     traffic = max(_dp_seconds(part.blocks, hardware, numbers, c, m) for part in pipeline)
     hidden = hardware.overlap * slowest.pace * (m if c.shard else 1)
     fullest = max(ranks, key=lambda rank: rank.state + rank.activations)
-    return Estimate(
+    return CostEstimate(
         candidate=c,
         memory_bytes=fullest.state + fullest.activations,
         state_bytes=fullest.state,

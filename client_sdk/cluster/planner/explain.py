@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from math import ceil
 
 from ....core.output import table
-from .estimate import Candidate, Estimate
+from .estimate import Candidate, CostEstimate
 from .hardware import Hardware
 from .search import SearchResult
 
@@ -91,7 +91,7 @@ def plan_data(plan: SearchResult, hardware: Hardware) -> dict[str, object]:
     }
 
 
-def compare_with_chosen(found: Estimate, plan: SearchResult, hardware: Hardware) -> str:
+def compare_with_chosen(found: CostEstimate, plan: SearchResult, hardware: Hardware) -> str:
     """Explain why a candidate was not chosen."""
     if found == plan.chosen:
         return "chosen"
@@ -102,7 +102,7 @@ def compare_with_chosen(found: Estimate, plan: SearchResult, hardware: Hardware)
     return f"{slower:.0%} slower" if slower > 0 else f"{-slower:.0%} faster, but less simple"
 
 
-def _select_rows(plan: SearchResult) -> Sequence[Estimate]:
+def _select_rows(plan: SearchResult) -> Sequence[CostEstimate]:
     """Select the chosen candidate, the fastest alternatives, and plain data parallelism as a baseline."""
     others = [cost for cost in plan.considered if cost != plan.chosen]
     most = max(cost.candidate.dp for cost in plan.considered)
@@ -114,7 +114,7 @@ def _select_rows(plan: SearchResult) -> Sequence[Estimate]:
     return [plan.chosen, *others[: MAX_ROWS - 1], *plain]
 
 
-def _to_row(cost: Estimate, verdict: str) -> Sequence[object]:
+def _to_row(cost: CostEstimate, verdict: str) -> Sequence[object]:
     c = cost.candidate
     parts = (cost.seconds, cost.compute, cost.tp, cost.pp, cost.bubble, cost.dp, cost.update)
     stages = f"{c.pp} x {c.virtual}" if c.virtual > 1 else c.pp
@@ -122,7 +122,7 @@ def _to_row(cost: Estimate, verdict: str) -> Sequence[object]:
     return (c.dp, c.tp, stages, *flags, f"{cost.memory_bytes / 1e9:.3g}", *(f"{s:.3g}" for s in parts), verdict)
 
 
-def _to_json(cost: Estimate, verdict: str) -> dict[str, object]:
+def _to_json(cost: CostEstimate, verdict: str) -> dict[str, object]:
     c = cost.candidate
     return {
         "dp": c.dp, "tp": c.tp, "pp": c.pp, "shard": c.shard, "virtual": c.virtual, "micro_batch_size": c.micro,

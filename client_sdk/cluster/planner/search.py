@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from ....errors import ConfigError
-from .estimate import Candidate, Estimate, estimate, estimate_parts, split_pipeline
+from .estimate import Candidate, CostEstimate, estimate, estimate_parts, split_pipeline
 from .hardware import Hardware
 from .model import Block, CostModel, ParameterBytes
 
@@ -40,9 +40,9 @@ class SearchResult:
         refused: Unsupported tensor-parallel degrees, with reasons.
     """
 
-    chosen: Estimate
-    considered: tuple[Estimate, ...]
-    alone: Estimate
+    chosen: CostEstimate
+    considered: tuple[CostEstimate, ...]
+    alone: CostEstimate
     refused: tuple[tuple[int, str], ...]
 
 
@@ -50,8 +50,8 @@ def search(
     model: CostModel, hardware: Hardware, batch: int, numbers: ParameterBytes, limits: SearchLimits = SearchLimits()
 ) -> SearchResult:
     """Estimate all layouts for a batch size and choose one. Raise ``ConfigError`` if none fits in memory."""
-    best: dict[tuple[int, int, int, bool], Estimate] = {}
-    fits: list[Estimate] = []
+    best: dict[tuple[int, int, int, bool], CostEstimate] = {}
+    fits: list[CostEstimate] = []
     for blocks, tp, pp, virtual in _pipelines(model, hardware, limits):
         pipeline, hop = split_pipeline(blocks, pp, virtual), max(block.output_bytes for block in blocks)
         for c in _candidates(hardware, batch, limits, tp, pp, virtual):
@@ -75,12 +75,12 @@ def search(
     return SearchResult(chosen, tuple(considered), alone, tuple(_unsupported_tp(model, hardware)))
 
 
-def _sort_key(result: Estimate, hardware: Hardware) -> tuple[bool, float]:
+def _sort_key(result: CostEstimate, hardware: Hardware) -> tuple[bool, float]:
     over = result.memory_bytes > hardware.memory_bytes
     return over, result.memory_bytes if over else result.seconds
 
 
-def _simplicity(result: Estimate) -> tuple[int, bool, bool, int, int, float]:
+def _simplicity(result: CostEstimate) -> tuple[int, bool, bool, int, int, float]:
     c = result.candidate
     return (c.tp > 1) + 2 * (c.pp > 1), c.recompute, c.shard, c.virtual, c.num_ranks, result.seconds
 

@@ -15,7 +15,7 @@ from ..crypto.prg import Words
 from ..crypto.roster import Roster
 from ..parameters.descriptor import Mode, SessionDescriptor
 from ..parameters.groups import derive_group_sessions, min_groups
-from .state_machine import MaskingServer, Phase, encode_offer
+from .state_machine import MaskingPhase, MaskingServer, encode_offer
 from .unmasking import RecoveredMasks, UnmaskedSum, recover_masks, unmask_sum
 
 
@@ -37,7 +37,7 @@ class GroupServer:
 
     descriptor: SessionDescriptor
     roster: Roster
-    phase: Phase = Phase.KEYS
+    phase: MaskingPhase = MaskingPhase.KEYS
     groups: tuple[MaskingServer, ...] = ()
     lost: dict[int, Rejection] = field(default_factory=dict)
     _index_by_sid: dict[bytes, int] = field(default_factory=dict, repr=False)
@@ -55,7 +55,7 @@ class GroupServer:
     @property
     def revealing(self) -> bool:
         """Whether sites in any group may have revealed shares."""
-        return self.phase is Phase.UNMASK
+        return self.phase is MaskingPhase.UNMASK
 
     @property
     def waiting(self) -> frozenset[bytes]:

@@ -49,7 +49,7 @@ from ..protocol.share_messages import (
 from ..protocol.share_sizes import is_out_of_band, proof_elements
 from .share_files import ShareInfo
 from .share_verification import Candidates, verify_products
-from .state_machine import MaskingServer, Phase, SessionInbox
+from .state_machine import MaskingPhase, MaskingServer, SessionInbox
 
 # Selects the sites to sum, with integer weights in shares mode. Must be a pure function of its argument.
 SelectionRule: TypeAlias = Callable[[Candidates], Collection[bytes] | Mapping[bytes, int]]
@@ -103,7 +103,7 @@ class SharingServer:
     groups: tuple[tuple[bytes, ...], ...] = ()
     _shares: dict[tuple[bytes, Kind], dict[bytes, EncryptedShare]] = field(default_factory=dict, repr=False)
     _inbox: SessionInbox = field(init=False)
-    _sharing_phase: Phase | None = None
+    _sharing_phase: MaskingPhase | None = None
     _expected: frozenset[bytes] = frozenset()
     _agreement: bytes = b""
     _challenge: bytes = b""
@@ -114,9 +114,9 @@ class SharingServer:
         self._inbox = SessionInbox(self.descriptor.sid, {site: keys[site] for site in self.descriptor.participants})
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> MaskingPhase:
         """Current phase."""
-        return self._sharing_phase or (Phase.SUMS if self.revealing else self.masks.phase)
+        return self._sharing_phase or (MaskingPhase.SUMS if self.revealing else self.masks.phase)
 
     @property
     def revealing(self) -> bool:
@@ -153,7 +153,7 @@ class SharingServer:
 
     def locate_share(self, holder: bytes, sha256: bytes) -> ShareLocation | None:
         """Locate an out-of-band share. Return None unless it is for this holder and the holder's products are due."""
-        if not is_out_of_band(self.descriptor) or self.phase is not Phase.PRODUCTS or holder not in self.waiting:
+        if not is_out_of_band(self.descriptor) or self.phase is not MaskingPhase.PRODUCTS or holder not in self.waiting:
             return None
         for dealer, deal in self.deals.items():
             digests = Deal.from_bytes(deal.body).digests
@@ -266,12 +266,12 @@ class SharingServer:
         phase = self.phase
         shares = self.descriptor.mode is Mode.SHARES
         close = {
-            Phase.KEYS: self._close_keys if shares else self.masks.close,
-            Phase.MASKED: self._close_masked,
-            Phase.DEALS: self._list_deals,
-            Phase.AGREEMENTS: self._list_proofs if self.descriptor.strict else self._deliver,
-            Phase.CONFIRMATIONS: self._deliver,
-            Phase.PRODUCTS: self._select,
+            MaskingPhase.KEYS: self._close_keys if shares else self.masks.close,
+            MaskingPhase.MASKED: self._close_masked,
+            MaskingPhase.DEALS: self._list_deals,
+            MaskingPhase.AGREEMENTS: self._list_proofs if self.descriptor.strict else self._deliver,
+            MaskingPhase.CONFIRMATIONS: self._deliver,
+            MaskingPhase.PRODUCTS: self._select,
         }.get(phase, self.masks.close)
         messages = close()
         self._sharing_phase = (
@@ -292,7 +292,7 @@ class SharingServer:
         build_scheme(self.descriptor, members)
         self.survivors = members
         self.view = view_digest(self.descriptor.sid, list(self.masks.keys.values()), (), ())
-        self.masks.phase = Phase.ACKS  # nothing is masked, so only the selection remains to be acknowledged
+        self.masks.phase = MaskingPhase.ACKS  # nothing is masked, so only the selection remains to be acknowledged
         return messages
 
     def _list_deals(self) -> Mapping[bytes, bytes]:
@@ -375,6 +375,13 @@ def _describe_shares(shares: Sequence[EncryptedShare]) -> dict[bytes, ShareInfo]
 
 
 # Transitions into the phases between masking and acknowledgement.
-_NEXT_SKETCH = {Phase.MASKED: Phase.DEALS, Phase.DEALS: Phase.AGREEMENTS, Phase.AGREEMENTS: Phase.PRODUCTS}
-_NEXT_STRICT_SKETCH = _NEXT_SKETCH | {Phase.AGREEMENTS: Phase.CONFIRMATIONS, Phase.CONFIRMATIONS: Phase.PRODUCTS}
-_NEXT_SHARES = _NEXT_STRICT_SKETCH | {Phase.KEYS: Phase.DEALS}
+_NEXT_SKETCH = {
+    MaskingPhase.MASKED: MaskingPhase.DEALS,
+    MaskingPhase.DEALS: MaskingPhase.AGREEMENTS,
+    MaskingPhase.AGREEMENTS: MaskingPhase.PRODUCTS,
+}
+_NEXT_STRICT_SKETCH = _NEXT_SKETCH | {
+    MaskingPhase.AGREEMENTS: MaskingPhase.CONFIRMATIONS,
+    MaskingPhase.CONFIRMATIONS: MaskingPhase.PRODUCTS,
+}
+_NEXT_SHARES = _NEXT_STRICT_SKETCH | {MaskingPhase.KEYS: MaskingPhase.DEALS}

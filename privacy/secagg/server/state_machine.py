@@ -81,7 +81,7 @@ class SessionInbox:
         self.accepted[message.sender, message.kind] = message
 
 
-class Phase(IntEnum):
+class MaskingPhase(IntEnum):
     """Protocol phase at the server. Its value is the kind of message being collected."""
 
     KEYS = Kind.KEYS
@@ -97,10 +97,10 @@ class Phase(IntEnum):
 
 
 _NEXT = {
-    Phase.KEYS: Phase.SHARES,
-    Phase.SHARES: Phase.MASKED,
-    Phase.MASKED: Phase.ACKS,
-    Phase.ACKS: Phase.UNMASK,
+    MaskingPhase.KEYS: MaskingPhase.SHARES,
+    MaskingPhase.SHARES: MaskingPhase.MASKED,
+    MaskingPhase.MASKED: MaskingPhase.ACKS,
+    MaskingPhase.ACKS: MaskingPhase.UNMASK,
 }
 
 
@@ -122,7 +122,7 @@ class MaskingServer:
 
     descriptor: SessionDescriptor
     roster: Roster
-    phase: Phase = Phase.KEYS
+    phase: MaskingPhase = MaskingPhase.KEYS
     keys: dict[bytes, SignedMessage] = field(default_factory=dict)
     shares: dict[bytes, Shares] = field(default_factory=dict)
     complaints: dict[bytes, set[bytes]] = field(default_factory=dict)
@@ -164,7 +164,7 @@ class MaskingServer:
     @property
     def revealing(self) -> bool:
         """Whether sites may have revealed shares, after which the round must not be retried."""
-        return self.phase is Phase.UNMASK
+        return self.phase is MaskingPhase.UNMASK
 
     @property
     def waiting(self) -> frozenset[bytes]:
@@ -198,7 +198,7 @@ class MaskingServer:
         self._inbox.take(
             SignedMessage.from_bytes(data),
             lambda message: self._record(message, words_digest, num_bytes),
-            expected={Kind.MASKED, Kind.COMPLAINT} if self.phase is Phase.MASKED else {Kind(self.phase)},
+            expected={Kind.MASKED, Kind.COMPLAINT} if self.phase is MaskingPhase.MASKED else {Kind(self.phase)},
             asked=self._expected,
         )
 
@@ -263,7 +263,7 @@ class MaskingServer:
     @property
     def bad_dealers(self) -> tuple[bytes, ...]:
         """Dealers with more than c complaints, at least one of which must be honest."""
-        if self.phase is not Phase.MASKED:
+        if self.phase is not MaskingPhase.MASKED:
             return ()
         c = self.descriptor.colluders
         return tuple(dealer for dealer, accusers in sorted(self.complaints.items()) if len(accusers) > c)
@@ -281,10 +281,10 @@ class MaskingServer:
             SecureSumFailed: "too-few" sites remain, or "bad-dealer" (retry without the blamed sites).
         """
         messages = {
-            Phase.KEYS: self._close_keys,
-            Phase.SHARES: self._close_shares,
-            Phase.MASKED: self._close_masked,
-            Phase.ACKS: self._close_acks,
+            MaskingPhase.KEYS: self._close_keys,
+            MaskingPhase.SHARES: self._close_shares,
+            MaskingPhase.MASKED: self._close_masked,
+            MaskingPhase.ACKS: self._close_acks,
         }[self.phase]()
         self._expected = frozenset(messages)
         self.phase = _NEXT[self.phase]

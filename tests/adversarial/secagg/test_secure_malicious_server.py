@@ -9,7 +9,7 @@ import pytest
 from foedus.client_sdk.secagg.client import SecAggClient, build_local_context
 from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.privacy.secagg.client.state import Stage
-from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.privacy.secagg.server.state_machine import encode_offer
 from foedus.protos.config_digest import config_sha256
 from foedus.protos.messages import Phase, Refusal, SecureMessage, Work

@@ -19,6 +19,9 @@ class Frame:  # as a data frame has it
 def columns(ages=(30.0, 40.0)):
     return {"age": list(ages), "patient": ["a", "a"]}
 
+def blank():
+    return {"age": [30.0, 40.0], "patient_id": ["a", ""]}
+
 def frame():
     return Frame()
 
@@ -54,6 +57,12 @@ def test_columns_are_what_the_function_returns(read):
     frame = read("frame").columns
     assert frame["age"].tolist() == [1.0, 2.0]
     assert frame["3"] == ["a", "b"]
+
+
+def test_blank_person_id_error_names_the_column_and_row(read):
+    with pytest.raises(ConfigError, match="a row has no patient_id") as raised:
+        read("blank", person="patient_id").compute_counters(COUNT)
+    assert "row 2" in raised.value.hint
 
 
 def test_records_of_one_person_are_counted_as_one(read):

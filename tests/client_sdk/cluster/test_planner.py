@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 import pytest
-from foedus.client_sdk.cluster.planner.estimate import Candidate, Estimate, estimate
+from foedus.client_sdk.cluster.planner.estimate import Candidate, CostEstimate, estimate
 from foedus.client_sdk.cluster.planner.explain import (
     accumulation_steps,
     compare_with_chosen,
@@ -198,7 +198,7 @@ def block(forward: float = 1.0, backward: float = 2.0, parameters: float = 1.0, 
     )
 
 
-def step(blocks: list[Block], batch: int, hardware: Hardware | None = None, **axes: int | bool) -> Estimate:
+def step(blocks: list[Block], batch: int, hardware: Hardware | None = None, **axes: int | bool) -> CostEstimate:
     layout = Candidate(**{"dp": 1, "tp": 1, "pp": 1, "micro": 1} | axes)  # type: ignore[arg-type]
     slow = hardware or Hardware(
         num_devices=64, per_machine=64, memory_bytes=1e18, inside=FREE, between=FREE, overlap=0.0

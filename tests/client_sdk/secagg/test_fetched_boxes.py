@@ -21,7 +21,7 @@ from foedus.privacy.secagg.client.share_files import OWN, list_expected_shares
 from foedus.privacy.secagg.client.state import SiteState, Stage, Step
 from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
-from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, Question, SecureMessage, SiteMessage, Work
 from secure_sums import federation
 from shared_sums import shared

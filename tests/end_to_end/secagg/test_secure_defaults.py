@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from foedus.client_sdk.commands.site import site
 from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.errors import ConfigError
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from loopback import plan
@@ -118,7 +118,7 @@ async def test_tightened_site_trusts_only_the_key_its_administrator_pins(trial):
 
     async with serving(trial.local, *others, home):
         run = await trial.submit(secure_plan(6))
-        await trial.until(lambda: trial.phase(run) is Phase.MASKED, "the site has joined")
+        await trial.until(lambda: trial.phase(run) is MaskingPhase.MASKED, "the site has joined")
         assert isinstance(pin("no key").exception, ConfigError)
         assert pin(key).exit_code == pin(key.upper()).exit_code == 0
         assert isinstance(pin("ab" * 32).exception, ConfigError)

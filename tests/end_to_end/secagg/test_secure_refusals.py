@@ -9,7 +9,7 @@ import os
 import pytest
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.protocol.messages import Shares
-from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.v1 import operations_pb2
 from loopback import typed
 from real_sites import serving

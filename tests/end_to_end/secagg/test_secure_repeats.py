@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from foedus.client_sdk.secagg.client import SecAggClient
 from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, SecureMessage, Work
 from foedus.server.storage.participations import ParticipationRecords
 from real_sites import serving

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from foedus.errors import DiskFull
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.v1 import operations_pb2
 from foedus.server.storage.secagg import SecAggRecords
 from loopback import typed

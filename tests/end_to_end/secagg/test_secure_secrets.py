@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.privacy.secagg.client.state import Stage
-from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from real_sites import serving
 from secure_trial import VALUES, secure_plan, secure_trial
 

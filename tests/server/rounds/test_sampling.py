@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 from foedus.plan import Cohort
 from foedus.server.rounds.sampling import (
-    Selection,
+    SampledCohort,
     aggregate_metrics,
     median_metrics,
     sample_poisson,
@@ -96,7 +96,7 @@ def test_every_pair_of_sites_is_chosen_equally_often():
 
 
 def test_a_selection_is_a_value():
-    assert Selection(("a",), 1, 1) == Selection(("a",), 1, 1)
+    assert SampledCohort(("a",), 1, 1) == SampledCohort(("a",), 1, 1)
 
 
 reports = st.lists(

@@ -14,7 +14,7 @@ from foedus.errors import AccessDenied, DiskFull
 from foedus.privacy.secagg.client.share_files import ANSWER
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase as SumPhase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, Receipt, UploadHeader, Work
 from foedus.server.rounds import uploads as intake_module
 from foedus.server.rounds.uploads import IncomingUpdate, UploadReceiver

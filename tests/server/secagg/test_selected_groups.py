@@ -16,7 +16,7 @@ from foedus.privacy.secagg.planning.validation import validate_secagg_plan
 from foedus.privacy.secagg.protocol.dealing import SharingScheme
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.share_verification import Candidates
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, add
 from foedus.server.secagg.selection import evaluate_rule, make_group_combination, select_sites
 from hypothesis import given
@@ -113,7 +113,7 @@ def test_two_that_contradict_each_other_are_one_liar_less(
     described = shared_in_groups(made, num_coordinates=200, **fields)
     policy = replace(GROUPED, colluding_percent=3, colluding_percent_in_groups=3)
     run = share_server(made, described, choose=lambda judged: select_sites(plan, described, judged), policy=policy)
-    run.to(Phase.KEYS)
+    run.to(MaskingPhase.KEYS)
     run.send()
     victim, other = made.ids[-1], made.ids[7]
     liar = next(site for site in made.ids[:5] if site not in run.collection.dealing.mask_dealers)
@@ -127,7 +127,7 @@ def test_two_that_contradict_each_other_are_one_liar_less(
         run.updates[other] = honest_ND.mean(axis=0)
         run.updates[other][9] += 16
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     judged, groups = run.collection.candidates, run.collection.groups
     assert judged is not None
     assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)

@@ -162,9 +162,9 @@ def test_a_round_moves_forwards_only(records):
         "a": "accepted",  # an answer that is in is never made absent
         "b": "absent",
     }
-    committed = commit(records, run, metrics={"loss": 0.5}, judgements={"a": COUNTED})
+    committed = commit(records, run, metrics={"loss": 0.5}, scores={"a": COUNTED})
     assert (committed.state, committed.model_sha256) == (RoundState.COMMITTED, "11" * 32)
-    again = commit(records, run, model_sha256="22" * 32, judgements={"a": LEFT})
+    again = commit(records, run, model_sha256="22" * 32, scores={"a": LEFT})
     assert (again.model_sha256, again.training_metrics) == ("11" * 32, {"loss": 0.5})
     assert records.participations.find(work, "a").verdict is Verdict.ACCEPTED
     assert records.rounds.close(run.id, 1, absent={}).state is RoundState.COMMITTED
@@ -233,7 +233,7 @@ def test_commit_records_each_update_score(records):
         records.participations.settle(work, site, Verdict.ACCEPTED, upload=header(run))
     records.rounds.close(run.id, 1, absent={})
     scoreless = UpdateScore(1, weight=None, score=None)
-    commit(records, run, judgements={"a": COUNTED, "b": LEFT, "c": scoreless})
+    commit(records, run, scores={"a": COUNTED, "b": LEFT, "c": scoreless})
     a, b, c = records.participations.in_phase(run.id, 1, Phase.TRAIN)
     assert (a.verdict, a.code, a.weight, a.score) == ("accepted", "", 0.5, 1.5)
     assert (b.verdict, b.code, b.reason, b.weight, b.score) == ("rejected", "LeftOut", "excluded by krum", 0.0, 9.5)
@@ -259,7 +259,7 @@ def judged(records, verdicts, judgements, memory=0.5):
         records.participations.settle(work, site, verdict, code=code, upload=upload)
     records.rounds.close(run.id, 1, absent={})
     for _ in range(2):  # a restart may come between the commit and whoever waits for it: nothing counts twice
-        commit(records, run, judgements=judgements, memory=memory)
+        commit(records, run, scores=judgements, memory=memory)
     return run
 
 

@@ -100,7 +100,7 @@ def test_a_round_that_has_a_model_is_not_spent_any_more(records):
     run = opened(records)
     records.rounds.close(run, 1, absent={})
     committed = {"model_sha256": "22" * 32, "optimizer_sha256": None, "aggregator_sha256": None, "metrics": {}}
-    records.rounds.commit(run, 1, **committed, judgements={}, memory=0.5)
+    records.rounds.commit(run, 1, **committed, scores={}, memory=0.5)
     assert spend(records, run).state is RoundState.COMMITTED
     assert rates(records) == [0, 0, 0, 0]
     assert records.rounds.last(run).latest == ("22" * 32, None, None)
@@ -110,7 +110,7 @@ def test_the_rounds_in_a_row_before_one_that_were_spent(records):
     run = opened(records)
     records.rounds.close(run, 1, absent={})
     committed = {"model_sha256": "22" * 32, "optimizer_sha256": None, "aggregator_sha256": None, "metrics": {}}
-    records.rounds.commit(run, 1, **committed, judgements={}, memory=0.5, evaluates=False)
+    records.rounds.commit(run, 1, **committed, scores={}, memory=0.5, evaluates=False)
     for number in (2, 3):
         opened(records, number, run, "22" * 32)
         spend(records, run, number)

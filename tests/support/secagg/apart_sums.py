@@ -25,7 +25,7 @@ from foedus.privacy.secagg.protocol import share_sizes as share_terms
 from foedus.privacy.secagg.protocol.share_messages import share_offset
 from foedus.privacy.secagg.server.share_files import DealInfo, read_deal
 from foedus.privacy.secagg.server.share_phases import SelectionRule, SharingServer
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import from_bytes
 from foedus.privacy.sharing.sums import make_column_reader
 from secure_sums import Federation, Site
@@ -72,7 +72,7 @@ class ApartServer(ShareServer):
     def take(self, reply: bytes | None) -> None:
         if reply is None:
             return
-        signed = SignedMessage.from_bytes(reply) if Phase(reply[0]) is Phase.SUMS else None
+        signed = SignedMessage.from_bytes(reply) if MaskingPhase(reply[0]) is MaskingPhase.SUMS else None
         if signed is None:
             super().take(reply)
             return
@@ -113,7 +113,7 @@ class ApartServer(ShareServer):
         self.outbox = self.collection.close()
         for site, message in self.outbox.items():
             if site not in absent:
-                if self.collection.phase is Phase.PRODUCTS:
+                if self.collection.phase is MaskingPhase.PRODUCTS:
                     self.fetch(self.sites[site])
                 self.take(self.sites[site].receive(message))
                 files_of(self.sites[site]).keep_only(list_needed_files(self.sites[site].state))

@@ -6,24 +6,24 @@ from typing import Any
 
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from secure_sums import Server, Site, federation, server, session
 
 TEN = federation(10)
 
 
-def up_to(phase: Phase, made: Any = TEN, described: SessionDescriptor | None = None, **settings: Any) -> Server:
+def up_to(phase: MaskingPhase, made: Any = TEN, described: SessionDescriptor | None = None, **settings: Any) -> Server:
     """An honest run that has reached a phase."""
     run = server(made, described or session(made, num_coordinates=20), **settings)
     run.offer()
-    if phase >= Phase.SHARES:
+    if phase >= MaskingPhase.SHARES:
         run.send()
-    if phase >= Phase.MASKED:
+    if phase >= MaskingPhase.MASKED:
         run.send()
-    if phase >= Phase.ACKS:
+    if phase >= MaskingPhase.ACKS:
         run.mask()
         run.send()
-    if phase >= Phase.UNMASK:
+    if phase >= MaskingPhase.UNMASK:
         run.send()
     return run
 

@@ -16,7 +16,7 @@ from foedus.privacy.secagg.crypto.quantise import quantise
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.groups import group_sizes, group_threshold
 from foedus.privacy.secagg.server.groups import GroupServer, recover_group_masks, unmask_groups
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from secure_sums import Federation, Site, Talk, session, updates
 
@@ -68,7 +68,7 @@ class Groups(Talk):
     rows: dict[bytes, Words] = field(default_factory=dict)
     plain: dict[bytes, Words] = field(default_factory=dict)
     refusals: list[Rejection] = field(default_factory=list)
-    lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
+    lied: dict[tuple[bytes, MaskingPhase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
     def group(self, site: bytes) -> MaskingServer:
@@ -103,22 +103,24 @@ class Groups(Talk):
             seed=rounding,
         )
 
-    def run(self, leaves: Mapping[bytes, Phase] | None = None, until: Phase = Phase.UNMASK) -> None:
+    def run(
+        self, leaves: Mapping[bytes, MaskingPhase] | None = None, until: MaskingPhase = MaskingPhase.UNMASK
+    ) -> None:
         """A session up to a phase; ``leaves`` names the phase whose message a site no longer sends."""
 
-        def gone(phase: Phase) -> set[bytes]:
+        def gone(phase: MaskingPhase) -> set[bytes]:
             return {site for site, last in (leaves or {}).items() if last <= phase}
 
-        self.offer(gone(Phase.KEYS))
-        if until >= Phase.SHARES:
-            self.send(gone(Phase.SHARES))
-        if until >= Phase.MASKED:
-            self.send(gone(Phase.SHARES))
-        if until >= Phase.ACKS:
-            self.mask(gone(Phase.MASKED))
-            self.send(gone(Phase.ACKS))
-        if until >= Phase.UNMASK:
-            self.send(gone(Phase.UNMASK))
+        self.offer(gone(MaskingPhase.KEYS))
+        if until >= MaskingPhase.SHARES:
+            self.send(gone(MaskingPhase.SHARES))
+        if until >= MaskingPhase.MASKED:
+            self.send(gone(MaskingPhase.SHARES))
+        if until >= MaskingPhase.ACKS:
+            self.mask(gone(MaskingPhase.MASKED))
+            self.send(gone(MaskingPhase.ACKS))
+        if until >= MaskingPhase.UNMASK:
+            self.send(gone(MaskingPhase.UNMASK))
 
     def result(self) -> dict[int, UnmaskedSum]:
         return dict(unmask_groups(self.collection, recover_group_masks(self.collection), lambda site: self.rows[site]))

@@ -22,14 +22,14 @@ from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import SignedMessage, sign, site_id
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.thresholds import share_threshold
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
 
 LAYOUT, MODEL, CONFIG = (hashlib.sha256(word).digest() for word in (b"layout", b"model", b"config"))
 FEDERATION = "hearts"
 
 # The stages before which a site may vanish, in order.
-STAGES = (Phase.KEYS, Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK)
+STAGES = (MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS, MaskingPhase.UNMASK)
 
 
 def public(key: Ed25519PrivateKey) -> bytes:
@@ -165,7 +165,7 @@ class Talk:
     sites: dict[bytes, Site]
     collection: Any
     refusals: list[Rejection]
-    lied: dict[tuple[bytes, Phase], bytes]
+    lied: dict[tuple[bytes, MaskingPhase], bytes]
     outbox: Mapping[bytes, bytes]
 
     def take(self, reply: bytes | None) -> None:
@@ -193,7 +193,7 @@ class Talk:
                 honest = SignedMessage.from_bytes(reply)
                 body = changes[site](honest.body)
                 reply = sign(self.sites[site].member.key, honest.kind, honest.sid, body).to_bytes()
-                self.lied[site, Phase(honest.kind)] = reply
+                self.lied[site, MaskingPhase(honest.kind)] = reply
             self.take(reply)
 
 
@@ -210,7 +210,7 @@ class Server(Talk):
     plain: dict[bytes, Words] = field(default_factory=dict)
     refusals: list[Rejection] = field(default_factory=list)
     received: list[tuple[bytes, bytes, int]] = field(default_factory=list)
-    lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
+    lied: dict[tuple[bytes, MaskingPhase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
     def mask(self, absent: Collection[bytes] = ()) -> None:
@@ -234,19 +234,19 @@ class Server(Talk):
         discount = self.described.discount(site.id)
         self.plain[site.id] = encode_input(self.described, self.updates[site.id], rounding, weight, discount)
 
-    def run(self, leaves: Mapping[bytes, Phase] | None = None) -> None:
+    def run(self, leaves: Mapping[bytes, MaskingPhase] | None = None) -> None:
         """A whole session; ``leaves`` names the phase whose message a site no longer sends."""
         leaves = leaves or {}
 
-        def gone(phase: Phase) -> set[bytes]:
+        def gone(phase: MaskingPhase) -> set[bytes]:
             return {site for site, last in leaves.items() if last <= phase}
 
-        self.offer(gone(Phase.KEYS))
-        self.send(gone(Phase.SHARES))
-        self.send(gone(Phase.SHARES))
-        self.mask(gone(Phase.MASKED))
-        self.send(gone(Phase.ACKS))
-        self.send(gone(Phase.UNMASK))
+        self.offer(gone(MaskingPhase.KEYS))
+        self.send(gone(MaskingPhase.SHARES))
+        self.send(gone(MaskingPhase.SHARES))
+        self.mask(gone(MaskingPhase.MASKED))
+        self.send(gone(MaskingPhase.ACKS))
+        self.send(gone(MaskingPhase.UNMASK))
 
     def result(self) -> UnmaskedSum:
         opening = recover_masks(self.collection)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from foedus.privacy.secagg.protocol.dealing import SharingScheme
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements
 from secure_sums import federation
 from shared_sums import ShareServer, next_session, share_server, shared
@@ -17,7 +17,7 @@ COLLUDERS, HONEST = TEN.ids[:2], TEN.ids[2:]
 Tamper = Callable[[SharingScheme, Elements], None]
 
 
-def at(phase: Phase, **changes: Any) -> ShareServer:
+def at(phase: MaskingPhase, **changes: Any) -> ShareServer:
     run = share_server(TEN, shared(TEN, **changes))
     run.to(phase)
     return run

@@ -23,7 +23,7 @@ from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.share_thresholds import Tolerances, max_packing
 from foedus.privacy.secagg.server.share_phases import SelectionRule, SharingServer
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.privacy.sharing.field import Integers
 from secure_sums import Federation, Site, Talk, session
@@ -44,8 +44,8 @@ GROUPED = replace(
 
 # The messages before which a site may vanish, in the order of a session.
 PHASES = (
-    *(Phase.KEYS, Phase.DEALS, Phase.AGREEMENTS, Phase.CONFIRMATIONS),
-    *(Phase.PRODUCTS, Phase.ACKS, Phase.SUMS),
+    *(MaskingPhase.KEYS, MaskingPhase.DEALS, MaskingPhase.AGREEMENTS, MaskingPhase.CONFIRMATIONS),
+    *(MaskingPhase.PRODUCTS, MaskingPhase.ACKS, MaskingPhase.SUMS),
 )
 
 
@@ -85,7 +85,7 @@ class ShareServer(Talk):
     updates: dict[bytes, npt.NDArray[np.float32]]
     plain: dict[bytes, Integers] = field(default_factory=dict)
     refusals: list[Rejection] = field(default_factory=list)
-    lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
+    lied: dict[tuple[bytes, MaskingPhase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
     def deal(self, absent: Collection[bytes] = ()) -> None:
@@ -103,25 +103,25 @@ class ShareServer(Talk):
         with patch.object(sharing_updates, "encode_input", lambda *_: _Words(integers_D)):
             self.take(deal(site, self.updates[site.id]))
 
-    def to(self, phase: Phase, leaves: Mapping[bytes, Phase] | None = None) -> None:
+    def to(self, phase: MaskingPhase, leaves: Mapping[bytes, MaskingPhase] | None = None) -> None:
         """On to a phase, its messages sent; ``leaves`` names the phase from whose message on a site is gone."""
         leaves = leaves or {}
 
-        def gone(at: Phase) -> set[bytes]:
+        def gone(at: MaskingPhase) -> set[bytes]:
             return {site for site, last in leaves.items() if PHASES.index(last) <= PHASES.index(at)}
 
         steps = {
-            Phase.KEYS: lambda: self.offer(gone(Phase.KEYS)),
-            Phase.DEALS: lambda: (self.send(gone(Phase.KEYS)), self.deal(gone(Phase.DEALS))),
+            MaskingPhase.KEYS: lambda: self.offer(gone(MaskingPhase.KEYS)),
+            MaskingPhase.DEALS: lambda: (self.send(gone(MaskingPhase.KEYS)), self.deal(gone(MaskingPhase.DEALS))),
         }
         started = bool(self.collection.masks.keys)
         first = PHASES.index(self.collection.phase) + 1 if started else 0
         for at in PHASES[first : PHASES.index(phase) + 1]:
             steps.get(at, lambda at=at: self.send(gone(at)))()
 
-    def run(self, leaves: Mapping[bytes, Phase] | None = None) -> None:
+    def run(self, leaves: Mapping[bytes, MaskingPhase] | None = None) -> None:
         """A whole session."""
-        self.to(Phase.SUMS, leaves)
+        self.to(MaskingPhase.SUMS, leaves)
 
     def gram(self, sites: Collection[bytes]) -> npt.NDArray[np.int64]:
         """The plain inner products."""

@@ -12,7 +12,7 @@ from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client import sketching
 from foedus.privacy.secagg.parameters.sketch import sketch_shift, sketch_update
 from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_shares
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, Integers, Stream
 from foedus.privacy.sharing.sketches import round_sketch, squared_unit
 from secure_sums import Federation
@@ -67,6 +67,6 @@ def masking_and_not(run: SketchServer) -> tuple[bytes, bytes]:
 def ready(made: Federation, **changes: Any) -> SketchServer:
     """A session whose survivors are settled, so that it is known who deals masks."""
     run = sketch_server(made, sketched(made, **changes))
-    run.to(Phase.MASKED)
+    run.to(MaskingPhase.MASKED)
     run.send()
     return run

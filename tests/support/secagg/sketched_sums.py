@@ -26,7 +26,7 @@ from foedus.privacy.secagg.parameters.share_thresholds import Tolerances, answer
 from foedus.privacy.secagg.server.share_phases import SelectionRule, SharingServer
 from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks, unmask_selected
 from foedus.privacy.secagg.server.share_verification import Candidates
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.privacy.secrets import Secret
 from secure_sums import Federation, Site, Talk, session
@@ -36,11 +36,11 @@ POLICY = SumPolicy(modes=frozenset({Mode.SKETCH}))
 
 # The messages before which a site may vanish, in the order of a session.
 PHASES = (
-    *(Phase.KEYS, Phase.SHARES, Phase.MASKED, Phase.DEALS),
-    *(Phase.AGREEMENTS, Phase.PRODUCTS, Phase.ACKS, Phase.SUMS),
+    *(MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.DEALS),
+    *(MaskingPhase.AGREEMENTS, MaskingPhase.PRODUCTS, MaskingPhase.ACKS, MaskingPhase.SUMS),
 )
 
-PROVED_PHASES = (*PHASES[:5], Phase.CONFIRMATIONS, *PHASES[5:])
+PROVED_PHASES = (*PHASES[:5], MaskingPhase.CONFIRMATIONS, *PHASES[5:])
 
 
 def usual_reserves(num_sites: int) -> Tolerances:
@@ -112,7 +112,7 @@ class SketchServer(Talk):
     rows: dict[bytes, Words] = field(default_factory=dict)
     plain: dict[bytes, Words] = field(default_factory=dict)
     refusals: list[Rejection] = field(default_factory=list)
-    lied: dict[tuple[bytes, Phase], bytes] = field(default_factory=dict)
+    lied: dict[tuple[bytes, MaskingPhase], bytes] = field(default_factory=dict)
     outbox: Mapping[bytes, bytes] = field(default_factory=dict)
 
     def mask(self, absent: Collection[bytes] = ()) -> None:
@@ -152,7 +152,7 @@ class SketchServer(Talk):
 
     def attack(self, masked: Mapping[bytes, Words], shared: Mapping[bytes, Words] | None = None) -> None:
         """Up to the deals, with attackers who mask these words, and share the sketch of those, or of the same."""
-        self.to(Phase.SHARES)
+        self.to(MaskingPhase.SHARES)
         self.send()
         for site in self.sites.values():
             if site.id in masked:
@@ -164,29 +164,29 @@ class SketchServer(Talk):
             self.deal_words(self.sites[site], (shared or masked)[site])
         self.deal()
 
-    def to(self, phase: Phase, leaves: Mapping[bytes, Phase] | None = None) -> None:
+    def to(self, phase: MaskingPhase, leaves: Mapping[bytes, MaskingPhase] | None = None) -> None:
         """On to a phase, its messages sent; ``leaves`` names the phase from whose message on a site is gone."""
         leaves = leaves or {}
 
         phases = PROVED_PHASES if self.described.strict else PHASES
 
-        def gone(at: Phase) -> set[bytes]:
+        def gone(at: MaskingPhase) -> set[bytes]:
             return {site for site, last in leaves.items() if phases.index(last) <= phases.index(at)}
 
         steps = {
-            Phase.KEYS: lambda: self.offer(gone(Phase.KEYS)),
-            Phase.SHARES: lambda: self.send(gone(Phase.SHARES)),
-            Phase.MASKED: lambda: (self.send(gone(Phase.SHARES)), self.mask(gone(Phase.MASKED))),
-            Phase.DEALS: lambda: (self.send(gone(Phase.MASKED)), self.deal(gone(Phase.DEALS))),
+            MaskingPhase.KEYS: lambda: self.offer(gone(MaskingPhase.KEYS)),
+            MaskingPhase.SHARES: lambda: self.send(gone(MaskingPhase.SHARES)),
+            MaskingPhase.MASKED: lambda: (self.send(gone(MaskingPhase.SHARES)), self.mask(gone(MaskingPhase.MASKED))),
+            MaskingPhase.DEALS: lambda: (self.send(gone(MaskingPhase.MASKED)), self.deal(gone(MaskingPhase.DEALS))),
         }
         started = bool(self.collection.masks.keys)
         first = phases.index(self.collection.phase) + 1 if started else 0
         for at in phases[first : phases.index(phase) + 1]:
             steps.get(at, lambda at=at: self.send(gone(at)))()
 
-    def run(self, leaves: Mapping[bytes, Phase] | None = None) -> None:
+    def run(self, leaves: Mapping[bytes, MaskingPhase] | None = None) -> None:
         """A whole session."""
-        self.to(Phase.SUMS, leaves)
+        self.to(MaskingPhase.SUMS, leaves)
 
     def result(self) -> UnmaskedSum:
         collection = self.collection

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from foedus.client_sdk.cluster.monitor.comparison import RankStep
-from foedus.client_sdk.cluster.monitor.sinks import JsonLines, Observation, PrometheusFile, TensorBoard
+from foedus.client_sdk.cluster.monitor.sinks import JsonLinesSink, Observation, PrometheusFile, TensorBoard
 from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.errors import ConfigError, StoreError
 from prometheus_client.parser import text_string_to_metric_families
@@ -28,7 +28,7 @@ def seen(step: int, *ranks: RankStep) -> Observation:
 
 
 def test_every_step_is_a_json_line(tmp_path: Path) -> None:
-    sink = JsonLines(tmp_path / "steps.jsonl")
+    sink = JsonLinesSink(tmp_path / "steps.jsonl")
     sink.write(seen(1))
     sink.write(seen(2, RANK, RANK))
     sink.close()
@@ -39,7 +39,7 @@ def test_every_step_is_a_json_line(tmp_path: Path) -> None:
 
 
 def test_json_lines_take_no_more_than_two_files(tmp_path: Path) -> None:
-    sink = JsonLines(tmp_path / "steps.jsonl", max_bytes=500)
+    sink = JsonLinesSink(tmp_path / "steps.jsonl", max_bytes=500)
     for step in range(1, 101):
         sink.write(seen(step))
     files = sorted(path.name for path in tmp_path.iterdir())
@@ -83,7 +83,7 @@ def test_nothing_written_leaves_no_file(tmp_path: Path) -> None:
 
 
 def test_what_cannot_be_written_is_a_store_error(tmp_path: Path) -> None:
-    for sink in (JsonLines(tmp_path / "no" / "steps"), PrometheusFile(tmp_path / "no" / "foedus.prom", {})):
+    for sink in (JsonLinesSink(tmp_path / "no" / "steps"), PrometheusFile(tmp_path / "no" / "foedus.prom", {})):
         with pytest.raises(StoreError, match=r"writing .*No such file"):
             sink.write(seen(1))
 

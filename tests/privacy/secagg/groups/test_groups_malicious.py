@@ -20,7 +20,7 @@ from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.groups import assign_groups, derive_group_sessions, find_group_session
 from foedus.privacy.secagg.protocol.messages import Keys, encode_signed_list, frame
 from foedus.privacy.secagg.server.groups import GroupServer
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from lying_servers import requires
 from secure_groups import Groups, grouped, groups, loose, policy, relaxed
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.adversarial
 MADE = federation(25)
 
 
-def up_to(phase: Phase) -> Groups:
+def up_to(phase: MaskingPhase) -> Groups:
     run = groups(MADE, grouped(MADE, 5, byzantine=2))
     run.run(until=phase)
     return run
@@ -56,26 +56,26 @@ def key_list(run: Groups, place: int, messages: Sequence[SignedMessage]) -> byte
 def test_a_site_of_another_group_in_the_key_list_is_a_bad_grouping() -> None:
     """As it is, with the keys that it has sent for its own group; in place of a member, or beside all of them."""
     for without in (0, 1):
-        run = up_to(Phase.KEYS)
+        run = up_to(MaskingPhase.KEYS)
         here, there = (list(run.collection.groups[place].keys.values()) for place in (0, 1))
         requires(run.sites[here[-1].sender], key_list(run, 0, [*here[without:], there[0]]), "bad-grouping")
 
 
 def test_a_colluder_that_joins_a_group_that_it_is_not_in_is_a_bad_grouping() -> None:
     """It signs keys for the group that the server would like to have it in."""
-    run = up_to(Phase.KEYS)
+    run = up_to(MaskingPhase.KEYS)
     here = list(run.collection.groups[0].keys.values())
     colluder = run.sites[run.members(1)[0]]
     keys = Keys(b"1" * 32, b"2" * 32, b"3" * 32).to_bytes()
     moved = sign(colluder.member.key, Kind.KEYS, run.collection.groups[0].descriptor.sid, keys)
     for without in (0, 1):
-        run = up_to(Phase.KEYS)
+        run = up_to(MaskingPhase.KEYS)
         requires(run.sites[here[-1].sender], key_list(run, 0, [*here[without:], moved]), "bad-grouping")
         assert all(message[0] == Kind.KEYS for message in run.sites[here[-1].sender].sent)
 
 
 def test_the_server_does_not_take_a_site_into_another_group_either() -> None:
-    run = up_to(Phase.KEYS)
+    run = up_to(MaskingPhase.KEYS)
     colluder = run.sites[run.members(1)[0]]
     keys = Keys(b"1" * 32, b"2" * 32, b"3" * 32).to_bytes()
     moved = sign(colluder.member.key, Kind.KEYS, run.collection.groups[0].descriptor.sid, keys)
@@ -88,7 +88,7 @@ def test_a_group_of_fewer_than_may_be_gets_no_key_and_no_share() -> None:
     assert refused(grouped(MADE, 4, byzantine=2), policy()) == "bad-grouping"
     assert refused(grouped(MADE, 4, byzantine=2, min_sites=4, min_survivors=4), policy()) == "bad-grouping"
     assert refused(grouped(MADE, 5, min_sites=6, min_survivors=6), policy()) == "bad-grouping"
-    run = up_to(Phase.KEYS)
+    run = up_to(MaskingPhase.KEYS)
     here = list(run.collection.groups[0].keys.values())
     requires(run.sites[here[0].sender], key_list(run, 0, here[:4]), "too-few")
 
@@ -137,41 +137,45 @@ def test_what_fits_the_words_of_a_group_need_not_fit_those_of_all() -> None:
 # messages of one group in another
 
 
-@pytest.mark.parametrize("phase", [Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK])
-def test_what_a_group_was_sent_means_nothing_in_another(phase: Phase) -> None:
-    run = up_to(Phase(phase - 2) if phase is Phase.ACKS else STEP_BEFORE[phase])
-    if phase is Phase.ACKS:
+@pytest.mark.parametrize("phase", [MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS, MaskingPhase.UNMASK])
+def test_what_a_group_was_sent_means_nothing_in_another(phase: MaskingPhase) -> None:
+    run = up_to(MaskingPhase(phase - 2) if phase is MaskingPhase.ACKS else STEP_BEFORE[phase])
+    if phase is MaskingPhase.ACKS:
         run.mask()
     outbox = run.collection.close()
     here, there = (sorted(site for site in run.members(place)) for place in (0, 1))
     for site, other in zip(here, there, strict=True):
         requires(run.sites[site], outbox[other], "bad-message", ended=False)
-        assert run.sites[site].receive(outbox[site]) is not None or phase is Phase.MASKED
+        assert run.sites[site].receive(outbox[site]) is not None or phase is MaskingPhase.MASKED
 
 
-STEP_BEFORE = {Phase.SHARES: Phase.KEYS, Phase.MASKED: Phase.SHARES, Phase.UNMASK: Phase.ACKS}
+STEP_BEFORE = {
+    MaskingPhase.SHARES: MaskingPhase.KEYS,
+    MaskingPhase.MASKED: MaskingPhase.SHARES,
+    MaskingPhase.UNMASK: MaskingPhase.ACKS,
+}
 
 
-@pytest.mark.parametrize("phase", [Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK])
-def test_lists_under_the_right_name_with_messages_of_another_group_are_refused(phase: Phase) -> None:
+@pytest.mark.parametrize("phase", [MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS, MaskingPhase.UNMASK])
+def test_lists_under_the_right_name_with_messages_of_another_group_are_refused(phase: MaskingPhase) -> None:
     """The frame is the group's own; what is in it was signed for another."""
-    run = up_to(Phase.KEYS)
-    steps = {Phase.MASKED: 1, Phase.ACKS: 2, Phase.UNMASK: 3}.get(phase, 0)
+    run = up_to(MaskingPhase.KEYS)
+    steps = {MaskingPhase.MASKED: 1, MaskingPhase.ACKS: 2, MaskingPhase.UNMASK: 3}.get(phase, 0)
     for step in range(steps):
         if step == 2:
             run.mask()
         run.send()
-    if phase is Phase.ACKS:
+    if phase is MaskingPhase.ACKS:
         run.mask()
     outbox = run.collection.close()
     site, other = run.members(0)[0], run.members(1)[0]
     mixed = outbox[site][:33] + outbox[other][33:]
-    code = {Phase.SHARES: "bad-grouping"}.get(phase, "bad-list")
+    code = {MaskingPhase.SHARES: "bad-grouping"}.get(phase, "bad-list")
     requires(run.sites[site], mixed, code)
 
 
 def test_messages_of_a_site_count_in_its_own_group_alone() -> None:
-    run = up_to(Phase.SHARES)
+    run = up_to(MaskingPhase.SHARES)
     sender = run.sites[run.members(1)[0]]
     refusal = run.collection.groups[0].receive(sender.sent[-1])
     assert refusal is not None
@@ -403,7 +407,7 @@ def poisoned(run: Groups, attackers: Sequence[bytes], value: int) -> None:
 
 def group_means(attackers: Sequence[bytes], value: int) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
     """The means of all groups, and those of the groups without an attacker."""
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     poisoned(run, attackers, value)
     run.send()
     run.send()
@@ -440,7 +444,7 @@ def test_control_the_mean_is_moved_and_three_attackers_move_the_median() -> None
 
 def test_a_lying_holder_spoils_no_more_than_its_own_group() -> None:
     """A wrong share, with none to spare for finding it: that group has no sum, and the others have."""
-    run = up_to(Phase.ACKS)
+    run = up_to(MaskingPhase.ACKS)
     liar, silent = run.members(3)[:2]
     run.outbox = run.collection.close()
     for site, message in run.outbox.items():
@@ -461,7 +465,7 @@ def test_a_lying_holder_spoils_no_more_than_its_own_group() -> None:
 
 def test_one_group_alone_is_a_sum_of_masks() -> None:
     """The machine is the same: a group's collection with a group's sites, by hand."""
-    run = up_to(Phase.UNMASK)
+    run = up_to(MaskingPhase.UNMASK)
     group = run.collection.groups[2]
     rows = [(site, run.rows[site]) for site in group.masked]
     alone = unmask_sum(group.descriptor, recover_masks(group), rows)

@@ -12,7 +12,7 @@ from foedus.privacy.secagg.crypto.keys import derive_pairwise_seed, derive_self_
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.protocol.messages import Keys
 from foedus.privacy.secagg.server.groups import recover_group_masks
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from secure_groups import Groups, grouped, groups, loose, relaxed
 from secure_sums import federation
 
@@ -111,7 +111,7 @@ def test_a_lost_group_s_words_stay_masked() -> None:
     """The server has the words of everybody in it, and no share."""
     run = groups(MADE, grouped(MADE, 5, num_coordinates=4000))
     run.updates = {site: np.zeros(4000, np.float32) for site in MADE.ids}
-    run.run(dict.fromkeys(run.members(1)[:2], Phase.ACKS))
+    run.run(dict.fromkeys(run.members(1)[:2], MaskingPhase.ACKS))
     assert set(run.collection.lost) == {1}
     assert not run.collection.groups[1].unmask
     total_D = np.zeros(4000, np.uint32)

@@ -14,7 +14,7 @@ from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.groups import group_sizes
 from foedus.privacy.secagg.protocol.messages import Unmask
 from foedus.privacy.secagg.server.groups import GroupServer, create_masking_server, recover_group_masks, unmask_groups
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secrets import Secret
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -39,14 +39,14 @@ def test_sums_of_every_group(n: int, g: int) -> None:
 
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("size", [4, 5])
-def test_one_leaves_every_group_at_any_stage(stage: Phase, size: int) -> None:
+def test_one_leaves_every_group_at_any_stage(stage: MaskingPhase, size: int) -> None:
     """Of four of whom none colludes any three answer for the fourth."""
     made = federation(4 * size)
     run = groups(made, loose(made, size), allowed=relaxed())
     leaving = [run.members(place)[place % size] for place in range(4)]
     run.run(dict.fromkeys(leaving, stage))
     found = run.require_exact()
-    in_sum = size if stage > Phase.MASKED else size - 1
+    in_sum = size if stage > MaskingPhase.MASKED else size - 1
     assert [one.total_weight for one in found.values()] == [in_sum] * 4
     assert not run.collection.lost
 
@@ -66,13 +66,13 @@ def test_drawn_patterns_lose_just_the_groups_that_have_too_few(data: st.DataObje
     whole = set()
     for place, group in enumerate(run.collection.groups):
         one = group.descriptor
-        left = {s: sum(leaves.get(site, Phase.UNMASK + 1) > s for site in one.participants) for s in STAGES}
-        t = one.share_threshold(left[Phase.KEYS])
+        left = {s: sum(leaves.get(site, MaskingPhase.UNMASK + 1) > s for site in one.participants) for s in STAGES}
+        t = one.share_threshold(left[MaskingPhase.KEYS])
         if (
-            left[Phase.SHARES] >= max(one.min_sites, t)
-            and left[Phase.MASKED] >= one.needed_survivors
-            and left[Phase.ACKS] >= one.needed_acks
-            and left[Phase.UNMASK] >= t
+            left[MaskingPhase.SHARES] >= max(one.min_sites, t)
+            and left[MaskingPhase.MASKED] >= one.needed_survivors
+            and left[MaskingPhase.ACKS] >= one.needed_acks
+            and left[MaskingPhase.UNMASK] >= t
         ):
             whole.add(place)
     if not whole:
@@ -92,14 +92,14 @@ def test_drawn_patterns_lose_just_the_groups_that_have_too_few(data: st.DataObje
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_a_group_that_is_lost_takes_no_other_with_it(stage: Phase) -> None:
+def test_a_group_that_is_lost_takes_no_other_with_it(stage: MaskingPhase) -> None:
     made = federation(20)
     run = groups(made, grouped(made, 5, byzantine=1))
     gone = run.members(2)[:2]  # of five whom one colludes with, four must answer
     run.run(dict.fromkeys(gone, stage))
     assert set(run.require_exact()) == {0, 1, 3}
     assert set(recover_group_masks(run.collection).lost) == {2}
-    if stage < Phase.UNMASK:  # and nobody in it has given anything away
+    if stage < MaskingPhase.UNMASK:  # and nobody in it has given anything away
         for site in run.members(2):
             assert not [message for message in run.sites[site].sent if message[0] == Kind.UNMASK]
 
@@ -107,7 +107,7 @@ def test_a_group_that_is_lost_takes_no_other_with_it(stage: Phase) -> None:
 def test_what_a_lost_group_still_says_is_too_late() -> None:
     made = federation(20)
     run = groups(made, grouped(made, 5, byzantine=1))
-    run.run({run.members(2)[0]: Phase.KEYS}, until=Phase.SHARES)
+    run.run({run.members(2)[0]: MaskingPhase.KEYS}, until=MaskingPhase.SHARES)
     site = run.sites[run.members(2)[1]]
     refusal = run.collection.receive(site.sent[-1])
     assert refusal is not None
@@ -118,12 +118,14 @@ def test_what_a_lost_group_still_says_is_too_late() -> None:
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_fewer_groups_than_a_rule_can_use_end_the_round_and_spend_it_only_once_shares_are_out(stage: Phase) -> None:
+def test_fewer_groups_than_a_rule_can_use_end_the_round_and_spend_it_only_once_shares_are_out(
+    stage: MaskingPhase,
+) -> None:
     """f = 2 needs five groups: with four left nothing is opened, and nothing given away if that is known in time."""
     made = federation(25)
     run = groups(made, grouped(made, 5, byzantine=2))
     leaves = dict.fromkeys(run.members(4)[:2], stage)
-    if stage is Phase.UNMASK:
+    if stage is MaskingPhase.UNMASK:
         run.run(leaves)
         with pytest.raises(SecureSumFailed, match="4 of 5 groups are left, expected at least 5; group 4") as caught:
             run.result()
@@ -162,7 +164,7 @@ def test_what_missing_answers_can_mend_is_waited_for() -> None:
     run = groups(made, grouped(made, 5, byzantine=1))
     late = {site for place in (0, 1) for site in run.members(place)[-1:]}
     liars = {run.members(place)[0] for place in (0, 1)}
-    run.run(dict.fromkeys(late | liars, Phase.UNMASK))
+    run.run(dict.fromkeys(late | liars, MaskingPhase.UNMASK))
     for site in liars:
         said = SignedMessage.from_bytes(run.sites[site].receive(run.outbox[site]) or b"")
         wrong = tuple(replace(item, share=Secret(bytes(33))) for item in Unmask.from_bytes(said.body).shares)
@@ -235,8 +237,8 @@ def test_rounds_of_a_run_have_the_same_groups() -> None:
     assert len(seen) == 1
 
 
-@pytest.mark.parametrize("phase", [Phase.KEYS, Phase.SHARES, Phase.MASKED, Phase.ACKS])
-def test_another_attempt_at_the_same_groups_goes_through(phase: Phase) -> None:
+@pytest.mark.parametrize("phase", [MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS])
+def test_another_attempt_at_the_same_groups_goes_through(phase: MaskingPhase) -> None:
     """Even after masked updates were sent: the members are the same, so not both attempts can be opened."""
     made = federation(12)
     run = groups(made, loose(made, 4), allowed=relaxed())
@@ -260,25 +262,25 @@ def test_after_the_reveal_there_is_no_other_attempt() -> None:
 # restarts
 
 
-def run_to(phase: Phase) -> Groups:
+def run_to(phase: MaskingPhase) -> Groups:
     run = groups(TEN, grouped(TEN, 5))
     run.run(until=phase)
     return run
 
 
 @pytest.mark.parametrize("phase", STAGES)
-def test_a_state_is_read_as_it_was_stored_and_answers_the_same_bytes(phase: Phase) -> None:
+def test_a_state_is_read_as_it_was_stored_and_answers_the_same_bytes(phase: MaskingPhase) -> None:
     run = run_to(phase)
     for site in run.sites.values():
         assert deserialise_state(serialise_state(site.state)) == site.state
-        if phase is Phase.KEYS:
+        if phase is MaskingPhase.KEYS:
             assert site.join(run.collection.offer(), local(run.described)) == site.sent[0]
-        elif site.id in run.outbox and phase is not Phase.MASKED:
+        elif site.id in run.outbox and phase is not MaskingPhase.MASKED:
             assert site.receive(run.outbox[site.id]) == site.sent[-1]
 
 
 def test_a_masked_update_is_made_again_from_the_seeds_but_never_of_another_update() -> None:
-    run = run_to(Phase.MASKED)
+    run = run_to(MaskingPhase.MASKED)
     site = run.sites[TEN.ids[0]]
     first = site.mask(run.updates[site.id])
     assert site.words is not None
@@ -290,11 +292,11 @@ def test_a_masked_update_is_made_again_from_the_seeds_but_never_of_another_updat
 
 
 @pytest.mark.parametrize("killed_in", STAGES)
-def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: Phase) -> None:
+def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: MaskingPhase) -> None:
     """With a group lost on the way: it is lost again."""
     made = federation(20)
     run = groups(made, grouped(made, 5, byzantine=1))
-    run.run(dict.fromkeys(run.members(0)[:2], Phase.MASKED), until=killed_in)
+    run.run(dict.fromkeys(run.members(0)[:2], MaskingPhase.MASKED), until=killed_in)
     again = GroupServer(run.described, made.roster)
     assert again.offer() == run.collection.offer()
     for phase in STAGES[: STAGES.index(killed_in) + 1]:
@@ -306,11 +308,11 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
                     again.receive(message, words_digest=digest, num_bytes=row.nbytes if row is not None else 0)
         if phase < killed_in:
             outbox = again.close()
-    if killed_in > Phase.KEYS:
+    if killed_in > MaskingPhase.KEYS:
         assert outbox == run.outbox
     assert again.phase is run.collection.phase is killed_in
     assert (again.waiting, again.lost) == (run.collection.waiting, run.collection.lost)
-    if killed_in is Phase.UNMASK:
+    if killed_in is MaskingPhase.UNMASK:
         found = dict(unmask_groups(again, recover_group_masks(again), lambda site: run.rows[site]))
         assert found.keys() == run.require_exact().keys() == {1, 2, 3}
         assert all(np.array_equal(one.sum_D, run.result()[place].sum_D) for place, one in found.items())

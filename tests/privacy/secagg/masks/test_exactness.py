@@ -14,7 +14,7 @@ from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring, Suite
 from foedus.privacy.secagg.parameters import graph
 from foedus.privacy.secagg.parameters.thresholds import majority, share_threshold
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from secure_sums import STAGES, federation, relaxed, server, session
@@ -22,7 +22,7 @@ from secure_sums import STAGES, federation, relaxed, server, session
 LOOSE = {"colluders": 0, "min_sites": 2}
 
 
-def patterns(n: int, most: int) -> Iterator[dict[int, Phase]]:
+def patterns(n: int, most: int) -> Iterator[dict[int, MaskingPhase]]:
     """Every way in which at most so many of n sites leave, each before one of its five messages."""
     for count in range(most + 1):
         for leaving in combinations(range(n), count):
@@ -43,7 +43,7 @@ def test_every_pattern_of_leaving_that_the_thresholds_allow(n: int) -> None:
         run = server(made, described, policy=relaxed(n))
         run.run({made.ids[place]: stage for place, stage in pattern.items()})
         found = run.require_exact()
-        in_sum = {place for place in range(n) if pattern.get(place, Phase.UNMASK) > Phase.MASKED}
+        in_sum = {place for place in range(n) if pattern.get(place, MaskingPhase.UNMASK) > MaskingPhase.MASKED}
         assert found.survivors == tuple(made.ids[place] for place in sorted(in_sum)), pattern
         assert not run.refusals
 
@@ -78,10 +78,10 @@ def test_drawn_patterns_are_exact_or_fail_for_want_of_sites(data: st.DataObject)
     run = server(made, described, weights=weights, policy=SumPolicy(), seed=n)
     left = {stage: n - sum(last <= stage for last in leaves.values()) for stage in STAGES}
     enough = (
-        left[Phase.SHARES] >= max(described.min_sites, described.share_threshold(left[Phase.KEYS]))
-        and left[Phase.MASKED] >= described.needed_survivors
-        and left[Phase.ACKS] >= described.needed_acks
-        and left[Phase.UNMASK] >= described.share_threshold(left[Phase.KEYS])
+        left[MaskingPhase.SHARES] >= max(described.min_sites, described.share_threshold(left[MaskingPhase.KEYS]))
+        and left[MaskingPhase.MASKED] >= described.needed_survivors
+        and left[MaskingPhase.ACKS] >= described.needed_acks
+        and left[MaskingPhase.UNMASK] >= described.share_threshold(left[MaskingPhase.KEYS])
     )
     if not enough:
         with pytest.raises(SecureSumFailed) as caught:  # noqa: PT012 (whichever of the two comes to it)
@@ -94,11 +94,11 @@ def test_drawn_patterns_are_exact_or_fail_for_want_of_sites(data: st.DataObject)
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_as_many_leave_at_one_stage_as_may(stage: Phase) -> None:
+def test_as_many_leave_at_one_stage_as_may(stage: MaskingPhase) -> None:
     made = federation(10)
     run = server(made, session(made))
     run.run(dict.fromkeys(made.ids[1:4], stage))
-    assert len(run.require_exact().survivors) == (10 if stage > Phase.MASKED else 7)
+    assert len(run.require_exact().survivors) == (10 if stage > MaskingPhase.MASKED else 7)
 
 
 @pytest.mark.slow
@@ -119,7 +119,7 @@ def test_a_ring_of_neighbours_sums_exactly(monkeypatch: pytest.MonkeyPatch) -> N
     described = session(made, colluders=colluders, degree=degree, min_survivors=15)
     assert described.threshold == share_threshold(30, colluders, degree) == 8
     run = server(made, described, policy=SumPolicy(colluding_percent=3))
-    run.run({made.ids[3]: Phase.SHARES, made.ids[17]: Phase.MASKED, made.ids[28]: Phase.UNMASK})
+    run.run({made.ids[3]: MaskingPhase.SHARES, made.ids[17]: MaskingPhase.MASKED, made.ids[28]: MaskingPhase.UNMASK})
     assert all(len(run.collection.graph.neighbours(site)) == degree for site in run.collection.keys)
     assert len(run.require_exact().survivors) == 28
 

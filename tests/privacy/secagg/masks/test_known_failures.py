@@ -11,7 +11,7 @@ from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.quantise import choose_ring
 from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.protocol.messages import Keys, Shares, Unmask
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from secure_sums import Server, federation, server, session
 
 TEN = federation(10)
@@ -41,7 +41,7 @@ def test_four_sites_sum_right() -> None:
 
 def test_a_site_that_leaves_before_it_shares_keys_is_simply_not_there() -> None:
     run = server(TEN, session(TEN))
-    run.run({TEN.ids[0]: Phase.KEYS, TEN.ids[9]: Phase.SHARES})
+    run.run({TEN.ids[0]: MaskingPhase.KEYS, TEN.ids[9]: MaskingPhase.SHARES})
     assert run.require_exact().survivors == TEN.ids[1:9]
 
 
@@ -74,7 +74,7 @@ def up_to_masking() -> Server:
 def test_no_site_is_in_both_lists() -> None:
     """Which secret a holder gives away follows from one list; there is no second one to be named in."""
     run = server(TEN, session(TEN))
-    run.run({TEN.ids[4]: Phase.MASKED})
+    run.run({TEN.ids[4]: MaskingPhase.MASKED})
     for unmask in run.collection.unmask.values():
         assert [item.owner for item in unmask.shares] == list(TEN.ids)
         assert [item.owner for item in unmask.shares if item.which.name == "MASK_KEY"] == [TEN.ids[4]]
@@ -115,7 +115,13 @@ def test_the_server_is_sent_no_share_before_the_survivors_are_acknowledged() -> 
     assert not held
     for site in run.sites.values():
         kinds = [message[0] for message in site.sent]
-        assert kinds == [Phase.KEYS, Phase.SHARES, Phase.MASKED, Phase.ACKS, Phase.UNMASK]
+        assert kinds == [
+            MaskingPhase.KEYS,
+            MaskingPhase.SHARES,
+            MaskingPhase.MASKED,
+            MaskingPhase.ACKS,
+            MaskingPhase.UNMASK,
+        ]
         sealed = Shares.from_bytes(SignedMessage.from_bytes(site.sent[1]).body).sealed
         assert [item.other for item in sealed] == [other for other in TEN.ids if other != site.id]
         given = Unmask.from_bytes(SignedMessage.from_bytes(site.sent[4]).body).shares

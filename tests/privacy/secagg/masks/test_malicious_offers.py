@@ -16,7 +16,7 @@ from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters import thresholds
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol.messages import Keys, Offer, encode_signed_list, frame
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from lying_servers import TEN, requires, up_to
 from secure_sums import FEDERATION, Server, Site, federation, local, public, session
 
@@ -92,7 +92,7 @@ def colluder_sends(keys: Callable[[Keys], Keys]) -> Callable[[Server], list[Sign
 def test_bad_key_lists_are_refused_before_a_share_is_sent(
     messages: Callable[[Server], list[SignedMessage]], code: str
 ) -> None:
-    run = up_to(Phase.KEYS)
+    run = up_to(MaskingPhase.KEYS)
     run.send(absent=TEN.ids)  # sorts the keys; the honest list goes to nobody
     requires(run.sites[TEN.ids[0]], key_list(run, messages(run)), code)
     assert all(message[0] == Kind.KEYS for message in run.sites[TEN.ids[0]].sent)
@@ -215,7 +215,7 @@ def test_a_round_replayed_with_the_same_model_and_one_site_fewer_is_refused(summ
 
 def test_a_round_in_which_a_model_was_masked_stays_that_model_s() -> None:
     """Or the site would remember the round as another model's, and the first could be summed from once more."""
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     run.mask()
     site = run.sites[TEN.ids[0]]
     other = replace(run.described, attempt=2, model_digest=b"?" * 32)

@@ -18,7 +18,7 @@ from foedus.privacy.secagg.parameters import graph, thresholds
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol.checks import view_digest
 from foedus.privacy.secagg.protocol.messages import Deliver, Keys, SecretKind, Unmask, encode_signed_list, frame
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks
 from foedus.privacy.secrets import Secret
 from lying_servers import TEN, requires, up_to
@@ -54,7 +54,7 @@ def ack_list(run: Server, digest: bytes, sites: Sequence[Site]) -> bytes:
 
 
 def test_no_site_gives_two_shares_of_one_dealer() -> None:
-    run = up_to(Phase.UNMASK)
+    run = up_to(MaskingPhase.UNMASK)
     for site in run.sites.values():
         (message,) = revealed(site)
         shares = Unmask.from_bytes(SignedMessage.from_bytes(message).body).shares
@@ -65,7 +65,7 @@ def test_no_site_gives_two_shares_of_one_dealer() -> None:
 
 @pytest.mark.parametrize("dropped", [0, 5, 9])
 def test_a_second_request_is_refused_whatever_it_asks(dropped: int) -> None:
-    run = up_to(Phase.UNMASK)
+    run = up_to(MaskingPhase.UNMASK)
     others = [site for site in TEN.ids if site != TEN.ids[dropped]]
     for site in run.sites.values():
         before = site.sent[-1]
@@ -81,7 +81,7 @@ def test_a_second_request_is_refused_whatever_it_asks(dropped: int) -> None:
 
 
 def test_a_second_session_of_the_round_is_refused_after_the_reveal() -> None:
-    run = up_to(Phase.UNMASK)
+    run = up_to(MaskingPhase.UNMASK)
     again = replace(run.described, attempt=2)
     for site in run.sites.values():
         assert site.join(MaskingServer(again, TEN.roster).offer(), local(again)) is None
@@ -118,7 +118,7 @@ def shares_of_victim(sites: Sequence[Site], which: SecretKind) -> dict[int, Secr
 
 
 def test_two_lists_of_survivors_are_acknowledged_by_too_few_each() -> None:
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     colluders, one, other, first, second = split(run)
     for half, digest in ((one, first), (other, second)):
         for site in half:
@@ -127,7 +127,7 @@ def test_two_lists_of_survivors_are_acknowledged_by_too_few_each() -> None:
 
 
 def test_acks_of_the_other_list_do_not_make_up_the_number() -> None:
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     colluders, one, other, first, second = split(run)
     mixed = [sign(site.member.key, Kind.ACK, run.described.sid, first) for site in [*colluders, *one]]
     mixed += [sign(site.member.key, Kind.ACK, run.described.sid, second) for site in other]
@@ -139,7 +139,7 @@ def test_control_with_a_threshold_of_half_the_server_learns_the_update(monkeypat
     """t = t_ack = (m + c)/2 instead of one more: the same messages give both secrets of the victim, and its update."""
     for module in (thresholds, descriptor_module):
         monkeypatch.setattr(module, "majority", lambda n, c: (n + c) // 2)
-    run = up_to(Phase.MASKED, described=session(TEN, num_coordinates=20, threshold=6))
+    run = up_to(MaskingPhase.MASKED, described=session(TEN, num_coordinates=20, threshold=6))
     victim_state = run.sites[VICTIM].state
     colluders, one, other, first, second = split(run)
     held = {TEN.ids.index(site.id) + 1: site.state.held for site in colluders}
@@ -179,7 +179,7 @@ def ring(monkeypatch: pytest.MonkeyPatch) -> Server:
     monkeypatch.setattr(graph, "COMPLETE_UP_TO", 16)
     made = federation(30)
     described = session(made, colluders=1, degree=10, min_survivors=15, num_coordinates=3)
-    return up_to(Phase.MASKED, made, described, policy=SumPolicy(colluding_percent=3))
+    return up_to(MaskingPhase.MASKED, made, described, policy=SumPolicy(colluding_percent=3))
 
 
 def arcs(run: Server) -> tuple[list[bytes], list[bytes], list[bytes]]:
@@ -238,7 +238,7 @@ def test_control_with_a_lower_threshold_the_arc_is_cut_out(monkeypatch: pytest.M
     monkeypatch.setattr(graph, "COMPLETE_UP_TO", 16)
     made = federation(30)
     described = session(made, colluders=1, degree=10, min_survivors=15, num_coordinates=3, threshold=6)
-    run = up_to(Phase.MASKED, made, described, policy=SumPolicy(colluding_percent=3))
+    run = up_to(MaskingPhase.MASKED, made, described, policy=SumPolicy(colluding_percent=3))
     _, gap, _ = arcs(run)
     run.mask(gap)
     run.send()
@@ -252,7 +252,7 @@ def test_three_hundred_sites_on_a_ring() -> None:
     colluders = 6
     degree = thresholds.ring_degree(300, colluders, 10)
     described = session(made, colluders=colluders, degree=degree, min_survivors=150, num_coordinates=2)
-    run = up_to(Phase.MASKED, made, described, policy=SumPolicy(colluding_percent=2))
+    run = up_to(MaskingPhase.MASKED, made, described, policy=SumPolicy(colluding_percent=2))
     order = list(run.collection.graph.order)
     half = degree // 2
     arc, gap = order[half : half + 6], order[:half] + order[half + 6 : 2 * half + 6]
@@ -260,7 +260,7 @@ def test_three_hundred_sites_on_a_ring() -> None:
 
 
 def test_a_site_that_the_list_leaves_out_erases_and_says_no_more() -> None:
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     run.mask()
     victim = run.sites[VICTIM]
     without = [site for site in TEN.ids if site != VICTIM]
@@ -273,7 +273,7 @@ def test_a_site_that_the_list_leaves_out_erases_and_says_no_more() -> None:
 
 @pytest.mark.parametrize("left", [1, 4])
 def test_a_sum_of_too_few_is_neither_asked_for_nor_given(left: int) -> None:
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     run.mask(absent=TEN.ids[left:])
     with pytest.raises(SecureSumFailed) as caught:
         run.send()
@@ -286,7 +286,7 @@ def test_a_sum_of_too_few_is_neither_asked_for_nor_given(left: int) -> None:
 
 def halves(described: SessionDescriptor) -> list[Server]:
     """Each half of the honest sites is shown its own keys and the colluders', who play along in both."""
-    whole = up_to(Phase.KEYS, described=described)
+    whole = up_to(MaskingPhase.KEYS, described=described)
     parts = []
     for half in (TEN.ids[2:6], TEN.ids[6:]):
         members = sorted((*COLLUDERS, *half))
@@ -332,7 +332,7 @@ def test_control_with_a_quorum_among_those_with_keys_there_are_two_sums(monkeypa
 def test_two_groups_cannot_be_summed_apart() -> None:
     """Each half is told that only it has dealt shares: the masks within a half cancel, and two sums would show."""
     made = federation(12)
-    run = up_to(Phase.SHARES, made, session(made, colluders=3, min_sites=6, min_survivors=6, num_coordinates=3))
+    run = up_to(MaskingPhase.SHARES, made, session(made, colluders=3, min_sites=6, min_survivors=6, num_coordinates=3))
     run.collection.close()
     half = made.ids[:6]
     for dealers in (half, made.ids[6:]):
@@ -350,7 +350,7 @@ def test_two_groups_cannot_be_summed_apart() -> None:
 
 def test_a_survivor_that_has_dealt_no_shares_is_refused() -> None:
     made = TEN
-    run = up_to(Phase.SHARES, made)
+    run = up_to(MaskingPhase.SHARES, made)
     run.collection.close()
     victim, left_out = run.sites[made.ids[0]], made.ids[9]
     dealers = tuple(site for site in made.ids if site != left_out)
@@ -380,7 +380,7 @@ def test_a_survivor_that_has_dealt_no_shares_is_refused() -> None:
 
 def test_sites_that_were_shown_other_dealers_do_not_make_up_the_acks() -> None:
     """The acknowledged view covers keys and dealers too: the same survivors under other dealers are another view."""
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     run.mask()
     masked = [run.collection.masked[site] for site in TEN.ids[:8]]
     keys = list(run.collection.keys.values())
@@ -399,7 +399,7 @@ def test_sites_that_were_shown_other_dealers_do_not_make_up_the_acks() -> None:
 
 @pytest.mark.parametrize("change", ["cut", "longer", "huge", "kind"])
 def test_frames_of_the_server_that_are_not_right_end_the_session_or_are_ignored(change: str) -> None:
-    run = up_to(Phase.KEYS)
+    run = up_to(MaskingPhase.KEYS)
     message = run.collection.close()[TEN.ids[0]]
     wrong = {
         "cut": message[:-1],
@@ -414,7 +414,7 @@ def test_frames_of_the_server_that_are_not_right_end_the_session_or_are_ignored(
 
 
 def test_survivors_that_did_not_sign_are_refused() -> None:
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     run.mask()
     messages = list(run.collection.masked.values())
     messages.sort(key=lambda message: message.sender)
@@ -426,7 +426,7 @@ def test_survivors_that_did_not_sign_are_refused() -> None:
 
 def test_another_masked_update_of_mine_is_refused() -> None:
     """Even one that is signed with this site's key, as a thief of the key could."""
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     run.mask()
     messages = sorted(run.collection.masked.values(), key=lambda message: message.sender)
     site = run.sites[TEN.ids[0]]
@@ -435,14 +435,14 @@ def test_another_masked_update_of_mine_is_refused() -> None:
 
 
 def test_acks_that_nobody_signed_are_refused() -> None:
-    run = up_to(Phase.ACKS)
+    run = up_to(MaskingPhase.ACKS)
     site = run.sites[TEN.ids[0]]
     acks = [SignedMessage(Kind.ACK, run.described.sid, sender, site.state.view, b"x" * 64) for sender in TEN.ids]
     requires(site, frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks)), "bad-signature")
 
 
 def test_acks_of_sites_outside_the_sum_do_not_count() -> None:
-    run = up_to(Phase.MASKED)
+    run = up_to(MaskingPhase.MASKED)
     run.mask(absent={TEN.ids[9]})
     run.send()
     site = run.sites[TEN.ids[0]]
@@ -451,7 +451,7 @@ def test_acks_of_sites_outside_the_sum_do_not_count() -> None:
 
 @pytest.mark.parametrize("change", ["missing", "extra", "order"])
 def test_deliveries_other_than_of_every_dealer_are_refused(change: str) -> None:
-    run = up_to(Phase.SHARES)
+    run = up_to(MaskingPhase.SHARES)
     site = TEN.ids[0]
     honest = Deliver.from_bytes(run.collection.close()[site][33:])
     sealed = {

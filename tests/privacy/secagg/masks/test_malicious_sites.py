@@ -28,7 +28,7 @@ from foedus.privacy.secagg.protocol.messages import (
     Shares,
     Unmask,
 )
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from foedus.privacy.secrets import Secret
 from secure_sums import Server, Site, federation, next_attempt, server, session
@@ -69,7 +69,7 @@ def lies(run: Server, site: bytes, change: Callable[[int, int], int]) -> None:
 @pytest.mark.parametrize("liars", [(LIAR,), (LIAR, OTHER)])
 def test_a_wrong_share_is_left_out_its_holder_named_and_the_sum_exact(liars: tuple[bytes, ...]) -> None:
     run = start()
-    run.run(dict.fromkeys(liars, Phase.UNMASK))
+    run.run(dict.fromkeys(liars, MaskingPhase.UNMASK))
     for site in liars:
         run.sites[site].receive(run.outbox[site])
         lies(run, site, lambda value, place: value + secrets.randbelow(PRIME))
@@ -79,7 +79,7 @@ def test_a_wrong_share_is_left_out_its_holder_named_and_the_sum_exact(liars: tup
 def test_as_many_liars_as_the_shares_allow_do_not_spoil_the_sum() -> None:
     run = start()
     liars = TEN.ids[:3]
-    run.run(dict.fromkeys(liars, Phase.UNMASK))
+    run.run(dict.fromkeys(liars, MaskingPhase.UNMASK))
     for site in liars:
         run.sites[site].receive(run.outbox[site])
         lies(run, site, lambda value, place: value + 1 + place)
@@ -90,7 +90,7 @@ def test_equivalent_mask_key_does_not_frame_honest_holders() -> None:
     """Two colluders shift a dropout's mask key by a bit that X25519 ignores, consistently with t - 1 honest shares."""
     run, dropout = start(), TEN.ids[9]
     colluders = {TEN.ids[0]: 1, TEN.ids[7]: 8}
-    run.run({dropout: Phase.MASKED} | dict.fromkeys(colluders, Phase.UNMASK))
+    run.run({dropout: MaskingPhase.MASKED} | dict.fromkeys(colluders, MaskingPhase.UNMASK))
     shift = -(2**248) if run.sites[dropout].state.mask_key.reveal_bytes()[0] & 1 else 2**248
     for site, x in colluders.items():
         error = shift * prod((root - x) * pow(root, -1, PRIME) for root in range(2, 8))
@@ -102,7 +102,7 @@ def test_equivalent_mask_key_does_not_frame_honest_holders() -> None:
 def test_with_more_liars_there_is_no_sum() -> None:
     run = start()
     liars = TEN.ids[:4]
-    run.run(dict.fromkeys(liars, Phase.UNMASK))
+    run.run(dict.fromkeys(liars, MaskingPhase.UNMASK))
     for site in liars:
         run.sites[site].receive(run.outbox[site])
         lies(run, site, lambda value, place: value + secrets.randbelow(PRIME))
@@ -115,7 +115,7 @@ def test_wrong_share_does_not_abort_while_responses_are_outstanding() -> None:
     """One of exactly t = 7 shares is wrong. Identifying it takes two more."""
     run = start()
     late = TEN.ids[7:]
-    run.run(dict.fromkeys((LIAR, *late), Phase.UNMASK))
+    run.run(dict.fromkeys((LIAR, *late), MaskingPhase.UNMASK))
     run.sites[LIAR].receive(run.outbox[LIAR])
     lies(run, LIAR, lambda value, place: value + 1 + place)
     with pytest.raises(SecureSumFailed, match=r"do not reconstruct the secret .*; 3 more may be revealed") as caught:
@@ -129,7 +129,7 @@ def test_wrong_share_does_not_abort_while_responses_are_outstanding() -> None:
 @pytest.mark.parametrize("what", ["other secret", "stranger", "twice", "too great", "both"])
 def test_shares_that_were_not_asked_for_are_refused(what: str) -> None:
     run = start()
-    run.run({LIAR: Phase.UNMASK})
+    run.run({LIAR: MaskingPhase.UNMASK})
     run.sites[LIAR].receive(run.outbox[LIAR])
     shares = list(Unmask.from_bytes(SignedMessage.from_bytes(run.sites[LIAR].sent[-1]).body).shares)
     match what:
@@ -403,7 +403,7 @@ def test_shares_for_other_holders_than_there_are_are_refused() -> None:
 
 def test_an_ack_of_another_view_is_refused() -> None:
     run = start()
-    run.run({LIAR: Phase.ACKS})
+    run.run({LIAR: MaskingPhase.ACKS})
     early = start()
     early.offer()
     early.send()

@@ -15,7 +15,7 @@ from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.parameters.staleness import balance_weights, is_balanced
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from hypothesis import given
 from hypothesis import strategies as st
@@ -73,7 +73,7 @@ def test_nobody_acknowledges_survivors_among_whom_an_update_stands_out() -> None
     run.send()
     assert {site.refusal.code for site in run.sites.values() if site.refusal} == {AbortCode.SELECTION_TOO_SMALL}
     assert not run.collection.acks
-    assert run.collection.phase is Phase.ACKS
+    assert run.collection.phase is MaskingPhase.ACKS
 
 
 @pytest.mark.adversarial

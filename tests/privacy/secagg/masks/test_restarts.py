@@ -12,7 +12,7 @@ from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage, deserialise_state, serialise_state
 from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.parameters.thresholds import majority
-from foedus.privacy.secagg.server.state_machine import MaskingServer, Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from secure_sums import STAGES, Server, federation, local, next_attempt, server, session
 
@@ -20,14 +20,14 @@ TEN = federation(10)
 BECAUSE = Rejection(AbortCode.POLICY, "because", (b"a" * 16,))
 
 
-def run_to(phase: Phase) -> Server:
+def run_to(phase: MaskingPhase) -> Server:
     run = server(TEN, session(TEN, num_coordinates=6))
     run.offer()
     for step, act in (
-        (Phase.SHARES, run.send),
-        (Phase.MASKED, run.send),
-        (Phase.ACKS, lambda: (run.mask(), run.send())),
-        (Phase.UNMASK, run.send),
+        (MaskingPhase.SHARES, run.send),
+        (MaskingPhase.MASKED, run.send),
+        (MaskingPhase.ACKS, lambda: (run.mask(), run.send())),
+        (MaskingPhase.UNMASK, run.send),
     ):
         if phase >= step:
             act()
@@ -35,21 +35,21 @@ def run_to(phase: Phase) -> Server:
 
 
 @pytest.mark.parametrize("phase", STAGES)
-def test_a_state_is_read_as_it_was_stored(phase: Phase) -> None:
+def test_a_state_is_read_as_it_was_stored(phase: MaskingPhase) -> None:
     for site in run_to(phase).sites.values():
         assert deserialise_state(serialise_state(site.state)) == site.state
         assert deserialise_state(serialise_state(site.state.to_aborted(BECAUSE))).stage is Stage.ENDED
 
 
 @pytest.mark.parametrize("phase", STAGES)
-def test_a_site_whose_round_is_over_answers_nothing(phase: Phase) -> None:
+def test_a_site_whose_round_is_over_answers_nothing(phase: MaskingPhase) -> None:
     """Neither what it has answered before, nor what would come next."""
     run = run_to(phase)
     site = run.sites[TEN.ids[0]]
-    if phase is Phase.MASKED:
+    if phase is MaskingPhase.MASKED:
         run.mask()
     state = site.state.to_tombstone()
-    coming = [] if phase is Phase.UNMASK else [run.collection.close()[site.id]]
+    coming = [] if phase is MaskingPhase.UNMASK else [run.collection.close()[site.id]]
     for message in (*coming, *([run.outbox[site.id]] if run.outbox else [])):
         step = receive(state, message, site.member)
         assert (step.state, step.reply) == (state, None)
@@ -57,19 +57,19 @@ def test_a_site_whose_round_is_over_answers_nothing(phase: Phase) -> None:
 
 
 @pytest.mark.parametrize("phase", STAGES)
-def test_every_message_repeated_gets_the_very_same_bytes(phase: Phase) -> None:
+def test_every_message_repeated_gets_the_very_same_bytes(phase: MaskingPhase) -> None:
     """Killed after the state was stored and before the answer left, or before the server had it."""
-    run = run_to(Phase.KEYS)
+    run = run_to(MaskingPhase.KEYS)
     site = run.sites[TEN.ids[0]]
     seen = [(run.collection.offer(), site.sent[-1])]
     for at in STAGES[1:]:
         if at > phase:
             break
-        if at is Phase.ACKS:
+        if at is MaskingPhase.ACKS:
             run.mask()
         run.send()
         if run.outbox[site.id] != seen[-1][0]:
-            reply = site.sent[-1] if at is not Phase.MASKED else None
+            reply = site.sent[-1] if at is not MaskingPhase.MASKED else None
             seen.append((run.outbox[site.id], reply))
     for message, reply in seen:
         before = site.state
@@ -79,7 +79,7 @@ def test_every_message_repeated_gets_the_very_same_bytes(phase: Phase) -> None:
 
 
 def test_a_masked_update_is_made_again_from_the_seeds_but_never_of_another_update() -> None:
-    run = run_to(Phase.MASKED)
+    run = run_to(MaskingPhase.MASKED)
     site = run.sites[TEN.ids[0]]
     update_D = run.updates[site.id]
     first = site.mask(update_D)
@@ -96,7 +96,7 @@ def test_a_masked_update_is_made_again_from_the_seeds_but_never_of_another_updat
 
 def test_killed_before_the_state_was_stored_a_site_may_answer_afresh() -> None:
     """Nothing had left, so the fresh answer is the only one; with the stored state of before, the run goes on."""
-    run = run_to(Phase.SHARES)
+    run = run_to(MaskingPhase.SHARES)
     site = run.sites[TEN.ids[0]]
     before = site.stored
     messages = run.collection.close()
@@ -107,7 +107,7 @@ def test_killed_before_the_state_was_stored_a_site_may_answer_afresh() -> None:
 
 
 def test_an_erased_site_has_nothing_to_give() -> None:
-    run = run_to(Phase.ACKS)
+    run = run_to(MaskingPhase.ACKS)
     state = run.sites[TEN.ids[0]].state
     assert not any((state.seal_key, state.mask_key, state.seed, state.rounding))
     assert state.held
@@ -116,7 +116,7 @@ def test_an_erased_site_has_nothing_to_give() -> None:
 
 
 @pytest.mark.parametrize("killed_in", STAGES)
-def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: Phase) -> None:
+def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: MaskingPhase) -> None:
     run = run_to(killed_in)
     again = MaskingServer(run.described, TEN.roster)
     assert again.offer() == run.collection.offer()
@@ -129,11 +129,11 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
                     again.receive(message, words_digest=digest, num_bytes=row.nbytes if row is not None else 0)
         if phase < killed_in:
             outbox = again.close()
-    if killed_in > Phase.KEYS:
+    if killed_in > MaskingPhase.KEYS:
         assert outbox == run.outbox
     assert again.phase == run.collection.phase
     assert again.waiting == run.collection.waiting
-    if killed_in is Phase.UNMASK:
+    if killed_in is MaskingPhase.UNMASK:
         rows = [(site, run.rows[site]) for site in again.masked]
         found = unmask_sum(run.described, recover_masks(again), rows)
         assert np.array_equal(found.sum_D, run.require_exact().sum_D)
@@ -148,15 +148,15 @@ def second_attempt(run: Server, without: int) -> Server:
     return server(TEN, again, sites=list(run.sites.values()))
 
 
-@pytest.mark.parametrize("phase", [Phase.KEYS, Phase.SHARES, Phase.MASKED, Phase.ACKS])
-def test_an_attempt_given_up_before_the_reveal_is_followed_by_one_with_fresh_keys(phase: Phase) -> None:
+@pytest.mark.parametrize("phase", [MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.MASKED, MaskingPhase.ACKS])
+def test_an_attempt_given_up_before_the_reveal_is_followed_by_one_with_fresh_keys(phase: MaskingPhase) -> None:
     run = run_to(phase)
     before = {site.id: site.sent[0] for site in run.sites.values()}
     second = second_attempt(run, 1)
     second.run()
     assert len(second.require_exact().survivors) == 9
     for site in list(run.sites.values())[1:]:
-        fresh = [message for message in site.sent if message[0] == Phase.KEYS]
+        fresh = [message for message in site.sent if message[0] == MaskingPhase.KEYS]
         assert len(fresh) == 2
         assert fresh[0] == before[site.id]
         assert fresh[1][53:149] != fresh[0][53:149]
@@ -189,7 +189,7 @@ def test_retry_is_refused_if_both_attempts_could_be_unmasked() -> None:
 
 
 def test_attempts_do_not_go_backwards() -> None:
-    run = run_to(Phase.KEYS)
+    run = run_to(MaskingPhase.KEYS)
     site = run.sites[TEN.ids[0]]
     later = replace(run.described, attempt=3)
     assert site.join(MaskingServer(later, TEN.roster).offer(), local(later)) is not None
@@ -201,7 +201,7 @@ def test_attempts_do_not_go_backwards() -> None:
 
 
 def test_a_state_of_another_round_is_a_bug_of_the_caller() -> None:
-    run = run_to(Phase.KEYS)
+    run = run_to(MaskingPhase.KEYS)
     other = replace(run.described, round=4)
     with pytest.raises(ValueError, match="same run and round"):
         run.sites[TEN.ids[0]].join(MaskingServer(other, TEN.roster).offer(), local(other))

@@ -13,7 +13,7 @@ import pytest
 from foedus.privacy.secagg.client.state import SiteState
 from foedus.privacy.secagg.crypto.keys import derive, derive_pairwise_seed, derive_self_seed, load_private_key
 from foedus.privacy.secagg.protocol.messages import Keys
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import recover_masks
 from foedus.privacy.secrets import Secret
 from secure_sums import Server, federation, server, session
@@ -107,8 +107,10 @@ def test_the_control_arm_finds_what_is_there() -> None:
 
 def test_up_to_the_reveal_no_secret_is_on_the_wire(seen: tuple[Server, list[bytes], list[Any]]) -> None:
     run, secrets, _ = seen
-    revealed = [message for site in run.sites.values() for message in site.sent if message[0] == Phase.UNMASK]
-    before = b"".join(message for site in run.sites.values() for message in site.sent if message[0] != Phase.UNMASK)
+    revealed = [message for site in run.sites.values() for message in site.sent if message[0] == MaskingPhase.UNMASK]
+    before = b"".join(
+        message for site in run.sites.values() for message in site.sent if message[0] != MaskingPhase.UNMASK
+    )
     assert len(revealed) == 9
     for secret in secrets:
         assert secret not in before

@@ -10,7 +10,7 @@ from foedus.errors import SecureSumFailed
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.signing import Kind
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -49,7 +49,7 @@ class Session(RuleBasedStateMachine):
         if message is None:
             return
         phase = self.run.collection.phase
-        reply = site.join(message, local(DESCRIBED)) if phase is Phase.KEYS else self._receive(site, message)
+        reply = site.join(message, local(DESCRIBED)) if phase is MaskingPhase.KEYS else self._receive(site, message)
         key = (site.id, message)
         assert self.answers.setdefault(key, reply) == reply
         self.run.take(reply)
@@ -70,7 +70,7 @@ class Session(RuleBasedStateMachine):
     @rule(place=PLACES)
     def mask(self, place: int) -> None:
         site = self.run.sites[MADE.ids[place]]
-        if self.run.collection.phase is Phase.MASKED and site.stored is not None:
+        if self.run.collection.phase is MaskingPhase.MASKED and site.stored is not None:
             first = site.id in self.run.rows
             if site.state.stage in (Stage.DELIVERED, Stage.MASKED):
                 before = self.run.rows.get(site.id)
@@ -85,7 +85,7 @@ class Session(RuleBasedStateMachine):
         if sent and sent[old % len(sent)][0] != Kind.MASKED:
             self.run.collection.receive(sent[old % len(sent)])
 
-    @precondition(lambda self: self.going_on() and self.run.collection.phase is not Phase.UNMASK)
+    @precondition(lambda self: self.going_on() and self.run.collection.phase is not MaskingPhase.UNMASK)
     @rule(early=st.sampled_from([False] * 15 + [True]))
     def close(self, early: bool) -> None:
         """Mostly once everybody has answered, sometimes before."""
@@ -97,7 +97,7 @@ class Session(RuleBasedStateMachine):
             assert error.reason == "too-few"  # noqa: PT017 (that it fails for no other reason is the test)
             self.failed = True
 
-    @precondition(lambda self: self.going_on() and self.run.collection.phase is Phase.UNMASK)
+    @precondition(lambda self: self.going_on() and self.run.collection.phase is MaskingPhase.UNMASK)
     @rule()
     def open(self) -> None:
         enough = len(self.run.collection.unmask) >= self.run.collection.threshold

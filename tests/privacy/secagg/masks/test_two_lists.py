@@ -15,7 +15,7 @@ from foedus.privacy.secagg.parameters.thresholds import share_threshold
 from foedus.privacy.secagg.protocol.messages import frame
 from foedus.privacy.secagg.protocol.share_messages import Selection
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from secure_sums import federation, local, server, session
 from shared_sums import ShareServer, share_server, shared
 
@@ -30,7 +30,7 @@ RULE = {"rule": "mda", "packing": 1, "wrong_holders": 0, "byzantine": 0}
 def first_round() -> ShareServer:
     """A sum over ``OPENED``, which nine honest sites and four colluders acknowledge; others are shown ``SHOWN``."""
     run = share_server(TWENTY, shared(TWENTY, **RULE), choose=lambda _: list(OPENED), policy=POLICY)
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     other = frame(Kind.SELECT, run.described.sid, Selection(dict.fromkeys(SHOWN, 1)).to_bytes())
     for site, message in run.collection.close().items():
         reply = run.sites[site].receive(other if site in FOOLED else message)
@@ -86,7 +86,7 @@ def test_site_shown_another_survivor_list_refuses_reuse(first: ShareServer) -> N
 
 def test_control_whoever_took_its_own_list_for_the_sum_would_be_told_apart(first: ShareServer) -> None:
     again = second_round(first, frozenset(SHOWN))
-    again.to(Phase.SUMS)
+    again.to(MaskingPhase.SUMS)
     (one,), (two,) = reconstruct_sums(first.collection), reconstruct_sums(again.collection)
     difference_D = (one.sum_D - two.sum_D) / first.described.scale
     np.testing.assert_allclose(difference_D, first.updates[FOOLED[0]], atol=0.01)

@@ -31,7 +31,7 @@ from foedus.privacy.secagg.parameters.noise import (
     site_variance,
     total_variance,
 )
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from secure_groups import grouped, groups
 from secure_sums import Site, federation, server, session
@@ -57,7 +57,7 @@ def noise_of(described: SessionDescriptor, seed: Secret = SEED) -> np.ndarray:
 def test_a_sum_is_that_of_the_noisy_updates_bit_for_bit(noise: Noise, ring: Ring) -> None:
     described = noisy(noise=noise, ring=ring, num_coordinates=300)
     run = server(TEN, described)
-    run.run({TEN.ids[2]: Phase.MASKED, TEN.ids[5]: Phase.UNMASK})
+    run.run({TEN.ids[2]: MaskingPhase.MASKED, TEN.ids[5]: MaskingPhase.UNMASK})
     found = run.require_exact()  # against plain_words, which hold the noise
     assert len(found.survivors) == 9
     bare = replace(described, noise=Noise.NONE, noise_multiplier=0.0)
@@ -248,7 +248,7 @@ def test_more_sites_of_the_servers_own_are_no_more_noise() -> None:
         run.send()
     assert caught.value.reason == "too-few"
     for site in run.sites.values():
-        assert not [message for message in site.sent if message[0] == Phase.UNMASK]
+        assert not [message for message in site.sent if message[0] == MaskingPhase.UNMASK]
 
 
 def test_ids_of_the_servers_own_without_noise_leave_as_much_as_is_counted_on(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from foedus.privacy.secagg.parameters import descriptor
 from foedus.privacy.secagg.protocol import dealing
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, from_bytes
 from foedus.privacy.sharing.packing import reconstruct_blocks
 from looks_alike import CRITICAL, chi_squared, distinct
@@ -50,9 +50,9 @@ def seen(updates_ND: np.ndarray) -> Elements:
     """All that the server is sent in answers and sums, the products of blocks in it, and the shares of the colluder."""
     updates = dict(zip(FIVE.ids, updates_ND.astype(np.float32), strict=True))
     run = share_server(FIVE, SESSION, choose=lambda judged: list(judged.sites), updates=updates)
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     shares = run.sites[COLLUDER].state.sharing.shares
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     found = run.require_exact()
     np.testing.assert_array_equal(found.sum_D, updates_ND.sum(axis=0))
     answers = [run.collection.products[site] for site in FIVE.ids]

@@ -14,7 +14,7 @@ from foedus.privacy.secagg.protocol.messages import Unmask
 from foedus.privacy.secagg.protocol.share_messages import Products, SumShares
 from foedus.privacy.secagg.server import share_verification as judging
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.dealer_checks import DealerCheck
 from foedus.privacy.sharing.field import Elements, Integers, P, Stream, add, from_integers
 from foedus.privacy.sharing.packing import deal
@@ -62,12 +62,12 @@ def test_liars_and_drop_outs_are_named_and_everything_else_is_exact(
     lie: Callable[[ShareServer, int], Callable[[bytes], bytes]],
 ) -> None:
     run = share_server(TEN, shared(TEN))
-    run.to(Phase.CONFIRMATIONS, {THIRD: Phase.CONFIRMATIONS})
+    run.to(MaskingPhase.CONFIRMATIONS, {THIRD: MaskingPhase.CONFIRMATIONS})
     run.send_changed({LIAR: lie(run, 5)})
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     assert refused(run) == {LIAR}
     require_exact_distances(run)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()
 
 
@@ -76,7 +76,7 @@ def test_liars_and_drop_outs_are_named_and_everything_else_is_exact(
 def test_with_one_liar_more_nothing_is_decoded_and_nobody_selected(
     lie: Callable[[ShareServer, int], Callable[[bytes], bytes]],
 ) -> None:
-    run = at(Phase.CONFIRMATIONS)
+    run = at(MaskingPhase.CONFIRMATIONS)
     run.send_changed({site: lie(run, 5 + 7 * place**3) for place, site in enumerate((LIAR, OTHER))})
     assert fails(run.collection.close, "undecodable") == ()
     assert run.collection.selected == ()
@@ -92,13 +92,13 @@ def sum_off(run: ShareServer, by: int) -> Callable[[bytes], bytes]:
 
 
 def test_a_holder_that_lies_about_the_sum_is_named_and_the_sum_is_exact() -> None:
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     run.send_changed({LIAR: sum_off(run, 3)})
     assert run.require_exact().faulty == (LIAR,)
 
 
 def test_too_many_that_lie_about_the_sum_leave_nothing() -> None:
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     run.send_changed({LIAR: sum_off(run, 3), OTHER: sum_off(run, 100)})
     fails(lambda: reconstruct_sums(run.collection), "undecodable")
     assert run.collection.revealing
@@ -106,7 +106,7 @@ def test_too_many_that_lie_about_the_sum_leave_nothing() -> None:
 
 def test_a_sum_takes_no_shares_of_seeds() -> None:
     """There are no masks, so whoever sends what would take them off is refused."""
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     body = Unmask(()).to_bytes()
     run.send_changed({LIAR: lambda said: b"\0\0\0\1" + bytes(50) + said[len(body) :]})
     assert [refusal.code for refusal in run.refusals] in (["bad-message"], ["bad-share"])
@@ -167,7 +167,7 @@ def test_shares_of_too_high_a_degree_are_their_dealers_fault(monkeypatch: pytest
     liar = plain_dealer(run)
     dealing_badly(monkeypatch, liar, too_high)
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert refused(run) == {liar}
     run.require_exact()
 
@@ -177,7 +177,7 @@ def test_a_dealer_and_a_holder_that_contradict_each_other_are_both_left_out(monk
     liar = plain_dealer(run)
     dealing_badly(monkeypatch, liar, other_for_one)
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert refused(run) == {liar, TEN.ids[9]}
     require_exact_distances(run)
     run.require_exact()
@@ -187,7 +187,7 @@ def test_bits_that_are_none_are_their_dealers_fault(monkeypatch: pytest.MonkeyPa
     run = settled()
     proving_badly(monkeypatch, LIAR, add_constant)
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert refused(run) == {LIAR}
     run.require_exact()
 
@@ -197,7 +197,7 @@ def test_masks_that_do_not_add_up_end_the_attempt_and_the_next_goes_on_without(m
     liar = run.collection.dealing.mask_dealers[0]
     dealing_badly(monkeypatch, liar, no_zero_sum)
     run.deal()
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     assert fails(run.collection.close, "bad-dealer") == (liar,)
     left = tuple(site for site in TEN.ids if site != liar)
     again = attempt(run, left, wrong_holders=0, byzantine=0)
@@ -261,7 +261,7 @@ def test_two_colluders_that_wrap_around_are_refused_by_the_proof_and_by_nothing_
         run.deal_integers(run.sites[site], integers_D)
     if not proof:
         run.collection.choose = lambda judged: judged.sites
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert refused(run) == ({one, two} if proof else set())
     if proof:
         run.require_exact()
@@ -298,7 +298,7 @@ def test_unclipped_update_is_excluded_by_its_squared_norm() -> None:
     long_D = np.rint(long_D * (bound + 3) / np.linalg.norm(long_D)).astype(np.int64)
     assert int(long_D @ long_D) > bound**2
     run.deal_integers(run.sites[LIAR], long_D)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert run.collection.candidates is not None
     assert run.collection.candidates.refused == {LIAR: "its update exceeds the clip norm"}
     run.require_exact()
@@ -319,5 +319,5 @@ def test_what_is_dealt_behind_the_end_of_an_update_counts_as_its_length(monkeypa
     monkeypatch.setattr(sketching, "deal_shares", deals)
     monkeypatch.setattr(judging, "check_norms", lambda *_: DealerCheck((), ()))
     run.deal()
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     assert refused(run) == {LIAR}

@@ -22,7 +22,7 @@ from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.protocol.selected_groups import assign_selected_groups
 from foedus.privacy.secagg.protocol.share_messages import Selection, SumShares, hash_selection
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import add
 from hypothesis import given, reject, settings
 from hypothesis import strategies as st
@@ -43,7 +43,7 @@ def grouped() -> ShareServer:
     return grouped_server(MADE, DESCRIBED)
 
 
-def at(phase: Phase) -> ShareServer:
+def at(phase: MaskingPhase) -> ShareServer:
     run = grouped()
     run.to(phase)
     return run
@@ -81,7 +81,7 @@ def test_groups_whose_shares_lie_in_files_have_the_same_sums(monkeypatch: pytest
     """As those of long updates do."""
     short_messages(monkeypatch)
     run = apart_server(MADE, DESCRIBED, choose=choosing(Bulyan(1), 1), policy=GROUPED)
-    run.run({OTHER: Phase.SUMS})
+    run.run({OTHER: MaskingPhase.SUMS})
     assert sorted(len(group) for group in run.collection.groups) == [4, 4, 5]
     require_exact(run)
     assert run.refusals == []
@@ -105,8 +105,8 @@ def test_what_the_server_knows_of_each_update_along_each_groups_sum() -> None:
 
 def test_who_leaves_and_who_lies_about_one_groups_sum_does_not_spoil_any() -> None:
     run = grouped()
-    run.to(Phase.CONFIRMATIONS, {OTHER: Phase.SUMS})
-    run.to(Phase.ACKS, {OTHER: Phase.SUMS})
+    run.to(MaskingPhase.CONFIRMATIONS, {OTHER: MaskingPhase.SUMS})
+    run.to(MaskingPhase.ACKS, {OTHER: MaskingPhase.SUMS})
     columns = run.collection.dealing.columns
 
     def in_the_last_group(body: bytes) -> bytes:
@@ -122,7 +122,7 @@ def test_who_leaves_and_who_lies_about_one_groups_sum_does_not_spoil_any() -> No
 
 def test_a_holder_that_sums_other_groups_is_a_liar() -> None:
     """Nor can a colluder so have another combination summed: its answer belongs to no one else's."""
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     columns = run.collection.dealing.columns
 
     def turned(body: bytes) -> bytes:
@@ -135,7 +135,7 @@ def test_a_holder_that_sums_other_groups_is_a_liar() -> None:
 
 
 def test_two_that_lie_where_one_may_leave_no_sum() -> None:
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     columns = run.collection.dealing.columns
 
     def off(by: int, group: int) -> Any:
@@ -212,7 +212,7 @@ def selecting(selection: Selection) -> bytes:
     ],
 )
 def test_a_selection_whose_groups_are_too_few_is_refused(weights: dict[bytes, int], code: str, reason: str) -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     for site in run.sites.values():
         before = len(site.sent)
         assert site.receive(selecting(Selection(weights))) is None
@@ -228,7 +228,7 @@ def test_a_selection_whose_groups_are_too_few_is_refused(weights: dict[bytes, in
 def test_weights_that_differ_are_refused_in_groups_even_where_a_policy_allows_them() -> None:
     policy = replace(GROUPED, unequal_weights=True)
     run = share_server(MADE, DESCRIBED, choose=choosing(Bulyan(1), 1), policy=policy)
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     for weights in (
         dict.fromkeys(MADE.ids, 2),
         dict.fromkeys(MADE.ids, 1) | {ONE: 2},
@@ -246,7 +246,7 @@ def test_weights_that_differ_are_refused_in_groups_even_where_a_policy_allows_th
 @pytest.mark.adversarial
 def test_of_two_selections_with_their_groupings_at_most_one_is_opened() -> None:
     """Each half of the sites is shown another selection; the colluder acknowledges both."""
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     sharing = run.sites[ONE].state.sharing
     assert sharing is not None
     colluder, honest = MADE.ids[0], MADE.ids[1:]
@@ -264,14 +264,14 @@ def test_of_two_selections_with_their_groupings_at_most_one_is_opened() -> None:
 
 @pytest.mark.adversarial
 def test_who_has_acknowledged_one_grouping_answers_for_no_other() -> None:
-    site = at(Phase.ACKS).sites[ONE]
+    site = at(MaskingPhase.ACKS).sites[ONE]
     assert site.receive(selecting(alike(MADE.ids))) is None
     assert site.refusal is not None
     assert site.refusal.code == "bad-message"
 
 
 def test_the_server_itself_makes_no_groups_that_the_sites_would_refuse() -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     run.collection.choose = lambda judged: judged.sites[:11]
     fails(run.collection.close, "bad-grouping")
     assert not run.collection.revealing

@@ -16,7 +16,7 @@ from foedus.privacy.secagg.protocol.share_messages import (
     detach_shares,
     hash_selection,
 )
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import to_integers
 from foedus.privacy.sharing.packing import reconstruct_blocks
 from lying_servers import requires
@@ -52,7 +52,7 @@ def selecting(run: ShareServer, weights: dict[bytes, int]) -> bytes:
 )
 def test_a_selection_that_does_not_hide_an_update_is_refused(weights: dict[bytes, int], code: str | None) -> None:
     run = share_server(TEN, shared(TEN), policy=UNEQUAL)
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     site = run.sites[TEN.ids[5]]
     if code is None:
         assert site.receive(selecting(run, weights)) is not None
@@ -66,7 +66,7 @@ def one_more(victim: bytes, usual: int) -> dict[bytes, int]:
 
 @pytest.mark.parametrize("weights", [one_more(TEN.ids[3], 1023), one_more(TEN.ids[3], 1), dict.fromkeys(TEN.ids, 2)])
 def test_updates_that_do_not_weigh_the_same_are_not_summed(weights: dict[bytes, int]) -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     for site in HONEST:
         requires(run.sites[site], selecting(run, weights), "policy")
 
@@ -81,13 +81,13 @@ def test_where_weights_may_differ_their_common_divisor_shows_one_update() -> Non
 
 
 def test_the_server_itself_refuses_weights_that_the_sites_would() -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     run.collection.choose = lambda judged: dict.fromkeys(judged.sites, 1) | {judged.sites[0]: 1000}
     fails(run.collection.close, "selection-too-small")
 
 
 def test_two_selections_are_never_both_summed() -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     left, right = (dict.fromkeys(TEN.ids, 1), dict.fromkeys(TEN.ids[:9], 1))
     halves = (HONEST[:4], left), (HONEST[4:], right)
     challenge = challenge_of(run)
@@ -99,7 +99,7 @@ def test_two_selections_are_never_both_summed() -> None:
         for site in half:
             requires(run.sites[site], frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks)), "too-few")
     # And who has acknowledged one selection answers no other.
-    other = at(Phase.ACKS).sites[TEN.ids[5]]
+    other = at(MaskingPhase.ACKS).sites[TEN.ids[5]]
     requires(other, frame(Kind.SELECT, run.described.sid, Selection(left).to_bytes()), "bad-message")
 
 
@@ -143,7 +143,7 @@ def test_a_key_list_without_this_site_or_with_a_key_that_all_would_know_is_refus
 
 
 def test_boxes_are_opened_only_for_what_was_agreed_on() -> None:
-    run = at(Phase.AGREEMENTS)
+    run = at(MaskingPhase.AGREEMENTS)
     site = run.sites[LIAR]
     boxes = tuple(
         EncryptedShare(
@@ -160,7 +160,7 @@ def test_boxes_are_opened_only_for_what_was_agreed_on() -> None:
 
 def test_site_refuses_retry_after_acknowledging_a_selection() -> None:
     """Otherwise two sets of sites could each reconstruct a sum. The acknowledgement quorum prevents that."""
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     again = attempt(run)
     again.offer()
     again.send()
@@ -180,7 +180,7 @@ def test_two_attempts_that_differ_by_one_site_are_not_both_opened_unless_sites_f
     staying, victim = HONEST[:2], HONEST[5]
     others = tuple(site for site in TEN.ids if site not in staying)
     first = share_server(TEN, shared(TEN), choose=lambda _: [site for site in others if site != victim])
-    first.to(Phase.ACKS)
+    first.to(MaskingPhase.ACKS)
     message, dealing = first.collection.close()[staying[0]], first.collection.dealing
     answers = {}
     for site in (*staying, *COLLUDERS):
@@ -210,7 +210,7 @@ def test_two_attempts_that_differ_by_one_site_are_not_both_opened_unless_sites_f
 
 
 def test_a_server_cannot_make_a_site_forget_that_it_has_acknowledged() -> None:
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     site = run.sites[LIAR]
     requires(site, frame(Kind.ACK_LIST, run.described.sid, b"nonsense"), "bad-message")
     again = attempt(run)
@@ -219,11 +219,11 @@ def test_a_server_cannot_make_a_site_forget_that_it_has_acknowledged() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("phase", [Phase.DEALS, Phase.CONFIRMATIONS, Phase.PRODUCTS])
-def test_before_that_another_attempt_is_made_once_more_and_then_no_more(phase: Phase) -> None:
+@pytest.mark.parametrize("phase", [MaskingPhase.DEALS, MaskingPhase.CONFIRMATIONS, MaskingPhase.PRODUCTS])
+def test_before_that_another_attempt_is_made_once_more_and_then_no_more(phase: MaskingPhase) -> None:
     run = at(phase)
     again = attempt(run)
-    again.to(Phase.PRODUCTS)
+    again.to(MaskingPhase.PRODUCTS)
     third = attempt(again)
     third.offer()
     assert not third.collection.masks.keys
@@ -233,14 +233,14 @@ def test_before_that_another_attempt_is_made_once_more_and_then_no_more(phase: P
 
 
 def test_an_attempt_without_too_many_of_the_last_is_refused() -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     again = attempt(run, TEN.ids[:7], packing=1, wrong_holders=0, dropouts=0, byzantine=0)
     again.offer()
     requires(run.sites[LIAR], again.collection.close()[LIAR], "policy")
 
 
 def test_a_site_that_has_revealed_joins_no_other() -> None:
-    run = at(Phase.SUMS)
+    run = at(MaskingPhase.SUMS)
     again = attempt(run)
     assert run.sites[LIAR].join(again.collection.offer(), local(again.described)) is None
     refusal = run.sites[LIAR].refusal

@@ -19,7 +19,7 @@ from foedus.privacy.secagg.client.state import serialise_state
 from foedus.privacy.secagg.protocol import dealing
 from foedus.privacy.secagg.server.share_files import read_deal
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.server.secagg.share_files import open_sum_shares, require_elements
 from secure_sums import Site, federation
@@ -89,7 +89,7 @@ def test_a_few_copies_of_the_update_are_in_memory_at_a_site_and_at_the_server(mo
     monkeypatch.setattr("foedus.privacy.sharing.sums.PART", CHUNK_ELEMENTS)
     run = on_disk(apart_server(TEN, shared(TEN, num_coordinates=NUM_VALUES, scale=32.0)), tmp_path)
     site, most = run.sites[TEN.ids[0]], {}
-    run.to(Phase.KEYS)
+    run.to(MaskingPhase.KEYS)
     run.send()
     most["deal"] = copies(lambda: deals(run, site))
     path = site.member.files.files.path(run.described.sid, DEAL)
@@ -101,7 +101,7 @@ def test_a_few_copies_of_the_update_are_in_memory_at_a_site_and_at_the_server(mo
     run.deal()
     for phase in PHASES[2:]:
         run.outbox = run.collection.close()
-        if run.collection.phase is Phase.PRODUCTS:
+        if run.collection.phase is MaskingPhase.PRODUCTS:
             for other in run.sites.values():
                 run.fetch(other)
         most[phase.name.lower()] = copies(lambda: run.take(site.receive(run.outbox[site.id])))

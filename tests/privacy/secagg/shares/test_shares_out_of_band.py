@@ -18,7 +18,7 @@ from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.protocol.share_messages import Deal, SumDigest
 from foedus.privacy.secagg.protocol.share_sizes import MESSAGE_BYTES, is_out_of_band
 from foedus.privacy.secagg.server.share_phases import SharingServer
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import from_bytes
 from foedus.privacy.sharing.sums import make_column_reader
@@ -39,7 +39,7 @@ def short(monkeypatch: pytest.MonkeyPatch) -> None:
     short_messages(monkeypatch)
 
 
-def at(phase: Phase) -> ApartServer:
+def at(phase: MaskingPhase) -> ApartServer:
     run = apart_server(TEN, shared(TEN))
     run.to(phase)
     return run
@@ -47,7 +47,7 @@ def at(phase: Phase) -> ApartServer:
 
 @pytest.mark.quick
 def test_the_sum_is_that_of_boxes_in_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = at(Phase.SUMS)
+    run = at(MaskingPhase.SUMS)
     monkeypatch.undo()
     inline = share_server(TEN, shared(TEN))
     inline.run()
@@ -99,15 +99,15 @@ def test_neither_files_nor_states_show_a_share_before_it_is_revealed() -> None:
     for phase in PHASES[1:-1]:
         run.to(phase)
         seen += [*files_of(site).held.values(), serialise_state(site.state).reveal_bytes()]
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     revealed = files_of(site).held[run.described.sid, ANSWER]
     plain = run.plain[site.id].astype("<i4").tobytes()
     assert not any(revealed[:16] in data or plain[:16] in data for data in seen)
     assert not any(revealed[:16].hex().encode() in data or plain[:16].hex().encode() in data for data in seen)
 
 
-@pytest.mark.parametrize(("phase", "name"), [(Phase.DEALS, VECTOR), (Phase.ACKS, SUMMED)])
-def test_a_file_that_was_changed_is_noticed(phase: Phase, name: str) -> None:
+@pytest.mark.parametrize(("phase", "name"), [(MaskingPhase.DEALS, VECTOR), (MaskingPhase.ACKS, SUMMED)])
+def test_a_file_that_was_changed_is_noticed(phase: MaskingPhase, name: str) -> None:
     run = at(phase)
     site, key = run.sites[TEN.ids[0]], (run.described.sid, name)
     data = files_of(site).held[key]
@@ -154,7 +154,7 @@ def test_a_deal_that_is_made_again_otherwise_than_it_was_signed_is_neither_filed
 
 
 def test_every_message_repeated_gets_the_very_same_bytes_and_files() -> None:
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     site = run.sites[TEN.ids[0]]
     for phase in PHASES[2:]:
         run.to(phase)
@@ -164,20 +164,20 @@ def test_every_message_repeated_gets_the_very_same_bytes_and_files() -> None:
         assert deserialise_state(serialise_state(state)) == state
 
 
-@pytest.mark.parametrize("killed_in", [Phase.DEALS, Phase.PRODUCTS, Phase.SUMS])
-def test_a_server_goes_on_from_heads_and_files(killed_in: Phase) -> None:
+@pytest.mark.parametrize("killed_in", [MaskingPhase.DEALS, MaskingPhase.PRODUCTS, MaskingPhase.SUMS])
+def test_a_server_goes_on_from_heads_and_files(killed_in: MaskingPhase) -> None:
     """As recorded: of a deal its signed part, of sums their digest; what lies in files is read anew."""
     run = at(killed_in)
     again = SharingServer(run.described, TEN.roster, SECRET, run.collection.choose)
     for phase in PHASES[: PHASES.index(killed_in) + 1]:
         for site in run.sites.values():
-            if phase is Phase.DEALS:
+            if phase is MaskingPhase.DEALS:
                 seen = run.seen[site.id]
                 assert again.receive(seen.signed, boxes=seen.boxes) is None
                 continue
             message = next(message for message in site.sent if message[0] == phase)
             beside = {}
-            if phase is Phase.SUMS:
+            if phase is MaskingPhase.SUMS:
                 data = files_of(site).held[run.described.sid, ANSWER]
                 digest, read = hashlib.sha256(data).digest(), make_column_reader(from_bytes(data, len(data) // 8))
                 beside = {"words_digest": digest, "num_bytes": len(data), "sums": read}
@@ -186,7 +186,7 @@ def test_a_server_goes_on_from_heads_and_files(killed_in: Phase) -> None:
             outbox = again.close()
     assert outbox == run.outbox
     assert again.phase is run.collection.phase
-    if killed_in is Phase.SUMS:
+    if killed_in is MaskingPhase.SUMS:
         run.collection = again
         run.require_exact()
 
@@ -223,7 +223,7 @@ CHANGES = {
 @pytest.mark.parametrize("holders", [TEN.ids[:4], TEN.ids[6:7]], ids=["four", "one"])
 def test_a_dealer_whose_chunks_do_not_open_is_left_out(change, holders) -> None:
     run = apart_server(TEN, shared(TEN))
-    run.to(Phase.KEYS)
+    run.to(MaskingPhase.KEYS)
     run.send()
     deal_apart(run.sites[LIAR], run.updates[LIAR])
     run.plain[LIAR] = np.zeros(run.described.num_coordinates, np.int64)  # it is not in the sum
@@ -231,7 +231,7 @@ def test_a_dealer_whose_chunks_do_not_open_is_left_out(change, holders) -> None:
     assert not run.refusals
     run.deal({LIAR})
     with suppress(SecureSumFailed) if LIAR in run.collection.dealing.mask_dealers else nullcontext():
-        run.to(Phase.SUMS)
+        run.to(MaskingPhase.SUMS)
     if run.collection.candidates is None:  # masks are wrong as well, so that the attempt starts anew without it
         with pytest.raises(SecureSumFailed, match="masks") as found:
             run.collection.close()
@@ -258,7 +258,7 @@ def test_a_dealer_whose_chunks_do_not_open_is_left_out(change, holders) -> None:
     ],
 )
 def test_a_file_that_is_no_deal_is_refused_and_not_read_into_memory(change) -> None:
-    run = at(Phase.KEYS)
+    run = at(MaskingPhase.KEYS)
     run.send()
     deal_apart(run.sites[LIAR], run.updates[LIAR])
     data = files_of(run.sites[LIAR]).held[run.described.sid, DEAL]
@@ -270,13 +270,13 @@ def test_a_file_that_is_no_deal_is_refused_and_not_read_into_memory(change) -> N
 
 @pytest.mark.adversarial
 def test_message_without_its_file_is_rejected() -> None:
-    run = at(Phase.KEYS)
+    run = at(MaskingPhase.KEYS)
     run.send()
     deal_apart(run.sites[LIAR], run.updates[LIAR])
     refusal = run.collection.receive(run.sites[LIAR].state.sharing.deal)
     assert refusal is not None
     assert refusal.reason == "the encrypted shares are not those that were signed"
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     run.outbox = run.collection.close()
     site = run.sites[LIAR]
     reply = site.receive(run.outbox[LIAR])
@@ -296,7 +296,7 @@ def test_message_without_its_file_is_rejected() -> None:
 
 
 def test_a_box_is_there_for_its_holder_alone_and_while_it_is_to_be_answered_for() -> None:
-    run = at(Phase.CONFIRMATIONS)
+    run = at(MaskingPhase.CONFIRMATIONS)
     digest = Deal.from_bytes(run.collection.deals[LIAR].body).digests[TEN.ids[0]]
     assert run.collection.locate_share(TEN.ids[0], digest) is None  # not yet
     run.outbox = run.collection.close()

@@ -13,7 +13,7 @@ from foedus.privacy.secagg.client.state import ERASED, Stage, deserialise_state,
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.share_phases import SharingServer
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from secure_sums import federation, local
 from shared_sums import PHASES, ShareServer, deal, grouped_server, share_server, shared, shared_in_groups
@@ -34,7 +34,7 @@ def sums_of_groups() -> ShareServer:
 either = pytest.mark.parametrize("begun", [one_sum, sums_of_groups])
 
 
-def at(phase: Phase, begun: Callable[[], ShareServer] = one_sum) -> ShareServer:
+def at(phase: MaskingPhase, begun: Callable[[], ShareServer] = one_sum) -> ShareServer:
     run = begun()
     run.to(phase)
     return run
@@ -49,7 +49,7 @@ def require_exact(run: ShareServer) -> None:
 @either
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(
-    begun: Callable[[], ShareServer], phase: Phase
+    begun: Callable[[], ShareServer], phase: MaskingPhase
 ) -> None:
     for site in at(phase, begun).sites.values():
         state = site.state
@@ -58,7 +58,7 @@ def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(
         assert ended.stage is Stage.ENDED
         assert ended.sharing is None
         assert ended.exposures == state.exposures
-        assert bool(state.exposures) == (phase is not Phase.KEYS)
+        assert bool(state.exposures) == (phase is not MaskingPhase.KEYS)
         assert state.to_tombstone().exposures == state.exposures
         assert state.to_tombstone().sharing is None
         assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
@@ -75,7 +75,7 @@ def test_every_message_repeated_gets_the_very_same_bytes(begun: Callable[[], Sha
         before = len(site.sent)
         run.to(phase)
         assert len(site.sent) == before + 1
-        seen.append((run.outbox[site.id], None if phase is Phase.DEALS else site.sent[-1]))
+        seen.append((run.outbox[site.id], None if phase is MaskingPhase.DEALS else site.sent[-1]))
         for message, reply in seen:
             state = site.state
             again = site.join(message, local(run.described)) if message == seen[0][0] else site.receive(message)
@@ -107,7 +107,7 @@ def test_an_update_is_dealt_once() -> None:
     assert run.collection.receive(lost or b"") is not None
     run.deal({site.id})
     run.plain[site.id] = np.zeros(0)  # not asked for below
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert deal(site, update_D) is None
     assert site.refusal is not None
     assert "cannot share an update in stage revealed" in site.refusal.reason
@@ -115,7 +115,7 @@ def test_an_update_is_dealt_once() -> None:
 
 def test_what_cannot_be_made_again_as_it_was_signed_does_not_leave() -> None:
     """Other shares would be sealed under keys and nonces that were used before."""
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     site = run.sites[TEN.ids[0]]
     state, sent = site.state, list(site.sent)
     site.stored = serialise_state(replace(state, sharing=replace(state.sharing, draw=Secret(bytes(32)))))
@@ -127,7 +127,7 @@ def test_what_cannot_be_made_again_as_it_was_signed_does_not_leave() -> None:
 
 
 def test_a_site_keeps_no_longer_than_it_needs() -> None:
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     states = [run.sites[TEN.ids[0]].state]
     for phase in PHASES[2:]:
         run.to(phase)
@@ -154,12 +154,12 @@ def test_a_site_keeps_no_longer_than_it_needs() -> None:
 @either
 @pytest.mark.parametrize("killed_in", PHASES)
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
-    begun: Callable[[], ShareServer], killed_in: Phase
+    begun: Callable[[], ShareServer], killed_in: MaskingPhase
 ) -> None:
     run = begun()
     liar, roster = run.described.participants[2], run.collection.roster
-    lies = PHASES.index(killed_in) >= PHASES.index(Phase.PRODUCTS)
-    run.to(Phase.CONFIRMATIONS if lies else killed_in)
+    lies = PHASES.index(killed_in) >= PHASES.index(MaskingPhase.PRODUCTS)
+    run.to(MaskingPhase.CONFIRMATIONS if lies else killed_in)
     if lies:  # with a liar, so that what is decided at random shows
         run.send_changed({liar: lambda body: b"\1" + body[1:]})
         run.to(killed_in)
@@ -169,19 +169,19 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
         for site in reversed(run.sites.values()):
             for message in site.sent:
                 if message[0] == phase:
-                    if phase is Phase.DEALS:
+                    if phase is MaskingPhase.DEALS:
                         assert len(message) == again.deal_bytes(site.id)
                     assert again.receive(run.lied.get((site.id, phase), message)) is None
         if phase is not killed_in:
             outbox = again.close()
-    if killed_in is not Phase.KEYS:
+    if killed_in is not MaskingPhase.KEYS:
         assert outbox == run.outbox
     assert again.phase is run.collection.phase
     assert again.waiting == run.collection.waiting
     assert again.weights == run.collection.weights
     assert again.groups == run.collection.groups
     assert again.contributors == run.collection.contributors
-    if killed_in is Phase.SUMS:
+    if killed_in is MaskingPhase.SUMS:
         require_exact(run)
         for one, other in zip(reconstruct_sums(again), reconstruct_sums(run.collection), strict=True):
             np.testing.assert_array_equal(one.sum_D, other.sum_D)

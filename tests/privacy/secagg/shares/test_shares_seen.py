@@ -20,7 +20,7 @@ from foedus.privacy.secagg.protocol.dealing import (
 )
 from foedus.privacy.secagg.protocol.share_messages import Products
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, P
 from foedus.privacy.sharing.packing import Packing, reconstruct_blocks
 from looks_alike import CRITICAL, chi_squared, distinct
@@ -182,13 +182,13 @@ def seen() -> tuple[ShareServer, set[bytes], str]:
         logger.warning("%r %r", run.collection, more)
 
     for phase in PHASES[:4]:
-        run.to(phase, {TEN.ids[3]: Phase.CONFIRMATIONS})
+        run.to(phase, {TEN.ids[3]: MaskingPhase.CONFIRMATIONS})
         look()
     run.send_changed({TEN.ids[6]: lambda body: b"\1" + body[1:]})
     look(*run.collection.products.values())
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     look(run.collection.candidates, run.collection.dealing)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     look(reconstruct_sums(run.collection), run.refusals)
     logger.removeHandler(handler)
     return run, {secret for secret in secrets if secret}, log.getvalue()

@@ -24,7 +24,7 @@ from foedus.privacy.secagg.parameters.sketch import update_norm_bound
 from foedus.privacy.secagg.protocol.share_sizes import check_shares_session, choose_shares_scale, is_out_of_band
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.share_verification import Candidates
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.selection import has_effective_size, integer_weights
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
@@ -100,7 +100,7 @@ def test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_
 
 @pytest.mark.quick("14")
 @pytest.mark.parametrize("phase", PHASES)
-def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Phase) -> None:
+def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: MaskingPhase) -> None:
     run = share_server(TEN, shared(TEN))
     gone = TEN.ids[3]
     run.run({gone: phase})
@@ -115,7 +115,7 @@ def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Pha
 
 @pytest.mark.quick("14")
 @pytest.mark.parametrize("phase", PHASES)
-def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: Phase) -> None:
+def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: MaskingPhase) -> None:
     run = share_server(TEN, shared(TEN))
 
     def finish() -> None:
@@ -125,7 +125,7 @@ def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase:
     with pytest.raises(SecureSumFailed) as caught:
         finish()
     assert caught.value.reason == "too-few"
-    if phase is not Phase.SUMS:
+    if phase is not MaskingPhase.SUMS:
         assert not any(message[0] == Kind.SUM for site in run.sites.values() for message in site.sent)
 
 
@@ -134,15 +134,17 @@ def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase:
 @given(
     st.dictionaries(st.integers(0, 9), st.sampled_from(PHASES[1:]), max_size=2), st.sets(st.integers(0, 9), max_size=2)
 )
-def test_whoever_leaves_or_lies_the_sum_is_exact_or_there_is_none(leaves: dict[int, Phase], liars: set[int]) -> None:
+def test_whoever_leaves_or_lies_the_sum_is_exact_or_there_is_none(
+    leaves: dict[int, MaskingPhase], liars: set[int]
+) -> None:
     run = share_server(TEN, shared(TEN, num_coordinates=7))
     gone = {TEN.ids[place]: phase for place, phase in leaves.items()}
     try:
-        run.to(Phase.CONFIRMATIONS, gone)
-        held_back = {site for site, phase in gone.items() if phase not in (Phase.ACKS, Phase.SUMS)}
+        run.to(MaskingPhase.CONFIRMATIONS, gone)
+        held_back = {site for site, phase in gone.items() if phase not in (MaskingPhase.ACKS, MaskingPhase.SUMS)}
         lies = {TEN.ids[place]: lying(place) for place in liars}
         run.send_changed(lies | dict.fromkeys(held_back, lambda _: b""))
-        run.to(Phase.SUMS, gone)
+        run.to(MaskingPhase.SUMS, gone)
         run.require_exact()
     except SecureSumFailed as error:
         few = error.reason == "too-few" and len(gone) > run.described.dropouts
@@ -169,7 +171,7 @@ def test_as_many_blocks_as_there_can_be(n: int, packing: int) -> None:
     described = shared(made, num_coordinates=97)
     assert described.packing == packing
     run = share_server(made, described)
-    run.run({made.ids[1]: Phase.PRODUCTS})
+    run.run({made.ids[1]: MaskingPhase.PRODUCTS})
     run.require_exact()
     judged = run.collection.candidates
     assert judged is not None
@@ -186,7 +188,7 @@ def test_long_updates_in_messages_and_in_files_of_several_chunks(
     described = shared(TEN, num_coordinates=num_values, scale=choose_shares_scale(40.0, num_values, 2))
     assert is_out_of_band(described) == (make is apart_server)
     run = make(TEN, described)
-    run.run({TEN.ids[2]: Phase.SUMS})
+    run.run({TEN.ids[2]: MaskingPhase.SUMS})
     run.require_exact()
 
 

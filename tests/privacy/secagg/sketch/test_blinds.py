@@ -8,7 +8,7 @@ from foedus.privacy.secagg.crypto.padding import PADDING_VALUES, append_padding,
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.parameters import descriptor
 from foedus.privacy.secagg.parameters.share_thresholds import MAX_HOLDERS
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import given
 from hypothesis import strategies as st
 from lattices import vectors_from
@@ -26,7 +26,7 @@ def judged() -> ShareServer:
     session = shared(TEN, num_coordinates=NUM_VALUES)
     rows = np.random.default_rng(0).integers(-(2**16), 2**16, (10, NUM_VALUES)) / session.scale
     run = share_server(TEN, session, updates=dict(zip(TEN.ids, rows.astype(np.float32), strict=True)))
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     run.collection.close()
     return run
 

@@ -13,7 +13,7 @@ from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.parameters.sketch import sketch_shift
 from foedus.privacy.secagg.protocol.messages import Unmask
 from foedus.privacy.secagg.protocol.share_messages import Deal, EncryptedShare, Products, SumShares, attach_shares
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import P, Stream, add
 from foedus.privacy.sharing.sketches import BUCKETS, ROWS, TABLES
@@ -40,7 +40,7 @@ def test_a_poisoned_update_behind_an_honest_sketch_is_found_out_and_the_round_lo
     honest = as_steps(run, TEN.ids[5])
     poison = (-3 * honest.view("<i4")).view("<u4")
     run.attack({LIAR: poison}, {LIAR: honest})
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert LIAR in run.collection.selected
     assert fails(run.result, "sketch-mismatch") == ()
     assert run.collection.revealing
@@ -54,7 +54,7 @@ def test_the_smallest_change_is_found_out_where_sketches_are_not_rounded() -> No
     poison[7] += np.uint32(1)
     run.attack({LIAR: poison}, {LIAR: honest})
     run.collection.choose = lambda judged: judged.sites
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     fails(run.result, "sketch-mismatch")
 
 
@@ -82,7 +82,7 @@ def test_a_vector_hidden_from_a_guessed_matrix_is_seen_by_one_drawn_from_the_upl
     closest = min(TEN.ids, key=lambda site: float(np.linalg.norm(run.updates[site])))
     poison_D = as_steps(run, closest).view("<i4") + np.rint(hidden_D).astype("<i4")
     run.attack({LIAR: poison_D.view("<u4")})
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert (LIAR in run.collection.selected) is known
     run.require_exact()  # with the guess right, the attack is not even noticed
     exact = geometry(np.array([run.plain[site].view("<i4") for site in TEN.ids])).squared_PP
@@ -121,16 +121,16 @@ def test_liars_and_drop_outs_are_named_and_the_distances_are_exact(
     lie: Callable[[SketchServer, int], Callable[[bytes], bytes]],
 ) -> None:
     run = sketch_server(TEN, sketched(TEN))
-    run.to(Phase.AGREEMENTS, {THIRD: Phase.AGREEMENTS})
+    run.to(MaskingPhase.AGREEMENTS, {THIRD: MaskingPhase.AGREEMENTS})
     run.send_changed({LIAR: lie(run, 5), OTHER: lie(run, P - 77)})
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     judged = run.collection.candidates
     assert judged is not None
     assert set(judged.refused) == {LIAR, OTHER}
     assert len(judged.sites) == 8
     assert THIRD in judged.sites  # it has dealt; only as a holder it is gone
     require_estimates(run)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()
 
 
@@ -139,7 +139,7 @@ def test_with_one_liar_more_nothing_is_decoded_and_nobody_selected(
     lie: Callable[[SketchServer, int], Callable[[bytes], bytes]],
 ) -> None:
     run = sketch_server(TEN, sketched(TEN))
-    run.to(Phase.AGREEMENTS)
+    run.to(MaskingPhase.AGREEMENTS)
     run.send_changed({site: lie(run, 5 + 7 * place**3) for place, site in enumerate((LIAR, OTHER, THIRD))})
     assert fails(run.collection.close, "undecodable") == ()
     assert run.collection.selected == ()
@@ -148,7 +148,7 @@ def test_with_one_liar_more_nothing_is_decoded_and_nobody_selected(
 
 def test_holders_that_lie_about_the_sum_are_named_and_the_check_still_holds() -> None:
     run = sketch_server(TEN, sketched(TEN))
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
 
     def change(body: bytes) -> bytes:
         answer = SumShares.from_bytes(body, ROWS)
@@ -160,7 +160,7 @@ def test_holders_that_lie_about_the_sum_are_named_and_the_check_still_holds() ->
 
 def test_a_wrong_share_spoils_no_sum_while_answers_are_awaited_that_put_it_right() -> None:
     run = sketch_server(TEN, sketched(TEN))
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     late = TEN.ids[7:]
     run.send({LIAR, *late})
     said = SignedMessage.from_bytes(run.sites[LIAR].receive(run.outbox[LIAR]) or b"")
@@ -176,7 +176,7 @@ def test_a_wrong_share_spoils_no_sum_while_answers_are_awaited_that_put_it_right
 
 def test_too_many_that_lie_about_the_sum_leave_nothing() -> None:
     run = sketch_server(TEN, sketched(TEN))
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
 
     def change(by: int) -> Callable[[bytes], bytes]:
         def changed(body: bytes) -> bytes:
@@ -216,7 +216,7 @@ def test_messages_out_of_turn_or_of_the_wrong_shape_are_refused() -> None:
     assert says(Kind.DEAL, deal.to_bytes(), short) == "bad-message"
     assert says(Kind.DEAL, deal.to_bytes()) == "bad-message"  # no list of boxes behind it
     run.deal()
-    run.to(Phase.AGREEMENTS, {LIAR: Phase.AGREEMENTS})
+    run.to(MaskingPhase.AGREEMENTS, {LIAR: MaskingPhase.AGREEMENTS})
     assert says(Kind.AGREE, Deal(bytes(32), {}).to_bytes(), []) == "bad-list"
     assert says(Kind.AGREE, deal.to_bytes(), short) == "bad-list"
     assert run.collection.receive(run.sites[OTHER].sent[-1]) is None  # once more is no harm
@@ -225,9 +225,9 @@ def test_messages_out_of_turn_or_of_the_wrong_shape_are_refused() -> None:
 
 def test_an_answer_that_holds_no_field_elements_is_refused() -> None:
     run = sketch_server(TEN, sketched(TEN))
-    run.to(Phase.AGREEMENTS)
+    run.to(MaskingPhase.AGREEMENTS)
     run.send_changed({LIAR: lambda body: b"\xff" * len(body)})
     assert [refusal.code for refusal in run.refusals] == ["bad-message"]
     assert run.collection.waiting == {LIAR}
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()

@@ -12,7 +12,7 @@ from foedus.privacy.secagg.parameters.sketch import sketch_shift
 from foedus.privacy.secagg.protocol.dealing import SharingScheme
 from foedus.privacy.secagg.protocol.share_messages import Deal, EncryptedShare, attach_shares, detach_shares
 from foedus.privacy.secagg.server import share_verification as judging
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.dealer_checks import DealerCheck
 from foedus.privacy.sharing.field import Elements, P, add
 from foedus.privacy.sharing.sketches import ROWS, squared_unit
@@ -38,7 +38,7 @@ def test_a_dealer_of_shares_of_too_high_a_degree_is_left_out_alone(monkeypatch: 
     _, liar = masking_and_not(run)
     dealing_badly(monkeypatch, [liar], too_high(5, run.described.privacy_threshold + 1))
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     judged = run.collection.candidates
     assert judged is not None
     assert (set(judged.refused), judged.num_faulty) == ({liar}, 1)
@@ -53,7 +53,7 @@ def test_masks_that_do_not_add_up_end_the_attempt_and_the_next_goes_on_without_t
     liar, _ = masking_and_not(run)
     dealing_badly(monkeypatch, [liar], too_high(ROWS + 1 + 5, 0))  # a constant: of a fine degree, and no zero
     run.deal()
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     blamed = fails(run.collection.close, "bad-dealer")
     assert blamed == (liar,)
     assert not run.collection.revealing
@@ -76,7 +76,7 @@ def test_without_the_test_of_masks_a_liar_brings_together_whom_it_likes(monkeypa
     dealing_badly(monkeypatch, [liar], tamper)
     monkeypatch.setattr(judging, "check_masks", lambda *_: DealerCheck((), ()))
     run.deal()
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     judged = run.collection.candidates
     assert judged is not None
     assert not judged.refused
@@ -99,7 +99,7 @@ def test_a_dealer_and_a_holder_that_contradict_each_other_are_both_left_out(monk
     victim = next(site for site in reversed(TEN.ids) if site != liar)
     dealing_badly(monkeypatch, [liar], to_one_holder(TEN.ids.index(victim), 9))
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     judged = run.collection.candidates
     assert judged is not None
     assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
@@ -114,7 +114,7 @@ def test_a_box_that_does_not_open_is_a_contradiction_too() -> None:
     victim = next(site for site in reversed(TEN.ids) if site not in (liar, masking))
     run.deal({liar})
     seals_badly(run, liar, victim)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     judged = run.collection.candidates
     assert judged is not None
     assert (set(judged.refused), judged.num_faulty) == ({liar, victim}, 1)
@@ -144,7 +144,7 @@ def test_masks_that_two_holders_were_dealt_otherwise_start_the_round_anew(monkey
 
     dealing_badly(monkeypatch, [liar], tamper)
     run.deal()
-    run.to(Phase.PRODUCTS)
+    run.to(MaskingPhase.PRODUCTS)
     blamed = fails(run.collection.close, "bad-dealer")
     assert liar in blamed
     assert len(blamed) == 2
@@ -156,7 +156,7 @@ def test_masks_that_one_holder_was_dealt_otherwise_cost_both(monkeypatch: pytest
     place = next(place for place, site in enumerate(TEN.ids) if site != liar)
     dealing_badly(monkeypatch, [liar], to_one_holder(place, ROWS + 5))
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     judged = run.collection.candidates
     assert judged is not None
     assert (set(judged.refused), judged.num_faulty) == ({liar, TEN.ids[place]}, 1)

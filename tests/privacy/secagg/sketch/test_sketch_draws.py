@@ -21,7 +21,7 @@ from foedus.privacy.secagg.protocol.dealing import (
 )
 from foedus.privacy.secagg.protocol.share_messages import Selection, hash_deals, hash_proofs, hash_selection
 from foedus.privacy.secagg.protocol.share_sizes import proof_elements, proof_width
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, P
 from foedus.privacy.sharing.sketches import BUCKETS, ROWS, TABLES
 from secure_sums import federation
@@ -51,7 +51,7 @@ def test_the_matrix_is_the_one_written_down_and_hangs_on_the_view() -> None:
 def test_the_view_hangs_on_everybodys_words() -> None:
     """So nobody can know the matrix before the last upload."""
     run = sketch_server(TEN, sketched(TEN, num_coordinates=20))
-    run.to(Phase.DEALS)
+    run.to(MaskingPhase.DEALS)
     collection = run.collection
     keys, dealers, masked = list(collection.masks.keys.values()), list(TEN.ids), list(collection.masks.masked.values())
     assert view_digest(run.described.sid, keys, dealers, masked) == collection.view

@@ -15,7 +15,7 @@ from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.protocol.share_messages import EncryptedShare, ShareDelivery, detach_shares, hash_proofs
 from foedus.privacy.secagg.server import share_verification as judging
 from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, Integers, P, Stream, add
 from foedus.privacy.sharing.sketches import ROWS
 from secure_sums import federation
@@ -69,7 +69,7 @@ def test_bits_that_are_none_are_their_dealers_fault(monkeypatch: pytest.MonkeyPa
     run, liar = start()
     run.deal()
     proving_badly(monkeypatch, run, liar, add_constant)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert refused(run) == {liar}
     run.require_exact()
 
@@ -80,7 +80,7 @@ def test_a_proof_that_one_holder_got_otherwise_is_a_contradiction(monkeypatch: p
     liar = next(site for site in TEN.ids[:9] if site not in masking)
     run.deal()
     proving_badly(monkeypatch, run, liar, add_to_one)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert refused(run) == {liar, TEN.ids[9]}
     run.require_exact()
 
@@ -92,13 +92,13 @@ def test_a_sketch_that_wraps_around_has_no_proof_and_is_implausible_without(
     run, liar = start(strict=strict)
     dealing_badly(monkeypatch, [liar], wrap_around)
     run.deal()
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     assert refused(run) == {liar}
     assert run.collection.candidates is not None
     reason = run.collection.candidates.refused[liar]
     assert ("inconsistent with those of the other sites" in reason) is strict
     assert ("impossible inner products" in reason) is not strict
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()
 
 
@@ -111,7 +111,7 @@ def test_were_it_plausible_the_sum_of_sketches_would_still_be_none_of_short_ones
     monkeypatch.setattr(judging, "find_over_norm", lambda *_: ())
     run.collection.choose = lambda judged: judged.sites
     run.deal()
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert liar in run.collection.selected
     recover_selected_masks(run.collection)
     fails(run.result, "sketch-mismatch")
@@ -127,11 +127,11 @@ def test_a_site_whose_sketch_cannot_be_proved_short_leaves() -> None:
     vector = state.sharing.vector.reveal_bytes()
     assert len(vector) == 8 * ROWS
     site.stored = type(site.stored)(table.replace(vector.hex(), (b"\0\0\0\0\0\x01\0\0" * ROWS).hex()))
-    run.to(Phase.AGREEMENTS)
+    run.to(MaskingPhase.AGREEMENTS)
     assert site.refusal is not None
     assert site.refusal.code == "bad-dealer"
     assert site.state.stage is Stage.ENDED
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()
 
 
@@ -183,7 +183,7 @@ def test_two_lists_of_proofs_are_answered_by_nobody_unless_nothing_need_be_agree
 ) -> None:
     run, _ = start()
     run.deal()
-    run.to(Phase.AGREEMENTS)
+    run.to(MaskingPhase.AGREEMENTS)
     if not agreed:
         monkeypatch.setattr(SessionDescriptor, "needed_acks", property(lambda _: 5))
     answers = shown_two_lists(run)
@@ -194,7 +194,7 @@ def test_two_lists_of_proofs_are_answered_by_nobody_unless_nothing_need_be_agree
 def test_products_are_not_answered_before_the_proofs_are_confirmed() -> None:
     run, _ = start()
     run.deal()
-    run.to(Phase.AGREEMENTS)
+    run.to(MaskingPhase.AGREEMENTS)
     boxes = tuple(box_for(run, dealer, TEN.ids[0], Kind.DEAL) for dealer in TEN.ids[1:])
     site = run.sites[TEN.ids[0]]
     assert site.receive(frame(Kind.BOXES, run.described.sid, ShareDelivery((), boxes).to_bytes())) is None

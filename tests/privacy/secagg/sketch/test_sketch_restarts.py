@@ -12,7 +12,7 @@ from foedus.privacy.secagg.client.state import ERASED, Stage, deserialise_state,
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.share_phases import SharingServer
 from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks, unmask_selected
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from secure_sums import federation, local
 from sketched_sums import PHASES, PROVED_PHASES, SECRET, SketchServer, sketch, sketch_server, sketched
 
@@ -23,7 +23,7 @@ BECAUSE = Rejection(AbortCode.POLICY, "because", (b"a" * 16,))
 EVERY_PHASE = [(phase, False) for phase in PHASES] + [(phase, True) for phase in PROVED_PHASES[3:]]
 
 
-def at(phase: Phase, *, strict: bool = False) -> SketchServer:
+def at(phase: MaskingPhase, *, strict: bool = False) -> SketchServer:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
     run.to(phase)
     return run
@@ -31,7 +31,7 @@ def at(phase: Phase, *, strict: bool = False) -> SketchServer:
 
 @pytest.mark.quick("14-True")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
-def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(phase: Phase, strict: bool) -> None:
+def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(phase: MaskingPhase, strict: bool) -> None:
     for site in at(phase, strict=strict).sites.values():
         state = site.state
         assert deserialise_state(serialise_state(state)) == state
@@ -51,11 +51,11 @@ def test_every_message_repeated_gets_the_very_same_bytes(strict: bool) -> None:
     seen: list[tuple[bytes, bytes | None]] = [(run.collection.offer(), site.sent[-1])]
     for phase in (PROVED_PHASES if strict else PHASES)[1:]:
         before = len(site.sent)
-        if phase is Phase.MASKED:
+        if phase is MaskingPhase.MASKED:
             run.send()
             seen.append((run.outbox[site.id], None))
             run.mask()
-        elif phase is Phase.DEALS:
+        elif phase is MaskingPhase.DEALS:
             run.send()
             seen.append((run.outbox[site.id], None))
             run.deal()
@@ -72,7 +72,7 @@ def test_every_message_repeated_gets_the_very_same_bytes(strict: bool) -> None:
 
 
 def test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked() -> None:
-    run = at(Phase.MASKED)
+    run = at(MaskingPhase.MASKED)
     run.send()
     site = run.sites[TEN.ids[0]]
     assert site.state.stage is Stage.SETTLED
@@ -92,7 +92,7 @@ def test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked() -> None:
     assert not state.sharing.update_digest
     run.take(dealt)
     run.deal({site.id})
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()
     assert sketch(site, update_D) is None
     assert site.refusal is not None
@@ -100,7 +100,7 @@ def test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked() -> None:
 
 
 def test_a_site_keeps_no_longer_than_it_needs() -> None:
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     states = [run.sites[TEN.ids[0]].state]
     for phase in PHASES[4:]:
         run.to(phase)
@@ -122,10 +122,12 @@ def test_a_site_keeps_no_longer_than_it_needs() -> None:
 
 @pytest.mark.quick("14-False")
 @pytest.mark.parametrize(("killed_in", "strict"), EVERY_PHASE)
-def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(killed_in: Phase, strict: bool) -> None:
+def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
+    killed_in: MaskingPhase, strict: bool
+) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
     phases = PROVED_PHASES if strict else PHASES
-    last = phases[phases.index(Phase.PRODUCTS) - 1]
+    last = phases[phases.index(MaskingPhase.PRODUCTS) - 1]
     run.to(last if killed_in in PHASES[5:] else killed_in)
     if killed_in in PHASES[5:]:  # with a liar, so that what is decided at random shows
         run.send_changed({TEN.ids[2]: lambda body: b"\1" + body[1:]})
@@ -143,12 +145,12 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
                     assert again.receive(accepted, words_digest=digest, num_bytes=size) is None
         if phase is not killed_in:
             outbox = again.close()
-    if killed_in is not Phase.KEYS:
+    if killed_in is not MaskingPhase.KEYS:
         assert outbox == run.outbox
     assert again.phase is run.collection.phase
     assert again.waiting == run.collection.waiting
     assert again.selected == run.collection.selected
-    if killed_in is Phase.SUMS:
+    if killed_in is MaskingPhase.SUMS:
         rows = [(site, run.rows[site]) for site in again.selected]
         found = unmask_selected(again, recover_selected_masks(again), rows)
         assert np.array_equal(found.sum_D, run.require_exact().sum_D)
@@ -157,7 +159,7 @@ def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(ki
 
 def test_an_answer_of_a_site_that_was_killed_before_it_stored_anything_is_the_first() -> None:
     """Killed before the state was stored, nothing has left; the shares are drawn afresh, and only those are dealt."""
-    run = at(Phase.MASKED)
+    run = at(MaskingPhase.MASKED)
     run.send()
     site = run.sites[TEN.ids[0]]
     before = site.stored
@@ -170,6 +172,6 @@ def test_an_answer_of_a_site_that_was_killed_before_it_stored_anything_is_the_fi
     run.take(fresh)
     assert run.collection.receive(lost) is not None
     run.deal({site.id})
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()
     assert [message[0] for message in site.sent].count(Kind.DEAL) == 2

@@ -12,7 +12,7 @@ from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.parameters.sketch import sketch_shift, sketch_update
 from foedus.privacy.secagg.protocol.share_messages import Products
 from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.sketches import round_sketch
 from secure_sums import federation
 from sketched_sums import PHASES, SECRET, SketchServer, sketch_server, sketched
@@ -45,13 +45,13 @@ def seen() -> tuple[SketchServer, set[bytes], str]:
         logger.warning("%r %r", run.collection, more)
 
     for phase in PHASES[:5]:
-        run.to(phase, {TEN.ids[3]: Phase.AGREEMENTS})
+        run.to(phase, {TEN.ids[3]: MaskingPhase.AGREEMENTS})
         look()
     run.send_changed({TEN.ids[6]: lambda body: b"\1" + body[1:]})
     look(*run.collection.products.values())
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     look(run.collection.candidates, run.collection.dealing)
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     opening = recover_selected_masks(run.collection)
     secrets.update(seed.reveal_bytes() for seed in (*opening.plus, *opening.minus))
     look(opening, run.require_exact(), run.refusals)

@@ -23,7 +23,7 @@ from foedus.privacy.secagg.protocol.share_messages import (
     hash_deals,
     hash_selection,
 )
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import to_integers
 from foedus.privacy.sharing.packing import reconstruct_blocks
 from foedus.privacy.sharing.sketches import ROWS
@@ -37,7 +37,7 @@ TEN = federation(10)
 COLLUDERS, HONEST = TEN.ids[:2], TEN.ids[2:]
 
 
-def at(phase: Phase) -> SketchServer:
+def at(phase: MaskingPhase) -> SketchServer:
     run = sketch_server(TEN, sketched(TEN))
     run.to(phase)
     return run
@@ -70,7 +70,7 @@ def signed_by(run: SketchServer, kind: Kind, sites: Sequence[bytes], body: bytes
     ],
 )
 def test_a_selection_that_does_not_hide_an_update_is_refused(weights: list[int], code: str) -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     assert run.described.needed_survivors == 5
     message = selecting(run, dict(zip(HONEST, weights, strict=False)))
     requires(run.sites[HONEST[0]], message, code)
@@ -78,12 +78,12 @@ def test_a_selection_that_does_not_hide_an_update_is_refused(weights: list[int],
 
 def test_a_selection_of_a_site_that_has_dealt_nothing_is_refused() -> None:
     run = sketch_server(TEN, sketched(TEN))
-    run.to(Phase.PRODUCTS, {TEN.ids[9]: Phase.DEALS})
+    run.to(MaskingPhase.PRODUCTS, {TEN.ids[9]: MaskingPhase.DEALS})
     requires(run.sites[HONEST[0]], selecting(run, dict.fromkeys(TEN.ids[4:], 1)), "bad-list")
 
 
 def test_the_server_itself_refuses_what_the_sites_would() -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     run.collection.choose = lambda judged: judged.sites[:4]
     with pytest.raises(SecureSumFailed, match="4 sites hides an update less well than 5") as caught:
         run.collection.close()
@@ -92,7 +92,7 @@ def test_the_server_itself_refuses_what_the_sites_would() -> None:
     with pytest.raises(ValueError, match="only choose from the candidate sites"):
         run.collection.close()
     run.collection.choose = lambda judged: judged.sites[:5]
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     run.require_exact()
 
 
@@ -100,7 +100,7 @@ def test_the_server_itself_refuses_what_the_sites_would() -> None:
 
 
 def test_two_selections_shown_to_two_halves_are_opened_by_neither() -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     selections = (Selection(dict.fromkeys(TEN.ids[:8], 1)), Selection(dict.fromkeys(TEN.ids[:7], 1)))
     agreement = run.sites[HONEST[0]].state.sharing.challenge  # type: ignore[union-attr]
     halves = (HONEST[:4], HONEST[4:])
@@ -118,7 +118,7 @@ def test_two_selections_shown_to_two_halves_are_opened_by_neither() -> None:
 
 
 def test_a_second_selection_is_refused_and_the_first_not_opened_either() -> None:
-    run = at(Phase.ACKS)
+    run = at(MaskingPhase.ACKS)
     requires(run.sites[HONEST[0]], selecting(run, dict.fromkeys(TEN.ids[:7], 1)), "bad-message")
     acks = [run.collection.masks.acks[site] for site in TEN.ids]
     message = frame(Kind.ACK_LIST, run.described.sid, encode_signed_list(acks))
@@ -127,7 +127,7 @@ def test_a_second_selection_is_refused_and_the_first_not_opened_either() -> None
 
 
 def test_of_every_site_one_secret_is_opened_and_whose_seed_the_selection_says() -> None:
-    run = at(Phase.SUMS)
+    run = at(MaskingPhase.SUMS)
     selected = set(run.collection.selected)
     assert 5 <= len(selected) < 10
     for site in run.sites.values():
@@ -179,18 +179,18 @@ def box_for(run: SketchServer, dealer: bytes, holder: bytes) -> EncryptedShare:
 
 def test_two_lists_of_deals_are_answered_by_nobody() -> None:
     """Or else products with one set of masks and with another could be told from those with both."""
-    assert set(shown_two_lists(at(Phase.DEALS))) == {None}
+    assert set(shown_two_lists(at(MaskingPhase.DEALS))) == {None}
 
 
 def test_without_the_agreement_both_would_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     """The control arm."""
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     monkeypatch.setattr(SessionDescriptor, "needed_acks", property(lambda _: 5))
     assert None not in shown_two_lists(run)
 
 
 def test_a_list_of_deals_without_enough_masks_is_refused() -> None:
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     masking = run.collection.dealing.mask_dealers
     without = [site for site in TEN.ids if site not in masking[:2]]
     site = next(site for site in without if site in HONEST)
@@ -198,13 +198,13 @@ def test_a_list_of_deals_without_enough_masks_is_refused() -> None:
 
 
 def test_a_list_of_deals_without_its_own_or_with_too_few_is_refused() -> None:
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     requires(run.sites[HONEST[0]], deals_message(run, [site for site in TEN.ids if site != HONEST[0]]), "late")
     requires(run.sites[HONEST[1]], deals_message(run, TEN.ids[:6]), "too-few")
 
 
 def test_a_deal_of_another_view_is_refused() -> None:
-    run = at(Phase.DEALS)
+    run = at(MaskingPhase.DEALS)
     deals = dict(run.collection.deals)
     (deals[COLLUDERS[0]],) = signed_by(run, Kind.DEAL, COLLUDERS[:1], bytes(32) + deals[COLLUDERS[0]].body[32:])
     message = frame(Kind.DEALS, run.described.sid, encode_signed_list([deals[site] for site in sorted(deals)]))
@@ -214,7 +214,7 @@ def test_a_deal_of_another_view_is_refused() -> None:
 @pytest.mark.parametrize("what", ["spoilt", "of another holder", "missing"])
 def test_a_box_that_is_not_the_one_dealt_is_refused(what: str) -> None:
     """A mask that does not reach its holder would be missing in its answer, and the products bare."""
-    run = at(Phase.AGREEMENTS)
+    run = at(MaskingPhase.AGREEMENTS)
     honest = run.collection.close()[HONEST[0]]
     received = ShareDelivery.from_bytes(honest[33:], Kind.AGREE, run.described.sid)
     boxes = list(received.boxes)
@@ -233,12 +233,12 @@ def test_a_box_that_is_not_the_one_dealt_is_refused(what: str) -> None:
 
 
 def test_a_third_sketch_of_one_update_is_refused() -> None:
-    run = at(Phase.PRODUCTS)
+    run = at(MaskingPhase.PRODUCTS)
     for attempt, joins in ((2, True), (3, False)):
         again = replace(run.described, attempt=attempt)
         second = sketch_server(TEN, again, sites=list(run.sites.values()))
         if joins:
-            second.to(Phase.PRODUCTS)
+            second.to(MaskingPhase.PRODUCTS)
             continue
         site = run.sites[HONEST[0]]
         assert site.join(second.collection.offer(), local(again)) is None
@@ -258,7 +258,7 @@ def test_two_selections_of_two_attempts_are_not_both_summed_unless_sites_forget(
     staying, victim = HONEST[0], HONEST[5]
     others = tuple(site for site in TEN.ids if site != staying)
     first = sketch_server(TEN, sketched(TEN), choose=lambda _: [site for site in others if site != victim])
-    first.to(Phase.ACKS)
+    first.to(MaskingPhase.ACKS)
     message, dealing, told = first.collection.close()[staying], first.collection.dealing, []
     for site in sorted((staying, *COLLUDERS)):
         before = first.sites[site].stored
@@ -287,7 +287,7 @@ def test_two_selections_of_two_attempts_are_not_both_summed_unless_sites_forget(
 
 
 def test_after_the_sum_there_is_no_other_attempt() -> None:
-    run = at(Phase.SUMS)
+    run = at(MaskingPhase.SUMS)
     again = replace(run.described, attempt=2)
     site = run.sites[HONEST[0]]
     assert site.join(sketch_server(TEN, again).collection.offer(), local(again)) is None

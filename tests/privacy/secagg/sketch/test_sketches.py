@@ -13,7 +13,7 @@ from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.parameters.sketch import MAX_BOUND, update_norm_bound
-from foedus.privacy.secagg.server.state_machine import Phase
+from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -48,7 +48,7 @@ EVERY_PHASE = [(phase, False) for phase in PHASES] + [(phase, True) for phase in
 
 @pytest.mark.quick("14-False")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
-def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Phase, strict: bool) -> None:
+def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: MaskingPhase, strict: bool) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
     gone = TEN.ids[3]
     run.run({gone: phase})
@@ -61,19 +61,19 @@ def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Pha
         assert gone not in found.survivors
 
 
-def finish(run: SketchServer, leaves: dict[bytes, Phase]) -> UnmaskedSum:
+def finish(run: SketchServer, leaves: dict[bytes, MaskingPhase]) -> UnmaskedSum:
     run.run(leaves)
     return run.result()
 
 
 @pytest.mark.quick("14-True")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
-def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: Phase, strict: bool) -> None:
+def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: MaskingPhase, strict: bool) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
     with pytest.raises(SecureSumFailed) as caught:
         finish(run, dict.fromkeys(TEN.ids[3:9], phase))
     assert caught.value.reason == "too-few"
-    if phase is not Phase.SUMS:
+    if phase is not MaskingPhase.SUMS:
         assert not any(message[0] == Kind.SUM for site in run.sites.values() for message in site.sent)
 
 
@@ -81,8 +81,8 @@ def test_drop_outs_are_those_of_all_phases_together() -> None:
     made = federation(20)
     described = sketched(made, wrong_holders=3, dropouts=5, byzantine=3)
     run = sketch_server(made, described)
-    leaves = {made.ids[2]: Phase.SHARES, made.ids[5]: Phase.DEALS, made.ids[7]: Phase.AGREEMENTS}
-    run.run(leaves | {made.ids[9]: Phase.PRODUCTS, made.ids[11]: Phase.SUMS})
+    leaves = {made.ids[2]: MaskingPhase.SHARES, made.ids[5]: MaskingPhase.DEALS, made.ids[7]: MaskingPhase.AGREEMENTS}
+    run.run(leaves | {made.ids[9]: MaskingPhase.PRODUCTS, made.ids[11]: MaskingPhase.SUMS})
     found = run.require_exact()
     assert len(found.survivors) >= described.needed_survivors
 
@@ -95,18 +95,18 @@ def test_drop_outs_are_those_of_all_phases_together() -> None:
     st.booleans(),
 )
 def test_whoever_leaves_or_lies_the_sum_is_exact_or_there_is_none(
-    leaves: dict[int, Phase], liars: set[int], strict: bool
+    leaves: dict[int, MaskingPhase], liars: set[int], strict: bool
 ) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict, num_coordinates=20))
     gone = {TEN.ids[place]: phase for place, phase in leaves.items()}
     answering = PROVED_PHASES if strict else PHASES
-    before, absent = answering[answering.index(Phase.PRODUCTS) - 1], {Phase.ACKS, Phase.SUMS}
+    before, absent = answering[answering.index(MaskingPhase.PRODUCTS) - 1], {MaskingPhase.ACKS, MaskingPhase.SUMS}
     try:
         run.to(before, gone)
         held_back = {site for site, phase in gone.items() if phase not in absent}
         lies = {TEN.ids[place]: lying(place) for place in liars}
         run.send_changed(lies | dict.fromkeys(held_back, lambda _: b""))
-        run.to(Phase.SUMS, gone)
+        run.to(MaskingPhase.SUMS, gone)
         found = run.require_exact()
     except SecureSumFailed as error:
         few = error.reason == "too-few" and len(gone) > run.described.dropouts
@@ -166,7 +166,7 @@ def test_multi_krum_selects_as_by_the_updates_themselves(attack: Callable[[Rows,
 
 def test_a_rule_is_shown_estimates_of_the_distances() -> None:
     run = sketch_server(TEN, sketched(TEN, num_coordinates=3000))
-    run.to(Phase.ACKS)
+    run.to(MaskingPhase.ACKS)
     judged = run.collection.candidates
     assert judged is not None
     exact_PP = geometry(whole(run, judged.sites)).squared_PP
@@ -181,7 +181,7 @@ def test_unclipped_update_is_excluded_by_its_sketch() -> None:
     long_D = run.updates[TEN.ids[4]].astype(np.float64)
     long_D = np.rint(long_D * (1.4 * update_norm_bound(run.described) / np.linalg.norm(long_D))).astype("<i4")
     run.attack({TEN.ids[4]: long_D.view("<u4")})
-    run.to(Phase.SUMS)
+    run.to(MaskingPhase.SUMS)
     assert run.collection.candidates is not None
     assert "exceeds the clip norm" in run.collection.candidates.refused[TEN.ids[4]]
     assert TEN.ids[4] not in run.require_exact().survivors
@@ -229,6 +229,6 @@ def test_the_bound_is_the_norm_that_quantising_keeps_to() -> None:
     described = sketched(TEN)
     assert update_norm_bound(described) <= MAX_BOUND
     run = sketch_server(TEN, described)
-    run.to(Phase.MASKED)
+    run.to(MaskingPhase.MASKED)
     lengths = np.linalg.norm(whole(run, TEN.ids).astype(float), axis=1)
     assert lengths.max() <= update_norm_bound(described)
