@@ -74,7 +74,7 @@ baseline: $(VENV)/.installed-dev
 	$(BIN)/python -m foedus.protos.compatibility --update
 
 bench: .venv-bench/.installed
-	@for file in benchmarks/[!_]*.py; do .venv-bench/bin/python "$$file" --json || exit 1; done
+	@for file in benchmarks/*.py; do .venv-bench/bin/python "$$file" --json || exit 1; done
 
 wheel: $(VENV)/.installed-dev
 	$(BIN)/python -m build --wheel

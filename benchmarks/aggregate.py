@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from _processes import run_isolated
-from _report import make_parser, make_row, print_json, table, update_page
-from _rules import RULES, Size, make_update, measure, rule_workload
-from _timing import machine, time_interleaved
 from foedus.aggregators.compute.rows import FLOAT_BYTES, ArrayRows, MappedRows, Rows, Window
 from foedus.simulations.scenarios.chart import log_chart
+from support.processes import run_isolated
+from support.report import make_parser, make_row, print_json, table, update_page
+from support.rules import RULES, Size, make_update, measure, rule_workload
+from support.timing import machine, time_interleaved
 
 GROWTH_RULES = ["mean", "median", "trimmed-mean", "meamed", "multi-krum", "bulyan", "geometric-median", "mda"]
 GROWTH_N = (10, 20, 50, 100)

@@ -24,13 +24,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import _torch_baselines
 import numpy as np
 import torch
 import torch.distributed as dist
-from _ranks import run_on_ranks
-from _report import make_parser, make_row, print_json
-from _timing import machine
 from foedus.client_sdk.cluster.jobs.auto_layout import estimate_layout, load_or_probe
 from foedus.client_sdk.cluster.jobs.site_task import SiteTask
 from foedus.client_sdk.cluster.mesh import make_mesh
@@ -56,6 +52,10 @@ from foedus.examples.shakespeare.task import LENGTH, task_for
 from foedus.examples.shakespeare.text import ALPHABET
 from foedus.modelfile import ModelFile, write_model
 from foedus.plan import LocalTraining
+from support import torch_baselines
+from support.ranks import run_on_ranks
+from support.report import make_parser, make_row, print_json
+from support.timing import machine
 
 BATCH = 16
 CPU = torch.device("cpu")
@@ -67,15 +67,15 @@ class Arm:
 
     layout: ParallelLayout
     micro_batch_size: int
-    baseline: Callable[[CharacterGPT], _torch_baselines.Step]
+    baseline: Callable[[CharacterGPT], torch_baselines.Step]
 
 
 ARMS = {
-    "one process": Arm(ParallelLayout(), BATCH, _torch_baselines.one_process),
-    "dp 2": Arm(ParallelLayout(dp=2), BATCH // 2, _torch_baselines.replicas),
-    "dp 2, sharded": Arm(ParallelLayout(dp=2, shard=True), BATCH // 2, _torch_baselines.sharded),
-    "tp 2": Arm(ParallelLayout(tp=2), BATCH, _torch_baselines.tensor_parallel),
-    "pp 2": Arm(ParallelLayout(pp=2), BATCH // 4, partial(_torch_baselines.pipeline, micro_batches=4)),
+    "one process": Arm(ParallelLayout(), BATCH, torch_baselines.one_process),
+    "dp 2": Arm(ParallelLayout(dp=2), BATCH // 2, torch_baselines.replicas),
+    "dp 2, sharded": Arm(ParallelLayout(dp=2, shard=True), BATCH // 2, torch_baselines.sharded),
+    "tp 2": Arm(ParallelLayout(tp=2), BATCH, torch_baselines.tensor_parallel),
+    "pp 2": Arm(ParallelLayout(pp=2), BATCH // 4, partial(torch_baselines.pipeline, micro_batches=4)),
 }
 
 
@@ -87,7 +87,7 @@ def make_task(width: int) -> TorchTask:
 def prepare_rank(task: TorchTask, arm: Arm, steps: int) -> tuple[ShardedModel, Batches, TrainingJob]:
     """Return this rank's part of the model, its data and a training job."""
     training = LocalTraining(
-        steps=steps, batch_size=BATCH, optimizer="adamw", learning_rate=_torch_baselines.LEARNING_RATE
+        steps=steps, batch_size=BATCH, optimizer="adamw", learning_rate=torch_baselines.LEARNING_RATE
     )
     data = Batches(task.train_data(), BATCH, task.collate, CPU)
     sample = data.batch(range(arm.micro_batch_size))
@@ -248,7 +248,7 @@ PLANNED_MICRO = BATCH // 4
 
 def planned_seconds(layout: ParallelLayout, width: int, steps: int, repeats: int) -> float:
     """Return this rank's median step time in a layout."""
-    model, data, job = prepare_rank(make_task(width), Arm(layout, PLANNED_MICRO, _torch_baselines.one_process), steps)
+    model, data, job = prepare_rank(make_task(width), Arm(layout, PLANNED_MICRO, torch_baselines.one_process), steps)
     samples = []
     for repeat in range(repeats + 1):
         dist.barrier()
@@ -267,7 +267,7 @@ def planner_row(width: int, steps: int, repeats: int) -> dict[str, Any]:
     )
     settings = ClusterSettings(micro_batch_size=PLANNED_MICRO, processes_per_machine=4)
     training = LocalTraining(
-        steps=steps, batch_size=BATCH, optimizer="adamw", learning_rate=_torch_baselines.LEARNING_RATE
+        steps=steps, batch_size=BATCH, optimizer="adamw", learning_rate=torch_baselines.LEARNING_RATE
     )
     with tempfile.TemporaryDirectory() as name:
         home = Path(name)

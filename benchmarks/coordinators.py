@@ -23,8 +23,6 @@ from statistics import mean
 from typing import Any
 
 import numpy as np
-from _report import make_parser, make_row, print_json
-from _timing import machine
 from foedus.client_sdk.tasks.array_task import ArrayTask
 from foedus.modelfile import Model, ModelFile
 from foedus.plan import Buffer, Cohort, Evaluation, Gossip, LocalTraining, Plan
@@ -35,6 +33,8 @@ from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import CABLE, DSL, MOBILE, Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually
 from foedus.simulations.virtual.timed_run import count_bytes
+from support.report import make_parser, make_row, print_json
+from support.timing import machine
 
 # Scale bandwidth so that this 650-parameter model transfers as slowly as one with 2.5 million.
 SCALE = 650 / 2.5e6

@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from _report import make_parser, make_row, print_json
-from _timing import machine, peak_mb, time_interleaved
 from foedus.aggregators.compute.engine import block_columns
 from foedus.aggregators.compute.rows import FileRows, Window
 from foedus.aggregators.decision import Combination, Coordinatewise, Middle, WeightedSum
@@ -23,6 +21,8 @@ from foedus.modelfile import Model, write_model
 from foedus.server.model_update.combine import step_model
 from foedus.server.model_update.update_file import UpdateFile
 from foedus.server.optimizers import FedAdam, FedAvg, ServerOptimizer
+from support.report import make_parser, make_row, print_json
+from support.timing import machine, peak_mb, time_interleaved
 
 
 def main() -> None:

@@ -19,9 +19,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from _processes import run_isolated
-from _report import make_parser, make_row, print_json
-from _timing import Workload, machine, time_interleaved
 from foedus.client_sdk.dpsgd.clipper import Clipper, GhostClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.opacus_clippers import OpacusClipper
@@ -29,6 +26,9 @@ from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
+from support.processes import run_isolated
+from support.report import make_parser, make_row, print_json
+from support.timing import Workload, machine, time_interleaved
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.profiler import ProfilerActivity, profile

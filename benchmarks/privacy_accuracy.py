@@ -20,9 +20,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from _images import load_dataset
-from _processes import make_pool
-from _report import make_parser, make_row, print_json, table, update_page
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.task import Task
 from foedus.client_sdk.tasks.torch_task import TorchTask
@@ -31,6 +28,9 @@ from foedus.plan import ExamplePrivacy, LocalTraining, Plan
 from foedus.simulations.datasets.images import CLASSES, Images, LabelledImages
 from foedus.simulations.partitions import iid
 from foedus.simulations.partitions.partitioners import Indices
+from support.images import load_dataset
+from support.processes import make_pool
+from support.report import make_parser, make_row, print_json, table, update_page
 from torch import nn
 from torch.utils.data import TensorDataset
 

@@ -20,16 +20,16 @@ from typing import Any
 
 import numpy as np
 import torch
-from _images import load_dataset
-from _processes import make_pool
-from _report import make_parser, make_row, print_json, table, update_page
-from _training import AttackSpec, Training, final_accuracy
 from foedus.aggregators import rule
 from foedus.aggregators.aggregator import Aggregator
 from foedus.errors import TooFewUpdates
 from foedus.simulations.datasets.images import Images
 from foedus.simulations.partitions import dirichlet, iid
 from foedus.simulations.partitions.partitioners import Indices
+from support.images import load_dataset
+from support.processes import make_pool
+from support.report import make_parser, make_row, print_json, table, update_page
+from support.training import AttackSpec, Training, final_accuracy
 
 Parameters = dict[str, Any]
 

@@ -23,13 +23,6 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from _flower_secagg import flower_workloads
-from _processes import run_isolated
-from _report import make_parser, make_row, print_json
-from _rounds import RoundTimes, time_foedus_rounds
-from _secagg_session import Session, count_upload_bytes, make_group, masked_state, record_session, time_server_phases
-from _shares import share_workloads
-from _timing import Timing, Workload, machine, peak_mb, time_interleaved
 from foedus.privacy.secagg.client.join import join
 from foedus.privacy.secagg.client.masking import mask
 from foedus.privacy.secagg.client.state_machine import receive
@@ -37,6 +30,20 @@ from foedus.privacy.secagg.crypto.prg import KEYSTREAM_BYTES, Keystream, apply_m
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import RecoveredMasks, recover_masks, unmask_sum
 from foedus.privacy.secrets import Secret
+from support.flower_secagg import flower_workloads
+from support.processes import run_isolated
+from support.report import make_parser, make_row, print_json
+from support.rounds import RoundTimes, time_foedus_rounds
+from support.secagg_session import (
+    Session,
+    count_upload_bytes,
+    make_group,
+    masked_state,
+    record_session,
+    time_server_phases,
+)
+from support.shares import share_workloads
+from support.timing import Timing, Workload, machine, peak_mb, time_interleaved
 
 DROPOUTS = 3  # sites that drop out after sharing their keys
 SELECTED = 0.8  # fraction of updates that a rule selects from their sketches

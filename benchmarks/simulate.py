@@ -32,8 +32,8 @@ from foedus.simulations.datasets.images import load_images
 from foedus.simulations.datasets.synthetic import softmax_task
 
 sys.path.insert(0, str(Path(__file__).parent))  # this file is also loaded as a task module
-from _report import make_parser, make_row, print_json
-from _timing import machine, time_interleaved
+from support.report import make_parser, make_row, print_json
+from support.timing import machine, time_interleaved
 
 EXAMPLES = 14  # per site
 TRAINING = {"epochs": 1, "batch_size": 10, "learning_rate": 0.1}

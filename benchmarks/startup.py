@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 
-from _report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json
 
 COMMANDS = {
     "foedus --help": ["-m", "foedus", "--help"],

@@ -19,13 +19,13 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
-from _flower import time_flower_rounds
-from _report import make_parser, print_json
-from _rounds import RoundTimes, status_mb, time_foedus_rounds
 from foedus.privacy.pki.certificates import issue, new_authority, new_key_pem, new_request
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.channel import CHUNK_BYTES, SERVER_OPTIONS, secure_channel
 from foedus.simulations.local import free_port
+from support.flower import time_flower_rounds
+from support.report import make_parser, print_json
+from support.rounds import RoundTimes, status_mb, time_foedus_rounds
 
 ECHO = "/bench.Echo/Stream"
 DAY = 86_400.0

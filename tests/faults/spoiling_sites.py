@@ -11,7 +11,7 @@ from foedus.core import logs
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "support" / "secagg"))
 
-from spoilers import deals_shares_of_another_seed
+from faulty_sites import deals_shares_of_another_seed
 
 if __name__ == "__main__":
     eager_sites.hurry()

@@ -24,7 +24,7 @@ from foedus.privacy.peers.envelopes import ExchangeId
 from foedus.protos.messages import Phase, Work
 from foedus.simulations.virtual.peer_transport import PeerNetwork
 from merge_ledgers import ledger_of
-from peer_orders import order_among
+from peer_assignments import order_among
 
 SITES = "berlin", "cologne", "munich", "paris"
 INITIAL = Model.of(infer_layout({"w": np.zeros(4, np.float32)}), {"w": np.zeros(4, np.float32)})

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from faulty_sites import deals_shares_of_another_seed, id_of, mask_dealers_spoil_the_first_attempt
 from foedus.protos.messages import Phase
 from loopback import plan
 from real_sites import serving
 from secure_trial import secure_plan, secure_trial
-from spoilers import deals_shares_of_another_seed, id_of, mask_dealers_spoil_the_first_attempt
 
 pytestmark = pytest.mark.adversarial
 

@@ -21,9 +21,9 @@ from foedus.protos.messages import Phase, Refusal, SecureMessage, Work
 from foedus.protos.v1 import session_pb2
 from foedus.protos.wire import server_message_from_pb, site_message_to_pb
 from loopback import Credentials, RawSite
+from masked_sessions import Site
 from query_federation import QueryTrial, ages_of, asked, query_trial
 from real_sites import serving
-from secure_sums import Site
 
 pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 

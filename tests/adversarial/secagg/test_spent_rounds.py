@@ -7,13 +7,13 @@ import asyncio
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from faulty_sites import masks_another_update_than_it_sketches
 from foedus.cli import root
 from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.protos.messages import Phase, Work
 from loopback import plan
 from real_sites import serving
 from secure_trial import secure_trial
-from spoilers import masks_another_update_than_it_sketches
 
 pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 

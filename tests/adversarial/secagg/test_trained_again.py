@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from faulty_sites import masks_another_update_than_it_sketches
 from foedus.protos.messages import Phase
 from loopback import plan
 from real_sites import serving
 from secure_trial import secure_trial
-from spoilers import masks_another_update_than_it_sketches
 
 pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 

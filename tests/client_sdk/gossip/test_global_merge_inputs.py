@@ -17,7 +17,7 @@ from foedus.modelfile import Model
 from foedus.plan import Gossip
 from foedus.protos.messages import Evaluation, Phase, Work
 from foedus.simulations.virtual.peer_transport import FEDERATION, PeerNetwork
-from peer_orders import order_among
+from peer_assignments import order_among
 
 ARRAYS = {"w": np.zeros(2, np.float32)}
 INITIAL = Model.of(infer_layout(ARRAYS), ARRAYS)

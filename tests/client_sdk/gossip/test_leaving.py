@@ -20,7 +20,7 @@ from foedus.plan import Gossip
 from foedus.privacy.peers.envelopes import ExchangeId
 from foedus.protos.messages import Outcome, Phase, Release, Work
 from foedus.simulations.virtual.peer_transport import FEDERATION, PeerNetwork, SimulatedPeerTransport
-from peer_orders import order_among
+from peer_assignments import order_among
 
 ARRAYS = {"w": np.zeros(2, np.float32)}
 INITIAL = Model.of(infer_layout(ARRAYS), ARRAYS)

@@ -9,7 +9,7 @@ from foedus.client_sdk.rounds.budget import log_spent
 from foedus.privacy.accounting.renyi import epsilon
 from foedus.privacy.secagg.client.dp_events import make_site_event
 from foedus.privacy.secagg.parameters.descriptor import Noise
-from secure_sums import federation, server, session
+from masked_sessions import federation, server, session
 
 FIVE = federation(5)
 

@@ -13,7 +13,7 @@ from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, Work
-from secure_sums import MODEL, federation
+from masked_sessions import MODEL, federation
 from sketched_sums import sketch_server, sketched
 
 TEN = federation(10)

@@ -11,8 +11,8 @@ from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, SecureMessage, Work
 from foedus.server.storage.participations import ParticipationRecords
+from masked_sessions import federation
 from real_sites import serving
-from secure_sums import federation
 from secure_trial import VALUES, secure_plan, secure_trial
 from shared_sums import share_server, shared
 

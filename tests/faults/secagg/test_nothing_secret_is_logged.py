@@ -13,7 +13,7 @@ from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.plan import AggregatorPlan, Cohort, LocalTraining
 from query_federation import RECORDS, ages_of, asked, sexes_of
-from telling import forms
+from secret_encodings import forms
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 

@@ -31,7 +31,7 @@ from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.crypto.prg import Ring
 from foedus.privacy.secagg.crypto.quantise import encode_integers
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from secure_sums import Server, federation, server, session
+from masked_sessions import Server, federation, server, session
 
 TEN = federation(10)
 AGES = {"kind": "variance", "low": 0, "high": 120}

@@ -9,7 +9,7 @@ import pytest
 from foedus.privacy.analytics.differencing import can_isolate_sites, find_differencing_risk
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from secure_sums import federation, session
+from masked_sessions import federation, session
 
 SITES = [bytes([number]) * 16 for number in range(12)]
 

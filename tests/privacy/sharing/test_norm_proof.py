@@ -5,6 +5,7 @@ import os
 import numpy as np
 import pytest
 from by_definition import uniform
+from dense_reference import summed
 from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.rules.krum import MultiKrum
 from foedus.errors import ConfigError, InvalidUpdate
@@ -16,7 +17,6 @@ from foedus.privacy.sharing.norm_proof import PROJECTIONS, choose_width, decompo
 from foedus.privacy.sharing.packing import Packing, deal
 from foedus.privacy.sharing.selection import squared_distances
 from shared_updates import Dealt, dealt, stream
-from whole_vectors import summed
 
 PACKING = Packing(10, 2, 2, 1, 1)
 HOLDERS = list(range(10))

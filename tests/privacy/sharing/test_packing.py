@@ -5,6 +5,7 @@ import os
 
 import numpy as np
 import pytest
+from dense_reference import hidden_blocks
 from foedus.errors import ConfigError, QuorumNotMet
 from foedus.privacy.sharing.field import P, interpolation, matrix_product
 from foedus.privacy.sharing.packing import (
@@ -19,7 +20,6 @@ from foedus.privacy.sharing.packing import (
 from hypothesis import given
 from hypothesis import strategies as st
 from shared_updates import packings
-from whole_vectors import hidden_blocks
 
 
 def value(points: list[int], values: list[int], at: int) -> int:

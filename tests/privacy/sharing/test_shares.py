@@ -7,6 +7,7 @@ import os
 import numpy as np
 import pytest
 from by_definition import geometry, uniform
+from dense_reference import summed
 from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.rules.krum import MultiKrum
 from foedus.errors import InvalidUpdate, QuorumNotMet
@@ -19,7 +20,6 @@ from foedus.privacy.sharing.sums import WeightedSums
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from shared_updates import Dealt, dealt, packings
-from whole_vectors import summed
 
 CASES = [
     Packing(10, 2, 2, 1, 1),

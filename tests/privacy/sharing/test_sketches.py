@@ -5,6 +5,7 @@ import os
 import numpy as np
 import pytest
 from by_definition import geometry, uniform
+from dense_reference import summed
 from foedus.aggregators.geometry import Geometry
 from foedus.aggregators.rules.krum import MultiKrum
 from foedus.privacy.sharing.field import from_integers
@@ -27,7 +28,6 @@ from foedus.privacy.sharing.sketches import (
 from hypothesis import given
 from hypothesis import strategies as st
 from shared_updates import dealt, stream
-from whole_vectors import summed
 
 BOUND = 1 << 20
 SHIFT = choose_shift(BOUND)

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from apart_sums import apart_server, files_of, short_messages
 from foedus.errors import AccessDenied, DiskFull
 from foedus.privacy.secagg.client.share_files import ANSWER
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
@@ -21,7 +20,8 @@ from foedus.server.rounds.uploads import IncomingUpdate, UploadReceiver
 from foedus.server.secagg.sessions import SecAggSession, SecAggSessions
 from foedus.server.storage.blobs import Inbox
 from foedus.server.storage.records import RoundState
-from secure_sums import federation
+from masked_sessions import federation
+from out_of_band_sessions import apart_server, files_of, short_messages
 from shared_sums import shared
 
 WORK = Work("spring", 3, Phase.TRAIN)

@@ -21,7 +21,7 @@ from foedus.privacy.sharing.field import Elements, add
 from foedus.server.secagg.selection import evaluate_rule, make_group_combination, select_sites
 from hypothesis import given
 from hypothesis import strategies as st
-from secure_sums import federation
+from masked_sessions import federation
 from shared_sums import GROUPED, ShareServer, share_server, shared_in_groups
 from sketch_attacks import dealing_badly
 

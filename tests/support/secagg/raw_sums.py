@@ -16,7 +16,7 @@ from foedus.protos.messages import Assignment, Refusal, SecureMessage
 from foedus.protos.v1 import session_pb2
 from foedus.protos.wire import server_message_from_pb, site_message_to_pb
 from loopback import Credentials, Loopback, RawSite
-from secure_sums import Site
+from masked_sessions import Site
 
 
 @dataclass

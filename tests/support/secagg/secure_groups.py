@@ -18,7 +18,7 @@ from foedus.privacy.secagg.parameters.groups import group_sizes, group_threshold
 from foedus.privacy.secagg.server.groups import GroupServer, recover_group_masks, unmask_groups
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
-from secure_sums import Federation, Site, Talk, session, updates
+from masked_sessions import Federation, Site, Talk, session, updates
 
 
 def policy(**changes: Any) -> SumPolicy:

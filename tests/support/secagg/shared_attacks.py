@@ -8,7 +8,7 @@ from typing import Any
 from foedus.privacy.secagg.protocol.dealing import SharingScheme
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements
-from secure_sums import federation
+from masked_sessions import federation
 from shared_sums import ShareServer, next_session, share_server, shared
 
 TEN = federation(10)

@@ -26,7 +26,7 @@ from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.privacy.sharing.field import Integers
-from secure_sums import Federation, Site, Talk, session
+from masked_sessions import Federation, Site, Talk, session
 from sketched_sums import SECRET, benign, choosing
 
 POLICY = SumPolicy(modes=frozenset({Mode.SHARES}))

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from dense_reference import degree_answers, hidden_blocks, product_answers
 from foedus.privacy.sharing.dealer_checks import compute_mask_checks
 from foedus.privacy.sharing.field import Elements, Stream, from_integers
 from foedus.privacy.sharing.gram import pair_count
@@ -23,7 +24,6 @@ from foedus.privacy.sharing.packing import (
 )
 from foedus.privacy.sharing.sums import sum_shares
 from hypothesis import strategies as st
-from whole_vectors import degree_answers, hidden_blocks, product_answers
 
 
 def stream(seed: str) -> Stream:

@@ -15,7 +15,7 @@ from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_shares
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, Integers, Stream
 from foedus.privacy.sharing.sketches import round_sketch, squared_unit
-from secure_sums import Federation
+from masked_sessions import Federation
 from sketched_sums import SketchServer, sketch_server, sketched
 
 

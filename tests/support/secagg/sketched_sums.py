@@ -29,7 +29,7 @@ from foedus.privacy.secagg.server.share_verification import Candidates
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.privacy.secrets import Secret
-from secure_sums import Federation, Site, Talk, session
+from masked_sessions import Federation, Site, Talk, session
 
 SECRET = Secret(b"server's randomness, 32 bytes of.")
 POLICY = SumPolicy(modes=frozenset({Mode.SKETCH}))

@@ -11,7 +11,7 @@ from foedus.privacy.secagg.crypto.roster import Roster, create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
 from hypothesis import given
 from hypothesis import strategies as st
-from secure_sums import FEDERATION, federation, public
+from masked_sessions import FEDERATION, federation, public
 
 MADE = federation(4)
 PINNED = public(MADE.operator)

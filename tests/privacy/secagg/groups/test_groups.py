@@ -34,8 +34,8 @@ from foedus.privacy.secagg.parameters.groups import (
 from foedus.privacy.secagg.parameters.thresholds import majority
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
+from masked_sessions import federation
 from secure_groups import grouped, policy
-from secure_sums import federation
 
 MADE = federation(25)
 BASE = grouped(MADE, 5)

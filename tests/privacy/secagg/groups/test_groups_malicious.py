@@ -22,9 +22,9 @@ from foedus.privacy.secagg.protocol.messages import Keys, encode_signed_list, fr
 from foedus.privacy.secagg.server.groups import GroupServer
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
-from lying_servers import requires
+from malicious_servers import requires
+from masked_sessions import Site, federation, local, server
 from secure_groups import Groups, grouped, groups, loose, policy, relaxed
-from secure_sums import Site, federation, local, server
 
 pytestmark = pytest.mark.adversarial
 

@@ -13,8 +13,8 @@ from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.protocol.messages import Keys
 from foedus.privacy.secagg.server.groups import recover_group_masks
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
+from masked_sessions import federation
 from secure_groups import Groups, grouped, groups, loose, relaxed
-from secure_sums import federation
 
 MADE = federation(20)
 

@@ -18,8 +18,8 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServ
 from foedus.privacy.secrets import Secret
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from masked_sessions import STAGES, federation, local, next_attempt, session
 from secure_groups import Groups, grouped, groups, loose, policy, relaxed
-from secure_sums import STAGES, federation, local, next_attempt, session
 
 TEN = federation(10)
 

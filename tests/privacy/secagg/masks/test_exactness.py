@@ -17,7 +17,7 @@ from foedus.privacy.secagg.parameters.thresholds import majority, share_threshol
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from secure_sums import STAGES, federation, relaxed, server, session
+from masked_sessions import STAGES, federation, relaxed, server, session
 
 LOOSE = {"colluders": 0, "min_sites": 2}
 

@@ -12,7 +12,7 @@ from foedus.privacy.secagg.crypto.quantise import choose_ring
 from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.protocol.messages import Keys, Shares, Unmask
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
-from secure_sums import Server, federation, server, session
+from masked_sessions import Server, federation, server, session
 
 TEN = federation(10)
 

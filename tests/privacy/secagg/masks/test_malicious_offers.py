@@ -17,8 +17,8 @@ from foedus.privacy.secagg.parameters import thresholds
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol.messages import Keys, Offer, encode_signed_list, frame
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
-from lying_servers import TEN, requires, up_to
-from secure_sums import FEDERATION, Server, Site, federation, local, public, session
+from malicious_servers import TEN, requires, up_to
+from masked_sessions import FEDERATION, Server, Site, federation, local, public, session
 
 pytestmark = pytest.mark.adversarial
 

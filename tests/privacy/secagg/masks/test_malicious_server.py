@@ -21,8 +21,8 @@ from foedus.privacy.secagg.protocol.messages import Deliver, Keys, SecretKind, U
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks
 from foedus.privacy.secrets import Secret
-from lying_servers import TEN, requires, up_to
-from secure_sums import Server, Site, federation, local, server, session
+from malicious_servers import TEN, requires, up_to
+from masked_sessions import Server, Site, federation, local, server, session
 
 pytestmark = pytest.mark.adversarial
 

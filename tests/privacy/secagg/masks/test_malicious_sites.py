@@ -31,7 +31,7 @@ from foedus.privacy.secagg.protocol.messages import (
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from foedus.privacy.secrets import Secret
-from secure_sums import Server, Site, federation, next_attempt, server, session
+from masked_sessions import Server, Site, federation, next_attempt, server, session
 
 pytestmark = pytest.mark.adversarial
 

@@ -19,7 +19,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from hypothesis import given
 from hypothesis import strategies as st
-from secure_sums import Server, federation, local, server, session
+from masked_sessions import Server, federation, local, server, session
 
 EIGHT = federation(8)
 ALLOWED = SumPolicy(mixed_models=True)

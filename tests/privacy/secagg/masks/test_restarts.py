@@ -14,7 +14,7 @@ from foedus.privacy.secagg.client.state_machine import receive
 from foedus.privacy.secagg.parameters.thresholds import majority
 from foedus.privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from foedus.privacy.secagg.server.unmasking import recover_masks, unmask_sum
-from secure_sums import STAGES, Server, federation, local, next_attempt, server, session
+from masked_sessions import STAGES, Server, federation, local, next_attempt, server, session
 
 TEN = federation(10)
 BECAUSE = Rejection(AbortCode.POLICY, "because", (b"a" * 16,))

@@ -16,7 +16,7 @@ from foedus.privacy.secagg.protocol.messages import Keys
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import recover_masks
 from foedus.privacy.secrets import Secret
-from secure_sums import Server, federation, server, session
+from masked_sessions import Server, federation, server, session
 
 TEN = federation(10)
 

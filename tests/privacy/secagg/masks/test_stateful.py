@@ -14,7 +14,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from secure_sums import Server, federation, local, server, session
+from masked_sessions import Server, federation, local, server, session
 
 SITES = 5
 MADE = federation(SITES)

@@ -16,7 +16,7 @@ from foedus.privacy.secagg.protocol.messages import frame
 from foedus.privacy.secagg.protocol.share_messages import Selection
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
-from secure_sums import federation, local, server, session
+from masked_sessions import federation, local, server, session
 from shared_sums import ShareServer, share_server, shared
 
 POLICY = SumPolicy(modes=frozenset({Mode.SHARES}), trainings_per_model=2)

@@ -13,7 +13,7 @@ from foedus.privacy.secagg.parameters.descriptor import Mode, Noise, SessionDesc
 from foedus.privacy.secagg.parameters.fixed_point import FixedPoint
 from hypothesis import given
 from hypothesis import strategies as st
-from secure_sums import federation, session
+from masked_sessions import federation, session
 
 MADE = federation(6)
 BASE = session(MADE)

@@ -22,8 +22,8 @@ from foedus.privacy.secagg.server.state_machine import encode_offer
 from foedus.privacy.secagg.server.unmasking import RecoveredMasks, unmask_sum
 from foedus.privacy.secrets import Secret
 from loopback import plan
-from secure_sums import federation, local
-from secure_sums import session as make_session
+from masked_sessions import federation, local
+from masked_sessions import session as make_session
 
 FIVE = federation(5)
 KNOWN = local(make_session(FIVE))

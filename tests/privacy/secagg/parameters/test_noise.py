@@ -33,8 +33,8 @@ from foedus.privacy.secagg.parameters.noise import (
 )
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
+from masked_sessions import Site, federation, server, session
 from secure_groups import grouped, groups
-from secure_sums import Site, federation, server, session
 
 TEN = federation(10)
 SEED = Secret(b"n" * 32)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 from by_definition import geometry
+from dense_reference import hidden_blocks
 from foedus.privacy.secagg.client import sketching
 from foedus.privacy.secagg.parameters.sketch import update_norm_bound
 from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_norm_proof, deal_shares
@@ -21,7 +22,6 @@ from foedus.privacy.sharing.packing import deal
 from shared_attacks import LIAR, OTHER, TEN, THIRD, Tamper, at, attempt, settled
 from shared_sums import ShareServer, share_server, shared
 from sketch_attacks import fails
-from whole_vectors import hidden_blocks
 
 pytestmark = pytest.mark.adversarial
 

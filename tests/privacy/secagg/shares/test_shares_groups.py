@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from apart_sums import apart_server, short_messages
 from by_definition import geometry, uniform
 from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.errors import SecureSumFailed
@@ -26,7 +25,8 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import add
 from hypothesis import given, reject, settings
 from hypothesis import strategies as st
-from secure_sums import federation, local
+from masked_sessions import federation, local
+from out_of_band_sessions import apart_server, short_messages
 from shared_sums import GROUPED, ShareServer, grouped_server, share_server, shared_in_groups
 from sketch_attacks import fails
 from sketched_sums import choosing

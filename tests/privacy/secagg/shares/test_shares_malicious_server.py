@@ -19,8 +19,8 @@ from foedus.privacy.secagg.protocol.share_messages import (
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import to_integers
 from foedus.privacy.sharing.packing import reconstruct_blocks
-from lying_servers import requires
-from secure_sums import local
+from malicious_servers import requires
+from masked_sessions import local
 from shared_attacks import COLLUDERS, HONEST, LIAR, OTHER, TEN, THIRD, at, attempt
 from shared_sums import UNEQUAL, ShareServer, share_server, shared
 from sketch_attacks import fails

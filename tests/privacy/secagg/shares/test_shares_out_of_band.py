@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from apart_sums import ApartServer, apart_server, deal_apart, files_of, short_messages
 from foedus.errors import Corrupt, InvalidUpdate, SecureSumFailed
 from foedus.privacy.secagg.abort import AbortCode
 from foedus.privacy.secagg.client.share_files import ANSWER, DEAL, OWN, SUMMED, VECTOR, list_needed_files
@@ -23,7 +22,8 @@ from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import from_bytes
 from foedus.privacy.sharing.sums import make_column_reader
 from foedus.protos.channel import SECURE_BYTES
-from secure_sums import Site, federation
+from masked_sessions import Site, federation
+from out_of_band_sessions import ApartServer, apart_server, deal_apart, files_of, short_messages
 from shared_sums import PHASES, share_server, shared
 from sketched_sums import SECRET
 

@@ -15,7 +15,7 @@ from foedus.privacy.secagg.server.share_phases import SharingServer
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
-from secure_sums import federation, local
+from masked_sessions import federation, local
 from shared_sums import PHASES, ShareServer, deal, grouped_server, share_server, shared, shared_in_groups
 from sketched_sums import SECRET
 

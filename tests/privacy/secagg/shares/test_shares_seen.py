@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from distinguishers import CRITICAL, chi_squared, distinct
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.protocol.dealing import (
     SharingScheme,
@@ -23,11 +24,10 @@ from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, P
 from foedus.privacy.sharing.packing import Packing, reconstruct_blocks
-from looks_alike import CRITICAL, chi_squared, distinct
-from secure_sums import federation
+from masked_sessions import federation
+from secret_encodings import forms
 from shared_sums import PHASES, ShareServer, share_server, shared
 from sketched_sums import SECRET
-from telling import forms
 
 pytestmark = pytest.mark.slow
 

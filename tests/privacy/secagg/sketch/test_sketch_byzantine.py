@@ -17,7 +17,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secrets import Secret
 from foedus.privacy.sharing.field import P, Stream, add
 from foedus.privacy.sharing.sketches import BUCKETS, ROWS, TABLES
-from secure_sums import federation
+from masked_sessions import federation
 from sketch_attacks import fails, ready, require_estimates
 from sketched_sums import SketchServer, sketch_server, sketched
 

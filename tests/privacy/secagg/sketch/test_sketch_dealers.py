@@ -16,7 +16,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.dealer_checks import DealerCheck
 from foedus.privacy.sharing.field import Elements, P, add
 from foedus.privacy.sharing.sketches import ROWS, squared_unit
-from secure_sums import federation, next_attempt
+from masked_sessions import federation, next_attempt
 from sketch_attacks import dealing_badly, estimates, fails, masking_and_not, ready, require_estimates
 from sketched_sums import SketchServer, sketch, sketch_server
 

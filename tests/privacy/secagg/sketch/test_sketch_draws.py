@@ -24,7 +24,7 @@ from foedus.privacy.secagg.protocol.share_sizes import proof_elements, proof_wid
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, P
 from foedus.privacy.sharing.sketches import BUCKETS, ROWS, TABLES
-from secure_sums import federation
+from masked_sessions import federation
 from sketched_sums import sketch_server, sketched
 
 TEN = federation(10)

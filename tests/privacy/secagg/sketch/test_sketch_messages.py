@@ -34,7 +34,7 @@ from foedus.privacy.sharing.gram import pair_count
 from foedus.privacy.sharing.sketches import ROWS
 from hypothesis import given
 from hypothesis import strategies as st
-from secure_sums import federation, session
+from masked_sessions import federation, session
 from sketched_sums import sketched
 
 IDS = st.binary(min_size=16, max_size=16)

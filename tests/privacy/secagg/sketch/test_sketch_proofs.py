@@ -18,7 +18,7 @@ from foedus.privacy.secagg.server.share_reconstruction import recover_selected_m
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, Integers, P, Stream, add
 from foedus.privacy.sharing.sketches import ROWS
-from secure_sums import federation
+from masked_sessions import federation
 from sketch_attacks import dealing_badly, fails, masking_and_not, ready
 from sketched_sums import SketchServer
 

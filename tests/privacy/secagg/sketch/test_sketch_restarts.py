@@ -13,7 +13,7 @@ from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.server.share_phases import SharingServer
 from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks, unmask_selected
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
-from secure_sums import federation, local
+from masked_sessions import federation, local
 from sketched_sums import PHASES, PROVED_PHASES, SECRET, SketchServer, sketch, sketch_server, sketched
 
 TEN = federation(10)

@@ -14,7 +14,7 @@ from foedus.privacy.secagg.protocol.share_messages import Products
 from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.sketches import round_sketch
-from secure_sums import federation
+from masked_sessions import federation
 from sketched_sums import PHASES, SECRET, SketchServer, sketch_server, sketched
 
 TEN = federation(10)

@@ -6,6 +6,7 @@ import os
 
 import numpy as np
 import pytest
+from distinguishers import CRITICAL, chi_squared
 from foedus.privacy.secagg.protocol.dealing import (
     SharingScheme,
     compute_products,
@@ -15,7 +16,6 @@ from foedus.privacy.secagg.protocol.dealing import (
 )
 from foedus.privacy.sharing.field import Elements, P, interpolation, matrix_product
 from foedus.privacy.sharing.packing import Packing
-from looks_alike import CRITICAL, chi_squared
 
 pytestmark = pytest.mark.slow
 

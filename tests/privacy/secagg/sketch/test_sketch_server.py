@@ -27,8 +27,8 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import to_integers
 from foedus.privacy.sharing.packing import reconstruct_blocks
 from foedus.privacy.sharing.sketches import ROWS
-from lying_servers import requires
-from secure_sums import federation, local
+from malicious_servers import requires
+from masked_sessions import federation, local
 from sketched_sums import SketchServer, sketch_server, sketched
 
 pytestmark = pytest.mark.adversarial

@@ -17,7 +17,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from secure_sums import federation, local
+from masked_sessions import federation, local
 from sketched_sums import PHASES, POLICY, PROVED_PHASES, SketchServer, benign, sketch_server, sketched
 
 TEN = federation(10)

@@ -28,7 +28,7 @@ from foedus.privacy.secagg.server.share_phases import SelectionRule, SharingServ
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import from_bytes
 from foedus.privacy.sharing.sums import make_column_reader
-from secure_sums import Federation, Site
+from masked_sessions import Federation, Site
 from shared_sums import POLICY, ShareServer
 from sketched_sums import SECRET, benign, choosing
 

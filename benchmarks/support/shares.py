@@ -10,7 +10,6 @@ import os
 from dataclasses import replace
 
 import numpy as np
-from _timing import Workload
 from foedus.privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from foedus.privacy.secagg.parameters.share_thresholds import Tolerances, max_packing
 from foedus.privacy.secagg.protocol.dealing import (
@@ -25,6 +24,7 @@ from foedus.privacy.secagg.protocol.dealing import (
 from foedus.privacy.secagg.protocol.share_sizes import choose_shares_scale
 from foedus.privacy.sharing.field import Elements, Integers
 from foedus.privacy.sharing.sums import decode_sums, make_column_reader
+from support.timing import Workload
 
 AGREEMENT, CHALLENGE = b"a" * 32, b"c" * 32
 

@@ -9,7 +9,7 @@ import os
 
 import numpy as np
 import numpy.typing as npt
-from _timing import Workload
+from support.timing import Workload
 
 CLIPPING, TARGET, MODULUS = 8.0, 1 << 22, 1 << 32  # Flower's default range and a 32-bit modulus
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from _timing import Workload
+from support.timing import Workload
 
 # Workloads with more operations take minutes per call and are skipped.
 MAX_OPERATIONS = 6e9

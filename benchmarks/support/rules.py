@@ -11,15 +11,15 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from _other_libraries import library_workloads
-from _report import make_row
-from _timing import Workload, peak_mb, time_interleaved
 from foedus.aggregators import rule
 from foedus.aggregators.compute import engine
 from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.aggregators.compute.kernel_numpy import NumpyKernel
 from foedus.aggregators.compute.rows import ArrayRows, Rows, select_rows
 from foedus.aggregators.compute.workers import Threads
+from support.other_libraries import library_workloads
+from support.report import make_row
+from support.timing import Workload, peak_mb, time_interleaved
 
 # Parameters in addition to f, which every rule except the mean takes.
 RULES: dict[str, dict[str, Any]] = {

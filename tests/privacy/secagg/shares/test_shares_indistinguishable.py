@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from distinguishers import CRITICAL, chi_squared, distinct
 from foedus.privacy.secagg.parameters import descriptor
 from foedus.privacy.secagg.protocol import dealing
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, from_bytes
 from foedus.privacy.sharing.packing import reconstruct_blocks
-from looks_alike import CRITICAL, chi_squared, distinct
-from secure_sums import federation
+from masked_sessions import federation
 from shared_sums import share_server, shared
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from hypothesis import given
 from hypothesis import strategies as st
 from lattices import vectors_from
-from secure_sums import federation
+from masked_sessions import federation
 from shared_sums import ShareServer, share_server, shared
 
 pytestmark = pytest.mark.adversarial

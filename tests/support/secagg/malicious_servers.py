@@ -7,7 +7,7 @@ from typing import Any
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
-from secure_sums import Server, Site, federation, server, session
+from masked_sessions import Server, Site, federation, server, session
 
 TEN = federation(10)
 

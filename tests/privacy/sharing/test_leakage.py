@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 
 import numpy as np
+from dense_reference import degree_answers
+from distinguishers import CRITICAL, chi_squared
 from foedus.privacy.sharing.dealer_checks import compute_mask_checks
 from foedus.privacy.sharing.field import add, from_integers, inner_products, negate, total, uniform
 from foedus.privacy.sharing.gram import pair_count
@@ -17,9 +19,7 @@ from foedus.privacy.sharing.packing import (
     reconstruct_blocks,
 )
 from foedus.privacy.sharing.sums import sum_shares
-from looks_alike import CRITICAL, chi_squared
 from shared_updates import stream
-from whole_vectors import degree_answers
 
 RUNS = 1000
 HOLDERS = 5

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-from apart_sums import apart_server
 from by_definition import geometry, uniform
 from foedus.aggregators.aggregator import Aggregator
 from foedus.aggregators.by_distances import decide_by_distances
@@ -28,7 +27,8 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.selection import has_effective_size, integer_weights
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
-from secure_sums import federation, local
+from masked_sessions import federation, local
+from out_of_band_sessions import apart_server
 from shared_sums import PHASES, POLICY, UNEQUAL, ShareServer, share_server, shared
 from sketched_sums import benign
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 import pytest
-from apart_sums import apart_server, files_of, short_messages
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.secagg.client import SecAggClient
 from foedus.client_sdk.secagg.files import SecAggFiles
@@ -23,7 +22,8 @@ from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.messages import Phase, Question, SecureMessage, SiteMessage, Work
-from secure_sums import federation
+from masked_sessions import federation
+from out_of_band_sessions import apart_server, files_of, short_messages
 from shared_sums import shared
 
 TEN = federation(10)
