@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import cast
@@ -18,6 +19,8 @@ from ...protos.address import split_address
 from ..config import ServerConfig, ServerHome
 from ..monitoring.metrics import Metrics
 from ..storage.registry import Registry
+
+Fetcher = Callable[[], grpc.ServerCertificateConfiguration]
 
 
 @dataclass(slots=True)

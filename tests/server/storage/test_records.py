@@ -146,7 +146,7 @@ LEFT = UpdateScore(1, weight=0.0, score=9.5, reason="excluded by krum")
 
 def commit(records, run, number=1, **changes):
     values = {"model_sha256": "11" * 32, "optimizer_sha256": None, "aggregator_sha256": None, "metrics": {}}
-    return records.rounds.commit(run.id, number, **{**values, "judgements": {}, "memory": 0.9, **changes})
+    return records.rounds.commit(run.id, number, **{**values, "scores": {}, "memory": 0.9, **changes})
 
 
 def header(run):
@@ -251,7 +251,7 @@ def standings(records):
     return {name: (s.rejection_rate, s.rounds_judged) for name in "abcd" for s in [registry.get_reputation(name)]}
 
 
-def judged(records, verdicts, judgements, memory=0.5):
+def judged(records, verdicts, scores, memory=0.5):
     """A round of a run of its own, in which the sites get these verdicts before it is committed."""
     run, work = opened(records, tuple(verdicts))
     for site, (verdict, code) in verdicts.items():
@@ -259,7 +259,7 @@ def judged(records, verdicts, judgements, memory=0.5):
         records.participations.settle(work, site, verdict, code=code, upload=upload)
     records.rounds.close(run.id, 1, absent={})
     for _ in range(2):  # a restart may come between the commit and whoever waits for it: nothing counts twice
-        commit(records, run, scores=judgements, memory=memory)
+        commit(records, run, scores=scores, memory=memory)
     return run
 
 
