@@ -18,7 +18,7 @@ import numpy.typing as npt
 from ..plan import ServerOptimizerPlan
 
 Block = npt.NDArray[np.float32]
-Wide = npt.NDArray[np.float64]
+Float64Block = npt.NDArray[np.float64]
 States = tuple[Block, ...]
 
 
@@ -161,7 +161,7 @@ def build_optimizer(plan: ServerOptimizerPlan) -> ServerOptimizer:
 
 
 def _apply_adaptive_step(
-    params_C: Block, mean_C: Block, m_C: Block, v_C: Wide, beta1: float, learning_rate: float, tau: float
+    params_C: Block, mean_C: Block, m_C: Block, v_C: Float64Block, beta1: float, learning_rate: float, tau: float
 ) -> tuple[Block, States]:
     new_m_C = beta1 * _to_float64(m_C) + (1 - beta1) * _to_float64(mean_C)
     return _apply_step(params_C, learning_rate, new_m_C / (np.sqrt(v_C) + tau)), (
@@ -170,14 +170,14 @@ def _apply_adaptive_step(
     )
 
 
-def _apply_step(params_C: Block, learning_rate: float, direction_C: Wide) -> Block:
+def _apply_step(params_C: Block, learning_rate: float, direction_C: Float64Block) -> Block:
     return _to_float32(_to_float64(params_C) + learning_rate * direction_C)
 
 
-def _to_float64(block_C: Block) -> Wide:
+def _to_float64(block_C: Block) -> Float64Block:
     return block_C.astype(np.float64)
 
 
-def _to_float32(block_C: Wide) -> Block:
+def _to_float32(block_C: Float64Block) -> Block:
     with np.errstate(over="ignore"):
         return block_C.astype(np.float32)

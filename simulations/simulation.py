@@ -145,7 +145,7 @@ def _partition_task(
             f"task {task.name!r} cannot be split among sites",
             hint="pass a TorchTask together with sites=N, or a mapping from site names to tasks",
         )
-    from .parts import count_examples, split_task
+    from .task_split import count_examples, split_task
 
     if isinstance(sites, int):
         sites = iid(count_examples(task), sites, np.random.default_rng(seed))

@@ -32,7 +32,7 @@ MAX_VERSION: Final = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class ReportedSite:
     """A site as reported by the server. ``public_key`` may be empty."""
 
     name: str
@@ -138,7 +138,7 @@ def compare(
     return Draft(federation, version, tuple(listed), tuple(m.name for m in active if not m.public_key), in_force)
 
 
-def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[Claim]:
+def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[ReportedSite]:
     """Validate the sites in the server's member list, and return them sorted by name.
 
     Raises:
@@ -154,7 +154,7 @@ def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[
             raise ProtocolError(
                 f"the server lists {name} with an invalid key ({len(key)} bytes) or state ({site.state!r:.40})"
             )
-        claims.append(Claim(name, key, MemberState(site.state)))
+        claims.append(ReportedSite(name, key, MemberState(site.state)))
     return sorted(claims, key=lambda claim: claim.name)
 
 

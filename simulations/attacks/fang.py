@@ -16,7 +16,7 @@ from .knowledge import Knowledge, Reals
 SMALLEST_STEP = 1e-5
 
 
-def collusion(known: Knowledge) -> Reals:
+def fang_krum_attack(known: Knowledge) -> Reals:
     """Return -λ sign(μ) for all A attackers, halving λ until Krum selects the update.
 
     The attackers' updates are identical, so A - 1 of the n - A - 2 nearest neighbours add nothing to the Krum score.

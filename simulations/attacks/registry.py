@@ -10,7 +10,7 @@ from ...core.name_lookup import nearest, require_parameters
 from ...errors import ConfigError
 from .alie import a_little_is_enough
 from .backdoor import scaled_backdoor
-from .fang import collusion
+from .fang import fang_krum_attack
 from .free_rider import free_rider
 from .ipm import inner_product_manipulation, sign_flip
 from .knowledge import Attack, Reals
@@ -20,7 +20,7 @@ from .simple import gaussian, huge, non_finite
 
 FORMULAS: Mapping[str, Callable[..., Reals]] = {
     "alie": a_little_is_enough,
-    "collusion": collusion,
+    "collusion": fang_krum_attack,
     "free-rider": free_rider,
     "gaussian": gaussian,
     "huge": huge,

@@ -71,13 +71,13 @@ def _load_tasks(case: Case) -> TorchTask | Mapping[str, Task]:
 def _count_site_labels(tasks: Mapping[str, Task]) -> Holdings | None:
     if not all(hasattr(task, "train_data") for task in tasks.values()):
         return None
-    from ..parts import count_labels
+    from ..task_split import count_labels
 
     return count_labels(cast("Mapping[str, TorchTask]", tasks))
 
 
 def _partition_task(task: TorchTask, partition: Partition, attack: Attack | None, seed: int) -> CaseSites:
-    from ..parts import SiteTransform, labels_of, split_task
+    from ..task_split import SiteTransform, labels_of, split_task
 
     labels_N = labels_of(task)
     sites = name_sites(_partition_indices(labels_N, partition, np.random.default_rng(seed)))

@@ -33,7 +33,7 @@ def test_import_names_the_extra_and_stays_an_import_error(tmp_path):
     imports = {
         "foedus import TorchTask": "torch",
         "foedus import sklearn_task": "sklearn",
-        "foedus.simulations.parts import split_task": "torch",
+        "foedus.simulations.task_split import split_task": "torch",
         "foedus.simulations.flower import FoedusStrategy": "simulation",
     }
     code = "".join(f"try: from {line}\nexcept ModuleNotFoundError as error: print(error)\n" for line in imports)

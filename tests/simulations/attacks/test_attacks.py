@@ -15,7 +15,7 @@ import pytest
 from foedus.errors import ConfigError
 from foedus.simulations.attacks import Attack, attack, label_flip, weight_inflation
 from foedus.simulations.attacks.alie import a_little_is_enough, z_max
-from foedus.simulations.attacks.fang import collusion
+from foedus.simulations.attacks.fang import fang_krum_attack
 from foedus.simulations.attacks.ipm import inner_product_manipulation, sign_flip
 from foedus.simulations.attacks.knowledge import Knowledge
 from foedus.simulations.attacks.mimic import mimic
@@ -186,7 +186,7 @@ def krum(rows_ND: Any, f: int) -> int:
 def test_colluding_attackers_are_who_krum_selects(n: int, f: int, seed: int) -> None:
     honest_HD = np.random.default_rng(seed).normal(0.2, 1.0, (n - f, 30))
     known = Knowledge(honest_HD, f, n)
-    row_D = collusion(known)
+    row_D = fang_krum_attack(known)
     assert krum(np.concatenate([honest_HD, np.tile(row_D, (f, 1))]), f) >= n - f
     assert row_D @ known.mean < 0
     # Twice as far is too far: the paper halves from where Krum still sees through it.
@@ -197,7 +197,7 @@ def test_colluding_attackers_are_who_krum_selects(n: int, f: int, seed: int) -> 
 
 def test_collusion_gives_up_where_no_step_is_small_enough() -> None:
     honest_HD = np.full((4, 3), 1.0) + 1e-9 * np.arange(12).reshape(4, 3)
-    assert np.abs(collusion(knowing(honest_HD))).max() <= 1e-5
+    assert np.abs(fang_krum_attack(knowing(honest_HD))).max() <= 1e-5
 
 
 @pytest.mark.parametrize(("num_honest", "f", "n"), [(3, 1, 4), (4, 1, 6)])
