@@ -32,7 +32,8 @@ class BaseWorker(ABC):
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
-        self._turn = asyncio.Lock()  # grants the site's data and machines to jobs, first in, first out
+        self._queue = asyncio.Lock()  # admits jobs first in, first out
+        self._turn = asyncio.Lock()  # guards the site's data; a global merge takes it ahead of queued jobs
         self._jobs: dict[Work, Job] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._fatal: asyncio.Queue[BaseException] = asyncio.Queue()
@@ -141,7 +142,7 @@ class BaseWorker(ABC):
 
     async def _execute(self, job: Job) -> None:
         work, assignment = job.work, job.assignment
-        async with self._turn:
+        async with self._queue, self._turn:
             if job.stop.is_set():
                 return
             self.current = work

@@ -17,10 +17,10 @@ from foedus.simulations.virtual.loop import run_virtually
 class RecordingWorker(BaseWorker):
     """Trains for one virtual second, then records the job or raises ``error``."""
 
-    _evaluate = _make_trainer = None
+    _evaluate = None
 
-    def __init__(self, error=None):
-        super().__init__(Mock(Peer))
+    def __init__(self, error=None, peer=None):
+        super().__init__(peer or Mock(Peer))
         self.error, self.finished, self.replies = error, [], []
 
     async def _train(self, job):
@@ -29,6 +29,9 @@ class RecordingWorker(BaseWorker):
         if self.error:
             raise self.error
         self.finished.append((job.work.round, job.assignment.seed, asyncio.get_running_loop().time()))
+
+    def _make_trainer(self, job, turn):
+        return turn
 
     async def _reply(self, message):
         self.replies.append(message)
@@ -80,3 +83,17 @@ def test_failure_to_refuse_stops_the_worker():
     worker._reply = Mock(side_effect=OSError("broken"))
     with pytest.raises(OSError, match="broken"):
         drive(worker, assignment(1))
+
+
+def test_global_merge_evaluates_ahead_of_queued_jobs():
+    seen = []
+
+    async def merge(assignment, turn):
+        await asyncio.sleep(0.5)
+        async with turn():
+            seen.append(len(worker.finished))
+
+    worker = RecordingWorker(peer=Mock(Peer, merge=merge))
+    merging = replace(assignment(1), work=Work("other", 1, Phase.UNITE), peers=Mock())
+    drive(worker, merging, *map(assignment, (1, 2, 3)))
+    assert (seen, len(worker.finished)) == ([1], 3)
