@@ -17,7 +17,7 @@ from ...aggregators.registry import aggregator_for
 from ...client_sdk.task import Task
 from ...errors import ConfigError, RoundFailed
 from ...modelfile import Model
-from ...plan import Plan
+from ...plan import Plan, SecureAggregation
 from ...server.optimizers import build_optimizer
 from ..flower.client import client_app
 from ..flower.grid import InProcessGrid
@@ -64,6 +64,9 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
             "the Flower engine supports only synchronous rounds, without a fleet or central DP",
             hint="use --engine inproc",
         )
+    # With default settings, masks give the plain result. Other modes and settings would change the model.
+    if plan.protection != "none" and (plan.protection != "masks" or plan.secure != SecureAggregation()):
+        raise ConfigError("the Flower engine does not support secure aggregation", hint='set protection = "none"')
     if plan.evaluation.protected:
         raise ConfigError("the Flower engine has neither private nor masked evaluation", hint="use --engine inproc")
     case_json = case.model_dump_json(exclude={"fleet"})

@@ -9,6 +9,7 @@ import pytest
 
 pytest.importorskip("flwr", reason="make flower installs it beside")
 
+from foedus.errors import ConfigError
 from foedus.simulations.scenarios.flower_engine import run_in_flower
 from foedus.simulations.scenarios.settings import Case
 from foedus.simulations.scenarios.sites import build_sites
@@ -54,3 +55,31 @@ def test_engine_turns_telemetry_off(monkeypatch) -> None:
     run_in_flower(Case.model_validate({**DEVICES, "plan": PLAN}), on_ray=False)
     assert telemetry.event(telemetry.EventType.PING).result() == "disabled"
     assert requests == []
+
+
+BATCHNORM = """
+import foedus, torch
+task = foedus.TorchTask(
+    name="norm",
+    model=lambda: torch.nn.BatchNorm1d(1),
+    loss=lambda model, batch: model(batch[0]).sum(),
+    train_data=lambda: torch.utils.data.TensorDataset(torch.ones(50, 1), torch.zeros(50).long()),
+)
+def make():
+    return task
+"""
+
+
+@pytest.mark.parametrize(
+    ("changes", "cause"),
+    [
+        ({"aggregator": {"buffers": "local"}}, "aggregator.buffers"),
+        ({"aggregator": {}, "protection": "masks", "secure": {"clip_norm": 0.01}}, "secure aggregation"),
+        ({"protection": "sketch"}, "secure aggregation"),
+    ],
+)
+def test_engine_refuses_settings_that_it_would_ignore(tmp_path, changes, cause):
+    (tmp_path / "norm.py").write_text(BATCHNORM)
+    data = {"task": f"{tmp_path}/norm.py:make", "partition": {"kind": "iid", "sites": 5}}
+    with pytest.raises(ConfigError, match=cause):
+        run_in_flower(Case.model_validate({**data, "plan": PLAN | changes}), on_ray=False)
