@@ -171,7 +171,7 @@ def find_definition(module: str, name: str) -> Definition | Assignment:
             return node
         if isinstance(node, Assignment) and ast.unparse(node).startswith((f"{name} =", f"{name}:")):
             return node
-        if isinstance(node, ast.ImportFrom) and name in (alias.name for alias in node.names):
+        if isinstance(node, ast.ImportFrom) and any(alias.name == name and not alias.asname for alias in node.names):
             return find_definition(importlib.util.resolve_name("." * node.level + (node.module or ""), package), name)
     raise SystemExit(f"{module} does not define {name}; update API in docs/generate.py")
 
@@ -202,7 +202,7 @@ def render_definition(node: Definition | Assignment, name: str) -> Iterator[str]
         if isinstance(member, Definition) and (docstring := ast.get_docstring(member)):
             if member.name == "__init__":
                 yield render_docstring(docstring)
-            elif not member.name.startswith("_"):
+            elif member.name == "__call__" or not member.name.startswith("_"):
                 yield from render_definition(member, f"{name}.{member.name}")
 
 

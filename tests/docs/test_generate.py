@@ -1,5 +1,8 @@
 """The generator of the reference pages. ``make check`` verifies that the committed pages are current."""
 
+import ast
+import importlib
+import inspect
 import runpy
 from pathlib import Path
 
@@ -27,6 +30,14 @@ def test_check_fails_on_an_edited_page(generator, tmp_path):
     result = run("--check")
     assert result.exit_code == 1
     assert "plan.md is out of date" in result.output
+
+
+def test_documented_definitions_are_the_exported_ones(generator):
+    for module in generator["API"].keys() - {"foedus.simulations.flower"}:
+        exports = importlib.import_module(module)
+        for name in vars(exports).get("__all__", ()):
+            if isinstance(node := generator["find_definition"](module, name), generator["Definition"]):
+                assert ast.get_docstring(node) == inspect.getdoc(getattr(exports, name)), name
 
 
 def test_a_key_without_a_description_is_an_error(generator):
