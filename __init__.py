@@ -9,7 +9,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from ._compat import AliasFinder
+from ._compat import MODULES, AliasFinder
 from .core.extras import explain_imports
 
 sys.meta_path.insert(0, AliasFinder())
@@ -41,6 +41,8 @@ _HOMES = {
 
 def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that ``import foedus`` stays instant and torch optional."""
+    if f"{__name__}.{name}" in MODULES:
+        return importlib.import_module(f"{__name__}.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'foedus' has no attribute {name!r}")
     with explain_imports():

@@ -1,7 +1,8 @@
 """Keep the import paths and names of earlier releases working.
 
-``_compat.txt`` maps each old module or ``module:name`` to its current location. Aliases emit no warning, because
-callers may treat warnings as errors. Type checkers do not see them, so foedus itself uses only the current paths.
+``_compat.txt`` maps each old ``module``, ``module:name`` or ``module:Class.member`` to its current location. Aliases
+emit no warning, because callers may treat warnings as errors. Type checkers do not see them, so foedus itself uses only
+the current names.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
             names.setdefault(module, {})[name] = f"foedus.{new}"
         else:
             modules[module] = f"foedus.{new}"
+            names.setdefault(module.rpartition(".")[0], {})  # the package exposes the old module as an attribute
     return modules, names
 
 
@@ -36,7 +38,7 @@ def _locate(module: str, name: str) -> tuple[ModuleType, str] | None:
     if target := NAMES.get(module, {}).get(name):
         path, _, attribute = target.partition(":")
         return import_module(path), attribute
-    if module in MODULES and not name.startswith("__") and f"{module}.{name}" not in MODULES:
+    if module in MODULES and (name == "__file__" or not name.startswith("__")) and f"{module}.{name}" not in MODULES:
         return import_module(MODULES[module]), name
     return None
 
@@ -49,6 +51,8 @@ class _AliasingModule(ModuleType):
             return [each for each in dir(self) if not each.startswith("_")]
         if target := _locate(self.__name__, name):
             return getattr(*target)
+        if f"{self.__name__}.{name}" in MODULES:
+            return import_module(f"{self.__name__}.{name}")
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -68,11 +72,21 @@ class _AliasingModule(ModuleType):
 
     def __dir__(self) -> list[str]:
         current = import_module(MODULES.get(self.__name__, self.__name__))
-        return [*{*vars(current), *NAMES.get(self.__name__, ())}]
+        return [name for name in {*vars(current), *NAMES.get(self.__name__, ())} if "." not in name]
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Ray serialises the modules that a function refers to, and cloudpickle handles only plain modules.
         return import_module, (self.__name__,)
+
+
+class _MemberAlias:
+    """A descriptor that reads a renamed method, property or field under its old name."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return getattr(owner if instance is None else instance, self._name)
 
 
 class _Loader(SourceFileLoader):
@@ -80,8 +94,13 @@ class _Loader(SourceFileLoader):
         return _AliasingModule(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        if module.__name__ not in MODULES:
-            super().exec_module(module)
+        if module.__name__ in MODULES:
+            return
+        super().exec_module(module)
+        for old, new in NAMES[module.__name__].items():
+            owner, _, member = old.partition(".")
+            if member:
+                setattr(getattr(module, owner), member, _MemberAlias(new.rpartition(".")[2]))
 
 
 class AliasFinder:

@@ -57,14 +57,14 @@ def is_same_entry(seal: Seal, other: Seal) -> bool:
 
 
 def audit(
-    ledgers: Iterable[Ledger], key_ids: Mapping[str, str] | None = None, reported: Iterable[Seal] = ()
+    ledgers: Iterable[Ledger], key_ids: Mapping[str, str] | None = None, told: Iterable[Seal] = ()
 ) -> tuple[Evidence, tuple[LedgerFinding, ...]]:
     """Verify and cross-check merge ledgers. Return the authentic ones and all inconsistencies.
 
     Args:
         ledgers: Ledgers of one run. More ledgers reveal more faults.
         key_ids: Hex key ID of each site on the roster, if known.
-        reported: Signed heads that sites reported to the server. Forged heads and those of other runs are ignored.
+        told: Signed heads that sites reported to the server. Forged heads and those of other runs are ignored.
     """
     findings: list[LedgerFinding] = []
     verified: dict[str, Ledger] = {}
@@ -79,9 +79,7 @@ def audit(
         else:
             verified[ledger.site] = longest
     runs = {ledger.run for ledger in verified.values()}
-    evidence = Evidence(
-        verified, tuple(seal for seal in reported if seal.genuine and (seal.federation, seal.run) in runs)
-    )
+    evidence = Evidence(verified, tuple(seal for seal in told if seal.genuine and (seal.federation, seal.run) in runs))
     for check in (
         check_histories,
         partial(check_keys, key_ids=key_ids),

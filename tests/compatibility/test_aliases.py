@@ -4,6 +4,8 @@ import ast
 import importlib
 import importlib.util
 import pickle
+import subprocess
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -23,7 +25,12 @@ def test_every_alias_resolves_to_its_target():
     for old, new in ALIASES.items():
         if "flower" in new and not importlib.util.find_spec("flwr"):
             continue
-        if ":" in old:
+        if "." in old.partition(":")[2]:
+            owner, _, member = new.rpartition(".")
+            cls = resolve(owner)
+            assert old.rpartition(".")[2] in vars(cls), old
+            assert hasattr(cls, member) or member in cls.__init__.__code__.co_names + tuple(cls.__annotations__), old
+        elif ":" in old:
             assert resolve(old) is resolve(new), old
         else:
             assert set(dir(resolve(old))) >= set(vars(resolve(new))), old
@@ -48,6 +55,20 @@ def test_import_forms(statement, expression, target):
     namespace = {}
     exec(f"{statement}; found = {expression}", namespace)  # noqa: S102
     assert namespace["found"] is resolve(target)
+
+
+def test_old_modules_are_attributes_of_their_package():
+    code = "import foedus.aggregators; print(foedus.aggregators.krum.__file__, foedus.clock.__file__)"
+    paths = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert [Path(path).parent.name for path in paths] == ["rules", "core"]
+
+
+def test_renamed_members_can_be_read_and_called():
+    from foedus.client_sdk.findings import Finding
+    from foedus.protos.incoming import IncomingFile
+
+    assert Finding("disk", False, "full", "free some space").mend == "free some space"
+    assert IncomingFile.resumed == IncomingFile.resume
 
 
 def test_unknown_names_still_fail():
