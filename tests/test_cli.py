@@ -5,7 +5,7 @@ import pytest
 from foedus import cli
 
 
-@pytest.mark.parametrize("noun", cli.NOUNS)
+@pytest.mark.parametrize("noun", cli.COMMANDS)
 def test_command_summaries_are_not_cut_off_in_80_columns(noun, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     command = cli.root.get_command(click.Context(cli.root), noun)

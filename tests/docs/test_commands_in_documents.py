@@ -28,8 +28,8 @@ def shown_commands() -> Iterator[tuple[str, str, bool]]:
     for path in DOCUMENTS:
         text = path.read_text()
         name = str(path.relative_to(ROOT))
-        blocks = re.findall(r"^```(?:sh|bash|console|shell)?\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
-        for block in blocks:
+        blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+        for block in (block for language, block in blocks if language in ("", "sh", "bash", "console", "shell")):
             for line in block.replace("\\\n", " ").splitlines():
                 line = re.sub(r"\s#.*", "", line)
                 for call in [*CALL.findall(line), *IN_COMPOSE.findall(line)]:

@@ -46,14 +46,14 @@ def note_secrets() -> None:
 
 
 def note_updates(module: Any) -> None:
-    real = module.plain_words
+    real = module.encode_input
 
     def noted(*args: Any, **options: Any) -> Any:
         words = real(*args, **options)
         note(words[:16].tobytes().hex())
         return words
 
-    module.plain_words = noted
+    module.encode_input = noted
 
 
 def note_products() -> None:

@@ -64,7 +64,7 @@ async def test_an_update_enters_no_sum_about_another_model(tmp_path, monkeypatch
             fed.sessions.send(part.site, lied(order))  # what the sum is about
 
     monkeypatch.setattr(secure, "build_descriptor", describe)
-    monkeypatch.setattr(secure, "_ask", ask)
+    monkeypatch.setattr(secure, "_send_assignments", ask)
     async with secure_trial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         trial.sign()
@@ -92,7 +92,7 @@ async def test_an_update_enters_no_sum_about_another_training(tmp_path, monkeypa
     monkeypatch.setattr(
         secure, "build_descriptor", lambda plan, round, order, *rest: honest(plan, round, lied(order), *rest)
     )
-    monkeypatch.setattr(secure, "_ask", ask)
+    monkeypatch.setattr(secure, "_send_assignments", ask)
     async with secure_trial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         trial.sign()
