@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, NonNegativeInt, field_validator, model_validator
 
-from ..core.configuration import Settings
+from ..core.configuration import Settings, validate
 from ..errors import ConfigError
 from ..plan import Name
 from ..protos.address import split_address
@@ -30,8 +30,8 @@ class TaskEntry(Settings):
     """A task installed at the site.
 
     Attributes:
-        entry: The task, or a function that returns it, as ``package.module:attribute`` or
-            ``path/to/file.py:attribute``. Paths are relative to the site's home.
+        entry: The task, or a function that returns it, as ``MODULE:NAME`` or
+            ``FILE.py:NAME``. Paths are relative to the site's home.
         parameters: Keyword arguments for the function.
         layout: Parallel layout for training a torch task on several processes or machines; "auto" lets the planner
             choose. If unset, the site's own process trains.
@@ -121,6 +121,24 @@ class SiteConfig(Settings):
     keep_free_bytes: NonNegativeInt = 1 << 30
     drain_seconds: Annotated[float, Field(ge=0)] = 20.0
     log_level: Literal["debug", "info", "warning", "error"] = "info"
+
+
+class _TaskName(Settings):
+    name: Name
+
+
+def validate_tasks(tasks: Mapping[str, TaskEntry]) -> None:
+    """Raise ``ConfigError`` unless ``site.toml`` can store the tasks' names and parameters."""
+    for name, task in tasks.items():
+        validate(_TaskName, {"name": name}, f"task {task.entry}")
+        for key, value in task.parameters.items():
+            try:
+                format_toml_value({key: value}).encode()
+            except (ConfigError, UnicodeEncodeError, RecursionError):
+                raise ConfigError(
+                    f"parameter {key!r} of task {name!r} cannot be stored in site.toml",
+                    hint="use UTF-8 text, numbers, booleans, lists and tables; TOML has no null",
+                ) from None
 
 
 def format_site_toml(name: str, federation: str, server: str, tasks: Mapping[str, TaskEntry]) -> str:

@@ -25,7 +25,7 @@ from ..privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from ..protos.channel import secure_channel
 from ..protos.invitation import Invitation
 from ..protos.v1 import enrolment_pb2, enrolment_pb2_grpc
-from .config import SiteConfig, TaskEntry, format_site_toml
+from .config import SiteConfig, TaskEntry, format_site_toml, validate_tasks
 from .home import SiteHome
 from .loading import load_tasks
 from .policy import format_policy_toml
@@ -59,7 +59,7 @@ async def join(
     ``pending`` is called once with the key's fingerprint, which the operator can compare out of band.
 
     Raises:
-        ConfigError: a task cannot be loaded, or the home belongs to another member.
+        ConfigError: a task cannot be loaded or written to ``site.toml``, or the home belongs to another member.
         TokenRefused, NotApproved: the server rejected the request.
         PeerUntrusted: the server does not match the invitation, or returned a wrong certificate.
         ServerUnreachable: the first call failed; later calls are retried.
@@ -69,6 +69,8 @@ async def join(
         raise ConfigError("the invitation contains no valid CA certificate", hint="ask for a new invitation")
     codes = {name: installed.code_sha256 for name, installed in load_tasks(tasks, home.path).items()}
     _require_same_member(invitation, home, tasks)
+    if not home.config.exists():
+        validate_tasks(tasks)  # site.toml is written only after the invitation is used up
 
     private_folder(home.path)
     if not home.key.exists():
@@ -82,7 +84,7 @@ async def join(
     identity = _verify_certificate(certificate, invitation.authority_pem, key)
     if (identity.role, identity.name) != (invitation.role, invitation.name):
         raise PeerUntrusted(
-            f"the server certified {identity.role} {identity.name!r}, "
+            f"the server certified {identity.role} {identity.name!r}, but "
             f"the invitation is for {invitation.role} {invitation.name!r}"
         )
     write(home.certificate, certificate)
@@ -115,7 +117,9 @@ async def renew(channel: grpc.aio.Channel, home: SiteHome) -> bytes:
     certificate: bytes = reply.certificate_pem.encode()
     renewed = _verify_certificate(certificate, current.authority_pem, current.key_pem)
     if renewed != identity:
-        raise PeerUntrusted(f"the server renewed {identity.uri} as {renewed.uri}")
+        raise PeerUntrusted(
+            f"the server renewed the certificate of {identity.uri} under another identity, {renewed.uri}"
+        )
     write(home.certificate, certificate)
     return certificate
 
@@ -130,7 +134,8 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
     pinned = home.pinned_roster_key()
     if pinned and invitation.roster_key and pinned != invitation.roster_key:
         raise ConfigError(
-            f"the invitation names the roster key {invitation.roster_key.hex()}, {home.path} has pinned {pinned.hex()}",
+            f"the invitation names the roster key {invitation.roster_key.hex()}, "
+            f"but {home.path} has pinned {pinned.hex()}",
             hint="ask the operator by telephone which is right; a site changes its roster key by leaving and joining",
         )
     if home.certificate.exists():
@@ -144,7 +149,7 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
         missing = [name for name, entry in tasks.items() if configured.tasks.get(name) != entry]
         if missing:
             raise ConfigError(
-                f"{home.config} exists and does not have the task {missing[0]} as given",
+                f"{home.config} exists and does not have the task {missing[0]} as given by --task and --with",
                 hint="add the task there and allow it in policy.toml; joining again does not change either",
             )
 

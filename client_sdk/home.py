@@ -192,7 +192,7 @@ class SiteHome:
     def _read(self, path: Path, pem_label: str = "") -> bytes:
         missing = ConfigError(
             f"{self.path} is not enrolled in a federation: there is no {path.name}",
-            hint="join with 'foedus site join INVITATION'",
+            hint="join with 'foedus site join INVITATION', or pass --home with the folder that you joined in",
         )
         if pem_label:
             return read_pem(path, pem_label, missing=missing)

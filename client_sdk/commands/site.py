@@ -48,6 +48,7 @@ def join(invitation: str, entries: tuple[str, ...], parameters: tuple[str, ...],
     INVITATION is the invitation text or a file that contains it. The site generates its keys locally and requests a
     certificate. The new policy.toml allows each --task, pinned to its current code.
     """
+    from ...core.configuration import validate
     from ...protos.invitation import read_invitation
     from ..config import TaskEntry
     from ..enrolment import join as enrol
@@ -58,8 +59,8 @@ def join(invitation: str, entries: tuple[str, ...], parameters: tuple[str, ...],
     values = dict(map(parse_parameter, parameters))
     tasks: dict[str, TaskEntry] = {}
     for entry in entries:
-        absolute = _resolve_entry(entry)
-        tasks[load_task(absolute, values, home).name] = TaskEntry(entry=absolute, parameters=values)
+        task = validate(TaskEntry, {"entry": _resolve_entry(entry), "parameters": values}, "--task")
+        tasks[load_task(task.entry, values, home).name] = task
     identity = asyncio.run(
         enrol(
             invited,
@@ -211,7 +212,8 @@ def status(home: Path, as_json: bool) -> None:
         f"certificate expires: {format_time(expiry)}",
         f"queries answered: {data['answers']}, {_format_epsilon(data)}",
         f"signing key: {signing[0] or 'none'}",
-        f"roster key: {signing[1] or 'none pinned, so rosters are not verified (foedus site pin-roster-key)'}",
+        "roster key: "
+        f"{signing[1] or 'none pinned, so the keys of other sites are not verified (foedus site pin-roster-key)'}",
     ]
     emit(data, "\n".join(map(escape, lines)), as_json=as_json)
 
@@ -271,7 +273,7 @@ def parse_parameter(text: str) -> tuple[str, Any]:
 def _resolve_entry(entry: str) -> str:
     """Resolve a file entry against the working directory, because ``site.toml`` would resolve it against the home."""
     source, _, attribute = entry.partition(":")
-    return f"{Path(source).resolve()}:{attribute}" if source.endswith(".py") else entry
+    return f"{Path(source).resolve()}:{attribute}" if attribute and source.endswith(".py") else entry
 
 
 def _read_keys(home: SiteHome) -> tuple[str, str]:
@@ -306,7 +308,10 @@ def _format_epsilon(status: dict[str, Any]) -> str:
 def _describe_keys(home: SiteHome) -> str:
     id, roster_key = _read_keys(home)
     if not roster_key:
-        return f"signing key ID: {id}; the invitation has no roster key, add one with 'foedus site pin-roster-key'"
+        return (
+            f"signing key ID: {id}; the invitation has no roster key, which verifies other sites' keys; "
+            "add one with 'foedus site pin-roster-key'"
+        )
     return f"signing key ID: {id}; confirm it with the operator out of band, for example by telephone"
 
 
