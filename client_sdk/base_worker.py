@@ -1,4 +1,4 @@
-"""The assignment queue and job lifecycle, shared by deployed and simulated sites."""
+"""Queue and run the server's training and evaluation requests (assignments), at deployed and simulated sites."""
 
 from __future__ import annotations
 

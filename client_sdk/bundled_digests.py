@@ -1,4 +1,4 @@
-"""Code digests of the task packages that ship with foedus, so that an upgrade keeps their pins valid."""
+"""Code digests of the tasks that ship with foedus, so that ``policy.toml`` still allows them after an upgrade."""
 
 from __future__ import annotations
 

@@ -342,7 +342,7 @@ def check(policy: Policy, request: WorkRequest) -> PolicyRefusal | None:
         return _refuse(
             BudgetExhausted,
             f"the site has trained in {request.rounds_done} of the run's {request.rounds} rounds, "
-            f"its policy allows {policy.max_rounds}",
+            f"and its policy's max_rounds is {policy.max_rounds}",
         )
     return None
 
@@ -357,12 +357,14 @@ def check_round(
         )
     if protection is not None and protection not in policy.protections:
         return _refuse(
-            SiteVeto, f"the run's protection is {protection}, the site's policy allows {', '.join(policy.protections)}"
+            SiteVeto,
+            f"the run's protection is {protection}, but the site's policy allows {', '.join(policy.protections)}",
         )
     if prepares and not (policy.relaxed or policy.secure.mixed_models):
         return _refuse(
             SiteVeto,
-            "the run sums updates that start from different models, the site's policy does not allow "
+            "asynchronous secure aggregation sums updates that start from different models, "
+            "but the site's policy does not allow "
             "secure.mixed_models",
         )
     return None
@@ -378,7 +380,7 @@ def check_peer(policy: Policy, site: str, id: bytes | None = None) -> PolicyRefu
             f'add {quote_toml(site)} = "{ANY_KEY}" under [peers] in its policy.toml',
         )
     if id is not None and required not in (ANY_KEY, id.hex()):
-        return _refuse(SiteVeto, f"{site!r} signs with the key {id.hex()}, the site's policy expects {required}")
+        return _refuse(SiteVeto, f"{site!r} signs with the key {id.hex()}, but the site's policy expects {required}")
     return None
 
 

@@ -117,7 +117,10 @@ class ServerConnection:
     def _open_merge_ledger(self, run: str) -> MergeLedger:
         key = self.home.signer()
         if key is None:
-            raise ConfigError("this site has no signing key", hint="join again with a new invitation")
+            raise ConfigError(
+                "this site has no signing key, so other sites cannot authenticate it",
+                hint="join again with a new invitation",
+            )
         return open_merge_ledger(self.home.merges, self.accounts.federation, run, self.site, key, SystemClock())
 
     async def serve(self) -> None:
@@ -150,7 +153,12 @@ class ServerConnection:
                 if self._renewed.is_set():
                     continue
                 wait = self.backoff.next_seconds()
-                log_event(log, "session_ended", reason=str(failure or "the server ended it"), again_in_seconds=wait)
+                log_event(
+                    log,
+                    "session_ended",
+                    reason=str(failure or "the server closed the connection"),
+                    again_in_seconds=wait,
+                )
                 await asyncio.sleep(wait)
         finally:
             self.worker.interrupt()
@@ -252,7 +260,7 @@ class ServerConnection:
         else:
             payload = self.outbox.find(session.run, session.round, session.model_digest.hex())
         if payload is None:
-            raise StaleRound(f"the update of round {session.round} of run {session.run} is not kept any more")
+            raise StaleRound(f"this site no longer has its update for round {session.round} of run {session.run}")
         return read_update(payload.path, session.num_coordinates)
 
     async def _fetch_share(self, folder: Path, sha256: str, num_bytes: int) -> None:
@@ -308,7 +316,7 @@ def _require_running(*tasks: asyncio.Task[None]) -> None:
             continue
         error = None if task.cancelled() else task.exception()
         log_event(log, "site_broke", logging.ERROR, error, task=task.get_name())
-        raise error or RuntimeError(f"the site's {task.get_name()} ended unexpectedly")
+        raise error or RuntimeError(f"the site's background task {task.get_name()!r} ended unexpectedly")
 
 
 async def _encode_messages(outgoing: asyncio.Queue[SiteMessage | None]) -> AsyncIterator[session_pb2.SiteMessage]:

@@ -29,7 +29,10 @@ def load_task(entry: str, parameters: Mapping[str, Any], base_folder: Path) -> T
     value = load_attribute(entry, base_folder)
     if _is_task(value):
         if parameters:
-            raise ConfigError(f"{entry} is a task already, so it takes no parameters", hint="remove parameters")
+            raise ConfigError(
+                f"{entry} is a task object, not a function that creates one, so it takes no parameters",
+                hint="omit --with, or remove the task's parameters from site.toml",
+            )
         return cast("Task", value)
     if not callable(value):
         raise ConfigError(f"{entry} is a {type(value).__name__}, expected a task or a function that returns one")
@@ -86,8 +89,8 @@ def require_code(entry: str, base_folder: Path, expected_sha256: str) -> None:
     value = code_sha256(entry, base_folder)
     if value != expected_sha256:
         raise ConfigError(
-            f"the code of {entry} has the digest {value}, not {expected_sha256} as when the client was started",
-            hint="install the same code on all machines, and start the client again after a change",
+            f"the code of {entry} has the digest {value}, not {expected_sha256} as when the site was started",
+            hint="install the same code on all machines, and restart 'foedus site up' after a change",
         )
 
 
@@ -140,9 +143,7 @@ def _source_path(source: str, base_folder: Path) -> Path:
     _extend_import_path(base_folder)
     spec = _call_user_code(f"{source} could not be found", lambda: importlib.util.find_spec(source))
     if spec is None or not spec.origin:
-        raise ConfigError(
-            f"there is no module {source!r}", hint="install its package here, or write path/to/file.py:attribute"
-        )
+        raise ConfigError(f"there is no module {source!r}", hint="install its package here, or write FILE.py:NAME")
     path = Path(spec.origin)
     return path.parent if path.name == "__init__.py" or "." in source else path
 

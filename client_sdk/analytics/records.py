@@ -69,7 +69,7 @@ def read_records(entry: RecordsEntry, base_folder: Path) -> Records:
     try:
         return Records(columns, find_column(columns, entry.person), entry.person)
     except ConfigError as error:
-        hint = f"correct person under [records]; {error.hint}"
+        hint = f"correct records.person in site.toml; {error.hint}"
         raise ConfigError(f"{entry.entry} returns no column {entry.person!r}", hint=hint) from None
 
 

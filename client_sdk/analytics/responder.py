@@ -1,6 +1,6 @@
 """Answer federated analytics queries through secure aggregation.
 
-Only masked counters leave the site. Refusals reveal neither the number of records nor their content.
+Only masked counts and totals leave the site. Refusals reveal neither the number of records nor their content.
 """
 
 from __future__ import annotations
@@ -100,7 +100,9 @@ class QueryResponder:
         if (cached := self._counters.get(question.work)) is not None and cached[0] == query:
             return cached
         if self.records is None:
-            raise SiteVeto("this site has no records configured", hint="add [records] to site.toml")
+            raise SiteVeto(
+                "this site has no records configured for federated analytics", hint="add [records] to site.toml"
+            )
         records = await run_task_code(read_records, self.records, self.home.path)
         counters_K = await run_task_code(records.compute_counters, query)
         policy.analytics.require_records(query, num_records(query, counters_K))

@@ -58,7 +58,7 @@ def make_mesh(layout: ParallelLayout, device_type: str) -> Mesh:
     """Build the mesh for ``layout``. Collective. Raise ``ConfigError`` if the world size does not match."""
     if dist.get_world_size() != layout.num_ranks:
         raise ConfigError(
-            f"dp {layout.dp} x tp {layout.tp} x pp {layout.pp} takes {layout.num_ranks} processes, "
+            f"the parallel layout dp {layout.dp} x tp {layout.tp} x pp {layout.pp} takes {layout.num_ranks} processes, "
             f"but {dist.get_world_size()} were started"
         )
     rep, shard = (1, layout.dp) if layout.shard else (layout.dp, 1)

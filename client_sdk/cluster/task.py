@@ -56,7 +56,7 @@ class ClusterTask:
     def __post_init__(self) -> None:
         if self.parallel != "auto" and self.task.train_function is not None and self.parallel.num_ranks > 1:
             raise ConfigError(
-                f"task {self.name!r} has a train_function, which runs in one process, but its layout has "
+                f"task {self.name!r} has a train_function, which runs in one process, but its parallel layout has "
                 f"{self.parallel.num_ranks} ranks",
                 hint="remove train_function, or the task's layout from site.toml",
             )
@@ -233,7 +233,8 @@ def make_cluster_task(
     """
     if not isinstance(task, TorchTask):
         raise ConfigError(
-            f"task {task.name!r} is a {type(task).__name__}; only a TorchTask can have a layout",
+            f"task {task.name!r} is a {type(task).__name__}; "
+            "only a TorchTask can have a layout for distributed training",
             hint=f"remove layout from [tasks.{task.name}]",
         )
     return ClusterTask(

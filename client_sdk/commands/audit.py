@@ -1,4 +1,4 @@
-"""``foedus audit verify``: cross-check the merge ledgers of gossip runs offline."""
+"""``foedus audit verify``: cross-check the sites' signed logs of gossip runs (merge ledgers) offline."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 @click.option(
     "--server",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="Check signed ledger heads against this output of 'foedus run show RUN --json'.",
+    help="Check the ledgers' signed hashes against this output of 'foedus run show RUN --json'.",
 )
 @json_option
 def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as_json: bool) -> None:
@@ -52,7 +52,9 @@ def verify(files: tuple[Path, ...], roster: Path | None, server: Path | None, as
             site, count, vouched = ledger.site, len(ledger.entries), evidence.count_witnessed(ledger.site)
             row = {"federation": federation, "run": run, "site": site, "entries": count, "vouched": vouched}
             rows.append({"file": str(path), **row, "sha256": ledger.hashes[-1]})
-            lines.append(f"{path}: {count} entries of {site} in run {run}; others confirm the first {vouched}")
+            lines.append(
+                f"{path}: {count} entries of {site} in run {run}; other parties' records confirm the first {vouched}"
+            )
     lines += [f"{finding.fault}: {finding.text}" for finding in findings] or ["no inconsistencies found"]
     emit(
         {"ledgers": rows, "findings": [asdict(one) for one in findings]}, "\n".join(map(escape, lines)), as_json=as_json
@@ -66,7 +68,10 @@ def _read_key_ids(path: Path) -> Mapping[str, str]:
     try:
         return {str(site["name"]): str(site["key_id"]) for site in read_json(path)["data"]["sites"]}
     except (ValueError, KeyError, TypeError):
-        raise ConfigError(f"{path} is not a roster", hint="write it with 'foedus roster show --json'") from None
+        raise ConfigError(
+            f"{path} is not a roster (the list of the sites' signing keys)",
+            hint="write it with 'foedus roster show --json'",
+        ) from None
 
 
 def _read_heads(path: Path) -> list[Seal]:

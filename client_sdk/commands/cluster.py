@@ -62,7 +62,8 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
         plan_table(chosen.plan, chosen.hardware),
         "",
         explain_choice(chosen.plan, chosen.hardware),
-        f"Best: {describe(best)}, at most {accumulation} per replica and step. In site.toml, under [tasks.{task}]:",
+        f"Best: {describe(best)}, at most {accumulation} micro-batches per replica and step. In site.toml, "
+        f"under [tasks.{task}]:",
         f"    layout = {_format_layout(chosen.layout.model_dump())}",
         "and under [cluster]:",
         f"    micro_batch_size = {chosen.settings.micro_batch_size}",
@@ -158,7 +159,7 @@ def cluster_agent(address: str | None, processes: int | None, home: Path, log_fo
     if address is None:
         raise ConfigError(
             "ADDRESS is missing and no Slurm, Kubernetes or Ray environment was detected",
-            hint="pass the client's cluster.address as HOST:PORT",
+            hint="pass the cluster.address of the machine that runs 'foedus site up' as HOST:PORT",
         )
     leaving = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -49,7 +49,7 @@ def show(home: Path, as_json: bool) -> None:
         row["runs"] = [asdict(run) | {"guarantee": run.guarantee.to_json()} for run in source.runs]
         if math.isinf(row["price"]["epsilon"]):
             row["price"]["epsilon"] = None
-    emit(data, "\n".join(map(str, statements)) or "nothing was charged yet", as_json=as_json)
+    emit(data, "\n".join(map(str, statements)) or "the privacy ledger has recorded no data use yet", as_json=as_json)
 
 
 @ledger.command()

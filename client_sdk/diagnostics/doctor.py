@@ -137,7 +137,7 @@ def check_policy(policy: Policy, codes: Mapping[str, str]) -> Finding:
         return Finding(
             "policy",
             False,
-            f"the code of {changed[0]} differs from the pinned code",
+            f"the code of {changed[0]} has changed since policy.toml allowed it",
             f'review the code; to allow it, set code_sha256 = "{codes[changed[0]]}" in policy.toml',
         )
     hint = "name a task in policy.toml"
@@ -182,7 +182,7 @@ def check_signing(home: SiteHome, *, required: bool) -> Finding:
         return Finding(name, False, f"signing key: {private.detail}", private.hint)
     identity = f"signing key ID {site_id(signer.public_key().public_bytes_raw()).hex()}"
     if roster_key is None:
-        detail = f"no roster key is pinned, so rosters are not verified; {identity}"
+        detail = f"no roster key is pinned, so other sites' keys are not verified; {identity}"
         return Finding(name, not required, detail, PIN_ROSTER_KEY * required)
     return Finding(name, True, f"{identity}, rosters are signed by {roster_key.hex()}")
 
@@ -279,7 +279,7 @@ async def check_server(address: str, credentials: Credentials, clock: Clock) -> 
         return fail_check("server", error, "" if isinstance(error, ConnectionFailed) else "ask the operator"), None
     if reply != _SERVING:
         hint = "the server is starting or shutting down; try again later"
-        return Finding("server", False, "reachable, but not accepting work", hint), skew
+        return Finding("server", False, "reachable, but not accepting requests", hint), skew
     return Finding("server", True, "authenticated on both sides, and serving"), skew
 
 

@@ -47,7 +47,11 @@ def check_peers(policy: Policy) -> Finding:
     if "none" not in policy.protections:
         detail = 'the policy lists peers but refuses all gossip runs: "none" is not among its protections'
         return Finding("peers", False, detail, 'add "none" to protections in policy.toml, or remove [peers]')
-    named = "every site on the roster" if ANY_SITE in policy.peers else ", ".join(sorted(policy.peers))
+    named = (
+        "every site on the roster (the operator's signed list of sites)"
+        if ANY_SITE in policy.peers
+        else ", ".join(sorted(policy.peers))
+    )
     return Finding("peers", True, f"the policy allows exchanging models with {named}")
 
 

@@ -45,9 +45,11 @@ from .preview_gossip import describe_peer_message, preview_exchange
 from .secagg_dry_run import DryRun, describe_payload, dry_run_plan
 
 RUN = "preview"  # placeholder for the run ID, which the server assigns
-REASON = f"why the work was refused or failed (task errors: type only); up to {MAX_REASON_LENGTH} characters"
+REASON = (
+    f"why training or evaluation was refused or failed (task errors: type only); up to {MAX_REASON_LENGTH} characters"
+)
 
-IN_THE_CLEAR = "the change in each trainable value, plus buffers and counters, unmasked: the server sees it"
+IN_THE_CLEAR = "the change in each trainable value, plus the model's buffers, unmasked: the server sees it"
 
 
 def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Path | None) -> dict[str, Any]:

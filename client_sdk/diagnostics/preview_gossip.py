@@ -76,7 +76,7 @@ def describe_peer_message(settings: Gossip) -> str:
     if settings.topology in ("leader", "cyclic"):
         seen = "the site that merges the models sees it" if settings.topology == "leader" else "the next site sees it"
     elif settings.unites:
-        seen += ", as does the leader of the global merge"
+        seen += ", as does the leader (the site that merges all models)"
     part = ""
     if settings.mixing == "choco":
         part = f", in full at first, then the {settings.compression:.0%} of its values that have changed most"

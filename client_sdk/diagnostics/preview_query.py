@@ -54,7 +54,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     num_sites = max(limits.min_sites, limits.min_survivors, query.min_sites)
     require_allowed(policy, query, num_sites, datetime.now().time())
     if config.records is None:
-        raise SiteVeto("this site has no records configured", hint="add [records] to site.toml")
+        raise SiteVeto("this site has no records configured for federated analytics", hint="add [records] to site.toml")
     records = read_records(config.records, site_home.path)
     counters_K = records.compute_counters(query)
     qualities = [inspect_column(question, records.columns) for question in query.questions]

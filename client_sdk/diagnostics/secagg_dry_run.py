@@ -49,18 +49,18 @@ def describe_message(kind: Kind, session: SessionDescriptor) -> str:
     dealt, plural = ("update", "updates") if shares else ("sketch", "sketches")
     chosen = "selected" if session.mode in (Mode.SKETCH, Mode.SHARES) else "in the sum"
     proof = ", and shares of a proof that this site's input has a bounded norm, encrypted for each other site"
-    groups = f"for each group of {session.group_size} or more a share of the sum"
+    groups = f"for each group of {session.group_size} or more sites, a share of the sum"
     summed = groups if session.in_groups else "a share of the sum"
     unmasks = "for each other site, only the share needed to remove its mask from the sum"
     return {
         Kind.KEYS: "two public keys of this session, and a commitment to this site's own mask",
-        Kind.SHARES: "shares of this site's two secrets, encrypted for each other site; the server cannot read them",
+        Kind.SHARES: "shares of this site's mask secrets, encrypted for each other site; the server cannot read them",
         Kind.MASKED: f"the digest of the {'encrypted shares' if shares else 'masked vector'}, uploaded separately",
         Kind.DEAL: f"shares of this site's {dealt}, encrypted for each other site; the server cannot read them",
-        Kind.AGREE: "the digest of all dealers' shares" + proof * session.strict,
-        Kind.CONFIRM: "the digest of all dealers' proofs",
+        Kind.AGREE: "the digest of the secret shares that all sites sent" + proof * session.strict,
+        Kind.CONFIRM: "the digest of all sites' norm-bound proofs",
         Kind.PRODUCTS: f"shares of the pairwise inner products of the {plural}, which give the norms and "
-        "distances for the aggregation rule, and shares of the checks that every dealer followed the protocol",
+        "distances for the aggregation rule, and shares of the checks that every site followed the protocol",
         Kind.ACK: f"the digest of the list of sites {chosen}"
         + ", which fixes the groups" * session.in_groups
         + ", so that only one sum can be unmasked",
@@ -72,10 +72,10 @@ def describe_message(kind: Kind, session: SessionDescriptor) -> str:
 def describe_payload(session: SessionDescriptor) -> str:
     """Describe the payload that is uploaded separately from the protocol messages."""
     noise = "" if session.noise is Noise.NONE else f" and {session.noise.name.lower().replace('_', '-')} noise"
-    content = "counters" if session.whole else "update"
+    content = "counts and totals" if session.whole else "update"
     if session.fixed_point is not None:
-        content += ", its weight" * session.weighted + ", its floating buffers" * bool(session.num_buffers)
-        content += " and whether it hit a limit"
+        content += ", its weight" * session.weighted + ", its floating-point buffers" * bool(session.num_buffers)
+        content += " and whether it was clipped or capped"
     if session.mode is Mode.SHARES:
         return f"this site's {content}, in shares encrypted for each other site; the server cannot read them"
     return f"this site's {content}{noise}, masked: indistinguishable from random without all other sites' masks"

@@ -44,7 +44,7 @@ class SingleExampleClipper:
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Return the clipped gradient, or zeros if it is not finite. ``size`` must be 1."""
         if size != 1:
-            raise ValueError(f"expected one example, got {size}")
+            raise ValueError(f"the single-example DP-SGD clipper expected one example, got {size}")
         for parameter in self._parameters.values():
             parameter.grad = None
         loss = losses().sum()

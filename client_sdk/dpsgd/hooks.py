@@ -136,12 +136,14 @@ def _collect_gradients(
             continue
         if use.input_B._version != use.version:
             raise ConfigError(
-                f"the input of a {type(use.module).__name__} was changed in place after the call: clone it first"
+                f"DP-SGD: the input of a {type(use.module).__name__} was changed in place after the call: "
+                "clone it first"
             )
         for own, name in use.names.items():
             if len(use.input_B) != size or len(grad_B) != size:
                 raise ConfigError(
-                    f"the layer of {name!r} got {len(use.input_B)} rows for {size} examples: make it batch-first"
+                    f"DP-SGD: the layer of {name!r} got {len(use.input_B)} rows for {size} examples: "
+                    "make it batch-first"
                 )
             gradients.setdefault(name, []).append(view.gradient(use.module, own, use.input_B, grad_B))
     return gradients
@@ -174,5 +176,5 @@ def _check_uses(loss: Tensor, names: Mapping[int, str], uses: list[_LayerCall]) 
     for name, times in reached.items():
         if times > seen_by_layers[name]:
             raise ConfigError(
-                f"{name!r} is used outside its layer's forward, where it cannot be clipped: call the layer"
+                f"{name!r} is used outside its layer's forward, where DP-SGD cannot clip its gradient: call the layer"
             )

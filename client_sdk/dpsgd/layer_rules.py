@@ -61,9 +61,13 @@ def validate_norm_layers(model: nn.Module) -> None:
         if has_statistics(module) and not module.training:
             continue
         if isinstance(module, _BatchNorm):
-            raise ConfigError(f"layer {path!r} is {type(module).__name__}, which mixes examples: use GroupNorm")
+            raise ConfigError(
+                f"layer {path!r} is {type(module).__name__}, which mixes examples and so breaks DP-SGD: use GroupNorm"
+            )
         if getattr(module, "track_running_stats", False):
-            raise ConfigError(f"layer {path!r} tracks statistics without noise: set track_running_stats=False")
+            raise ConfigError(
+                f"layer {path!r} tracks statistics that DP-SGD does not protect: set track_running_stats=False"
+            )
 
 
 def _positions(values_B: Tensor) -> Tensor:

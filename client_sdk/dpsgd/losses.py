@@ -39,7 +39,7 @@ class Losses:
             if NEEDS_BATCH not in str(error):
                 raise
             raise ConfigError(
-                "a BatchNorm layer without running statistics cannot normalize a single example",
+                "a BatchNorm layer without running statistics cannot normalize a single example, as DP-SGD requires",
                 hint="use GroupNorm or LayerNorm",
             ) from error
 

@@ -98,7 +98,7 @@ class ModelState:
         for name, tensor, checksum in self._checksums:
             if not torch.equal(_checksum(tensor), checksum):
                 raise ConfigError(
-                    f"the forward pass modifies {name!r}, so one example would affect the others",
+                    f"the forward pass modifies {name!r}, so one example would affect the others, which breaks DP-SGD",
                     hint="leave it unchanged, or register it as a dense buffer so that foedus can restore it",
                 )
 
@@ -154,7 +154,9 @@ def frozen_statistics(model: nn.Module) -> Iterator[None]:
             if has_statistics(module):
                 stack.enter_context(module_mode(module, training=False))
             elif isinstance(module, nn.SyncBatchNorm):
-                raise ConfigError(f"layer {name!r} mixes examples across processes", hint="use GroupNorm")
+                raise ConfigError(
+                    f"layer {name!r} mixes examples across processes, which breaks DP-SGD", hint="use GroupNorm"
+                )
         yield
 
 

@@ -53,7 +53,7 @@ class OpacusClipper:
                 continue
             if not isinstance(grad_sample, Tensor) or len(grad_sample) != size:
                 raise ConfigError(
-                    f"the layer of {name!r} did not get {size} rows for {size} examples: make it batch-first"
+                    f"DP-SGD: the layer of {name!r} did not get {size} rows for {size} examples: make it batch-first"
                 )
             gradients[name] = DenseGradient(upcast_half(grad_sample))
         return clip_and_sum(parameters, gradients, size, bound)
@@ -75,7 +75,10 @@ def _validate_model(model: nn.Module, mode: str) -> None:
                 hint="replace it using opacus.validators.ModuleValidator.fix",
             )
         if isinstance(module, nn.EmbeddingBag):
-            raise ConfigError(f"layer {path!r} is EmbeddingBag: use Embedding, and take the mean of its rows")
+            raise ConfigError(
+                f"layer {path!r} is EmbeddingBag, which this DP-SGD clipper does not support: use Embedding, "
+                "and take the mean of its rows"
+            )
         if isinstance(module, nn.Embedding) and module.padding_idx is not None and mode != "functorch":
             raise ConfigError(
                 f'clipper "{mode}" would update the padding row of layer {path!r}',

@@ -109,7 +109,7 @@ class Probe:
         found = self._clip(clipper, self._examples[:1], _UNCLIPPED)
         error = _distance(found.sums, expected.sums)
         if found.norms_B.isfinite().all() and error > self._tolerance * float(expected.norms_B) + 1e-6:
-            raise ConfigError("the clipper's gradients differ from autograd's for this model")
+            raise ConfigError("DP-SGD: the clipper's gradients differ from autograd's for this model")
         return clipper
 
     def examples_interact(self, clipper: Clipper) -> bool:
@@ -307,7 +307,7 @@ def _warn_of_changes(model: nn.Module, probe: Probe, losses: Losses) -> None:
             hint="use GroupNorm unless the model is pretrained",
         )
     if written := probe.find_written_state():
-        _log("dp_sgd_state_discarded", reason=f"what the forward pass writes to {', '.join(written[:5])} is undone")
+        _log("dp_sgd_state_discarded", reason=f"DP-SGD discards the forward pass's changes to {', '.join(written[:5])}")
     if losses.example_losses is None and probe.loss_depends_on_batch():
         _log(
             "dp_sgd_objective_changed",

@@ -84,7 +84,7 @@ class GlobalMerge:
         async for arrival in self.transport.arrivals(self.exchange):
             if arrival.sender == self.leader:
                 return await asyncio.to_thread(self._adopt, arrival)
-        raise StaleRound(f"{self.exchange} is over")
+        raise StaleRound(f"cannot merge the sites' models: {self.exchange} is over")
 
     async def _lead(self, local: FullModel, digest: str) -> FullModel:
         models, heads, digests = {self.site: local}, dict[str, bytes](), {self.site: digest}
@@ -96,7 +96,7 @@ class GlobalMerge:
                 if len(models) == len(self.members):
                     break
             else:
-                raise StaleRound(f"{self.exchange} is over")
+                raise StaleRound(f"cannot merge the sites' models: {self.exchange} is over")
         seed = int.from_bytes(hashlib.sha256("/".join(digests[site] for site in sorted(digests)).encode()).digest()[:8])
         result = await asyncio.to_thread(self.rule, models, seed)
         inputs = [MergeInput(site=site, sha256=digests[site], weight=result.weights[site]) for site in models]
@@ -202,7 +202,7 @@ async def merge_all(
 def _load_inputs(view: Neighbourhood, site: str, store: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
     run, initial, contribution = (view.work.run, store.load_initial(view.work.run), _load_contribution(view, store))
     if initial is None or contribution is None:
-        raise NotFound(f"this site has lost its model of run {run}")
+        raise NotFound(f"this site's model of gossip run {run} is missing from its disk")
     if view.aggregator is None or view.leader != site:
         return initial, contribution, ExactMean()
     start = store.load(run, "begun", view.work.round)

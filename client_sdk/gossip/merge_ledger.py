@@ -103,7 +103,7 @@ class MergeLedger:
         head, merged, own_input = receipt.seal, receipt.merged, receipt.input
         expected = (self.federation, self.run, leader, leader_key.hex())
         if not receipt.genuine or (head.federation, head.run, head.site, head.key) != expected:
-            raise ProtocolError(f"the merge of round {merged.round} is not signed by its leader {leader}")
+            raise ProtocolError(f"the merged model of round {merged.round} is not signed by the merging site {leader}")
         if merged.output != output:
             raise ProtocolError(f"{leader} signed model {merged.output[:12]}… but sent {output[:12]}…")
         with self.file.lock():
@@ -181,7 +181,10 @@ def read_ledger(path: Path) -> Ledger:
     *lines, _cut_off = read_bytes(path, MAX_EXPORT_BYTES).split(b"\n")
     chained = read_valid_prefix(lines)
     if not chained:
-        raise ConfigError(f"{path} is not a merge ledger", hint="a site stores its merge ledgers in HOME/merges/RUN")
+        raise ConfigError(
+            f"{path} is not a merge ledger (a site's signed log of a gossip run)",
+            hint="a site stores its merge ledgers in HOME/merges/RUN",
+        )
     try:
         entries = tuple(read_entry(text) for text, _ in chained)
     except Corrupt as error:

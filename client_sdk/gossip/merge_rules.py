@@ -48,7 +48,9 @@ class FullModel:
         for name, length in {"counters": num_counters, "examples": 1}.items():
             part = arrays.get(name)
             if part is None or part.dtype != np.int64 or part.shape != (length,):
-                raise InvalidUpdate(f"the received model needs {length} int64 values as {name}")
+                raise InvalidUpdate(
+                    f"the model received from a peer is malformed: its array {name!r} must have {length} int64 values"
+                )
         num_examples = int(arrays["examples"][0])
         if (payload.ready and not payload.whole) or num_examples < 0:
             raise InvalidUpdate("the received model is incomplete or has a negative number of examples")
@@ -134,5 +136,5 @@ class AggregatorMerge:
 def _ready_models(models: Mapping[str, FullModel]) -> dict[str, FullModel]:
     ready = {site: model for site, model in models.items() if model.payload.ready}
     if not ready:
-        raise TooFewUpdates("no site has a model")
+        raise TooFewUpdates("no site has a model to merge in this gossip round")
     return ready

@@ -56,7 +56,7 @@ def build_neighbourhood(assignment: Assignment, site: str) -> Neighbourhood:
     """Build the neighbourhood of ``site``; raise ProtocolError if the peer list is missing or malformed."""
     work, peers = assignment.work, assignment.peers
     if peers is None:
-        raise ProtocolError(f"the assignment for {work} has no peer list")
+        raise ProtocolError(f"the server sent no list of gossip peers for {work}")
     members = _members(peers.cards)
     graph = _graph(peers.settings, frozenset(members), assignment.seed, work.round)
     ready = peers.ready or frozenset(members)

@@ -147,7 +147,13 @@ class Peer:
         """
         local = await asyncio.to_thread(self.store.load, assignment.work.run)
         if local is not None and local.report.work.round > assignment.work.round:
-            self.send(Refusal(assignment.work, StaleRound.__name__, f"this site is already at {local.report.work}"))
+            self.send(
+                Refusal(
+                    assignment.work,
+                    StaleRound.__name__,
+                    f"the gossip round is over: this site is already at {local.report.work}",
+                )
+            )
             return
         view = await self._prepare(assignment)
         self._stop(view.work.run)
@@ -248,7 +254,9 @@ class Peer:
 
     async def _report(self, view: Neighbourhood, local: LocalModel | None) -> None:
         if local is None:
-            self.send(Refusal(view.work, NotFound.__name__, "this site has lost its model of the run"))
+            self.send(
+                Refusal(view.work, NotFound.__name__, "this site's model of the gossip run is missing from its disk")
+            )
             return
         head = await asyncio.to_thread(self.ledger(view.work.run).head)
         self.send(replace(local.report, attempt=view.exchange.attempt, seal=head.decode()))

@@ -1,4 +1,4 @@
-"""Budget checks and privacy statements, as pure functions of the ledger's entries."""
+"""Compute each dataset's ε and remaining budget from the privacy ledger's entries, without I/O."""
 
 from __future__ import annotations
 
@@ -102,13 +102,13 @@ class DatasetStatement:
     last_unix_seconds: float
 
     def __str__(self) -> str:
-        budget = "no limit" if self.max_epsilon is None else f"{self.max_epsilon:g} allowed"
-        left = "" if self.rounds_left is None else f", which lasts {self.rounds_left} more rounds like the last"
+        budget = "no limit (max_epsilon is not set)" if self.max_epsilon is None else f"ε = {self.max_epsilon:g}"
+        left = "" if self.rounds_left is None else f", enough for {self.rounds_left} more rounds like the last"
         metrics = f"; metrics sent {self.num_not_counted} times, declared non-private" if self.num_not_counted else ""
-        assumed = f"neighbours: {self.price.adjacency} one; {self.price.sampling}"
-        spent = self.price if math.isfinite(self.price.epsilon) else f"exact releases cost an unbounded ε; {assumed}"
+        unbounded = "ε is unbounded, because results left the site without differential privacy"
+        spent = self.price if math.isfinite(self.price.epsilon) else unbounded
         runs = "".join(f"\n  run {one.run}: {one.guarantee}" for one in self.runs)
-        return f"{self.dataset}: {self.guarantee}\n  budget: {spent}; {budget}{left}{metrics}{runs}"
+        return f"{self.dataset}: {self.guarantee}\n  spent: {spent}{metrics}\n  budget: {budget}{left}{runs}"
 
 
 def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> DatasetStatement:

@@ -1,4 +1,4 @@
-"""The privacy ledger's hash-chained file and its rollback counter.
+"""The privacy ledger's hash-chained file, and a second file (the counter) with its entry count and last hash.
 
 A ledger with fewer entries than the counter was restored from a backup. The counter detects nothing if it is restored
 or deleted together with the ledger, so it belongs on separate storage.
@@ -17,7 +17,7 @@ from ...errors import Corrupt
 from ..storage.hash_chain import ChainedFile
 from .entries import Entry, format_entry, parse_entry
 
-HINT = "this ledger may be missing charges: restore the newer ledger, or stop using the datasets"
+HINT = "the privacy ledger may understate the ε spent: restore the newer ledger, or stop using the datasets"
 
 
 def write_counter(path: Path, number: int, digest: bytes) -> None:
@@ -38,7 +38,7 @@ def read_counter(path: Path) -> tuple[int, bytes]:
             found = json.loads(path.read_bytes())
         return int(found["entries"]), bytes.fromhex(found["sha256"])
     except (ValueError, KeyError, TypeError) as error:
-        raise Corrupt(f"{path} is not a ledger counter", hint=HINT) from error
+        raise Corrupt(f"cannot parse the privacy ledger's entry count and hash in {path}", hint=HINT) from error
 
 
 def require_not_older(path: Path, hashes: list[bytes]) -> None:
@@ -49,9 +49,12 @@ def require_not_older(path: Path, hashes: list[bytes]) -> None:
     """
     number, digest = read_counter(path)
     if number > len(hashes):
-        raise Corrupt(f"the ledger has {len(hashes)} entries, {path} has counted {number}", hint=HINT)
+        raise Corrupt(
+            f"the privacy ledger has {len(hashes)} entries, but {path} records {number}; it may be an old backup",
+            hint=HINT,
+        )
     if number and hashes[number - 1] != digest:
-        raise Corrupt(f"entry {number} of the ledger does not match the hash in {path}", hint=HINT)
+        raise Corrupt(f"entry {number} of the privacy ledger does not match the hash in {path}", hint=HINT)
 
 
 @dataclass(slots=True)

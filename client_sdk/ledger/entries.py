@@ -111,5 +111,5 @@ def parse_entry(text: str | bytes) -> Entry:
         return Charge(use=Use(events=events, **use), **data)
     except (ValueError, KeyError, TypeError) as error:
         raise Corrupt(
-            f"unrecognised ledger entry: {text[:80]!r}", hint="a newer foedus may have written it; upgrade"
+            f"unrecognised privacy ledger entry: {text[:80]!r}", hint="a newer foedus may have written it; upgrade"
         ) from error

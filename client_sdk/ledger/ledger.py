@@ -1,4 +1,4 @@
-"""The privacy ledger: data are charged before they are read, and only charged updates may be sent."""
+"""The privacy ledger: privacy loss is recorded (charged) before data are read; only charged updates are sent."""
 
 from __future__ import annotations
 
@@ -72,7 +72,8 @@ class Ledger:
                 return
             if not round_entries or isinstance(round_entries[-1], Released):
                 raise SiteVeto(
-                    f"the site's ledger has no charge for this update of round {round} of run {run}, so it is not sent"
+                    f"the site's privacy ledger has not accounted for this update of round {round} of run {run}, "
+                    "so it is not sent"
                 )
             self.chain.append(
                 Released(federation=federation, run=run, round=round, sha256=sha256, unix_seconds=self.clock.now())

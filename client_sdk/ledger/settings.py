@@ -54,10 +54,10 @@ class DatasetSettings(Settings):
         if not self.limited:
             return
         if not math.isfinite(alone):
-            raise BudgetExhausted(f"dataset {use.dataset} has a privacy budget, and {_UNNOISED[use.purpose]}")
+            raise BudgetExhausted(f"dataset {use.dataset} has a privacy budget, but {_UNNOISED[use.purpose]}")
         if self.max_epsilon_per_round is not None and alone > self.max_epsilon_per_round:
             raise BudgetExhausted(
-                f"dataset {use.dataset}: the round costs ε = {alone:.2f} at δ = {self.delta:g}, the site's policy "
+                f"dataset {use.dataset}: the round costs ε = {alone:.2f} at δ = {self.delta:g}, but the site's policy "
                 f"allows {self.max_epsilon_per_round:.2f}"
             )
         if self.max_epsilon is not None and not after <= self.max_epsilon:
@@ -70,7 +70,8 @@ class DatasetSettings(Settings):
 
 _UNNOISED = {
     "training": 'the update would have no noise: the plan needs [privacy] with unit = "example"',
-    "evaluation": 'metrics have no noise: the plan needs [evaluation.privacy], or the policy metrics = "non-private"',
+    "evaluation": "metrics have no noise: the plan needs [evaluation.privacy], "
+    'or policy.toml needs metrics = "non-private"',
     "answer": "the answer would be exact: the query needs [noise]",
     "sum": "secure aggregation would have no noise: the plan needs noise in [privacy] or [secure]",
 }

@@ -1,4 +1,4 @@
-"""This site's signed peer record, reissued at every start, and its encryption key, rotated weekly."""
+"""This site's peer record (its public keys, signed anew at every start) and its encryption key, rotated weekly."""
 
 from __future__ import annotations
 

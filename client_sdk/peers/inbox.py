@@ -60,10 +60,12 @@ class PeerInbox:
             AccessDenied: ``site`` is not a trusted member.
         """
         if self.arrivals.is_over(exchange):
-            raise StaleRound(f"{exchange} is over")
+            raise StaleRound(f"the peer message arrived too late: {exchange} is over")
         expected = self._expected.get(exchange)
         if expected is None:
-            raise NotFound(f"{exchange} has not started at this site yet", hint="try again")
+            raise NotFound(
+                f"the peer message arrived too early: {exchange} has not started at this site yet", hint="try again"
+            )
         record = expected.members.get(site)
         if record is None:
             raise AccessDenied(
@@ -86,13 +88,15 @@ class PeerInbox:
         self.trust.verify(sender)
         header.require_signed()
         if sender.signing_key != record.signing_key:
-            raise AccessDenied(f"the signing key of {sender.site!r} differs from its peer record for {header.exchange}")
+            raise AccessDenied(
+                f"the signing key of {sender.site!r} differs from the key that it announced for {header.exchange}"
+            )
         own = self.identity.current()
         if (header.receiver.site, header.receiver.signing_key) != (own.site, own.signing_key):
             raise AccessDenied(f"a message for {header.receiver.site!r:.80} was delivered to {own.site!r}")
         if sender.incarnation < record.incarnation:
             raise StaleRound(
-                f"{sender.site!r} has restarted since it signed this message: its peer record had version "
+                f"{sender.site!r} has restarted since it signed this message: its key announcement had version "
                 f"{sender.incarnation}, now {record.incarnation}"
             )
         limit = self._expected[header.exchange].max_bytes

@@ -1,4 +1,4 @@
-"""Peer verification: a peer must be on the operator's roster and allowed by the site's policy."""
+"""Peer verification: a peer must be on the roster (the operator's signed list of sites) and in the policy."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class PeerVerifier:
             roster = Roster.from_bytes(signed)
             roster.verify(pinned, federation=self.federation, at_least=self.store.roster_version())
         except SecureSumFailed as error:
-            raise AccessDenied(f"rejected the server's roster: {error}") from None
+            raise AccessDenied(f"rejected the server's roster (the list of the sites' signing keys): {error}") from None
         self.store.record_roster(roster.version)
         self._keys = frozenset(roster.public_keys)
         self._signed.clear()  # keeps outdated records from accumulating
@@ -94,7 +94,7 @@ class PeerVerifier:
         try:
             self._require_on_roster(record)
             if record.site != site:
-                raise AccessDenied(f"the server sent the peer record of {record.site!r} under the name {site!r:.80}")
+                raise AccessDenied(f"the server sent the public keys of {record.site!r} under the name {site!r:.80}")
             self._require_current_key(record)
         except AccessDenied as error:
             log_event(log, "peer_card_refused", logging.WARNING, error)
@@ -108,7 +108,7 @@ class PeerVerifier:
             self._newest[record.signing_key] = record
         elif record.exchange_key != newest.exchange_key:
             raise AccessDenied(
-                f"the server sent a peer record of {record.site!r} with an outdated key: version "
+                f"the server sent an outdated key for peer {record.site!r}: version "
                 f"{record.incarnation}, latest {newest.incarnation}"
             )
 

@@ -83,7 +83,8 @@ class PrivacyBudgets:
         if not use.events and policy.limits_of(use.dataset).limited and not policy.secure.min_noise_multiplier:
             raise BudgetExhausted(
                 f"dataset {use.dataset} has a privacy budget, but secure aggregation may run without noise: "
-                'either the plan needs [privacy] with unit = "example", or the policy secure.min_noise_multiplier'
+                'either the plan needs [privacy] with unit = "example", '
+                "or policy.toml needs secure.min_noise_multiplier"
             )
         self.require(use)
         return use

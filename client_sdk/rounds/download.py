@@ -44,7 +44,9 @@ async def fetch_model(
             await job.pause(backoff)
     model = await asyncio.to_thread(lambda: ModelFile.open(path).read())
     if model.layout.digest != assignment.layout_sha256:
-        raise LayoutMismatch("the downloaded model does not have the layout announced in the assignment")
+        raise LayoutMismatch(
+            "the downloaded model's tensor names, shapes or types differ from those that the server announced"
+        )
     expected = await run_task_code(task.task.layout)
     model.layout.require(expected, f"task {assignment.task!r} at this site")
     # DP-SGD leaves buffers unchanged, so restoring them would leak statistics from non-private rounds.

@@ -1,7 +1,7 @@
 """The wire encoding of a model update.
 
 Little-endian, without padding: D trainable differences as float32, B buffer values as float32,
-C counters as int64, in layout order. ``Layout.update_bytes`` is the exact length.
+C integer buffer values as int64, in the model's tensor order. ``Layout.update_bytes`` is the exact length.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ def _require_finite(block: npt.NDArray[Any], layout: Layout, role: Role, start: 
     if first is None:
         return
     raise InvalidUpdate(
-        f"training made tensor {_tensor_at(layout, role, start + first)!r} {block[first]}, expected finite values",
+        f"training produced {block[first]} in tensor {_tensor_at(layout, role, start + first)!r}, "
+        "expected finite values",
         hint="lower the learning rate, or look for invalid values in the data",
     )
 
@@ -88,4 +89,4 @@ def _tensor_at(layout: Layout, role: Role, index: int) -> str:
         if index < tensor.size:
             return tensor.name
         index -= tensor.size
-    raise IndexError(f"the layout has no {role} value at {index}")
+    raise IndexError(f"the model has no {role} value at index {index}")

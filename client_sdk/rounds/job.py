@@ -1,4 +1,4 @@
-"""A job: an assignment in progress, with cooperative cancellation."""
+"""A job: a training or evaluation request (assignment) in progress at a site, with cooperative cancellation."""
 
 from __future__ import annotations
 

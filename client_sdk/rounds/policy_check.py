@@ -1,4 +1,4 @@
-"""Check an assignment against the site's current policy."""
+"""Check the server's training or evaluation request against the site's current ``policy.toml``."""
 
 from __future__ import annotations
 

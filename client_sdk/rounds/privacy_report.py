@@ -1,4 +1,4 @@
-"""Report the ledger's figures for a run to its server, so that both show the same ε."""
+"""Report a run's privacy loss from the site's privacy ledger to the server, so that both show the same ε."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Upload updates from the outbox, plain or through secure aggregation."""
+"""Upload trained updates from the site's on-disk queue (the outbox), plain or through secure aggregation."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ def require_prepared(assignment: Assignment, payload: UploadPayload | None, poli
     if not assignment.staleness:
         return None
     if payload is None:
-        raise StaleRound(f"this site has no prepared update for run {assignment.work.run}")
+        raise StaleRound(
+            f"this site has no trained update ready for asynchronous secure aggregation in run {assignment.work.run}"
+        )
     if refusal := check_round(policy, assignment.cohort_size, assignment.protection, prepares=True):
         raise SiteVeto(refusal.reason)
     age = assignment.work.round - payload.header.round
@@ -124,7 +126,9 @@ class Uploader:
             joined = self.secagg.store.find(session.run, session.round)
             if joined is None or joined.base_digest.hex() != payload.header.model_sha256:
                 # It would be recorded under the wrong model and could be aggregated a second time.
-                raise InvalidUpdate("the secure aggregation session was joined with an update from another model")
+                raise InvalidUpdate(
+                    "this site's update was trained from another model than it declared for secure aggregation"
+                )
             if job.assignment.privacy is None:  # DP-SGD updates were charged at training time
                 self.accounts.charge(self.accounts.plan_secagg_use(job.assignment.task, session))
             return read_update(payload.path, session.num_values)

@@ -88,8 +88,9 @@ async def run_to_completion(coroutine: Coroutine[None, None, None]) -> None:
 MAX_WAITING = 64  # server messages, each at most ``SECURE_BYTES`` long
 _SENDING_STAGES = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # stages in which the update is sent or resent
 MODEL_REUSED = (
-    "; the difference of two sums can reveal an update: start from a model that no earlier run has used, or ask the "
-    "site about secure.repeat_starts"
+    "; the difference of two aggregates can reveal an update: start from a model that no earlier run has used, "
+    "or ask the "
+    "site about secure.repeat_starts in its policy.toml"
 )
 
 
@@ -290,7 +291,9 @@ class SecAggClient:
         else:
             state = await asyncio.to_thread(self.store.find, work.run, work.round)
             if state is None or state.descriptor.sid != sid:
-                raise SecureSumFailed("the message belongs to a session that this site has not joined")
+                raise SecureSumFailed(
+                    "the message belongs to a secure aggregation session that this site has not joined"
+                )
             step = await asyncio.to_thread(self._steps.answer, state, body)
         if isinstance(step, SumRefusal):
             self._leave(work, step)

@@ -30,7 +30,10 @@ async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
 
     def read_counters(session: SessionDescriptor) -> Update:
         if wrong := [name for name, value in expected.items() if getattr(session, name) != value]:
-            raise SiteVeto(f"the session differs from that of an evaluation in {', '.join(wrong)}")
+            raise SiteVeto(
+                "this site refuses to send its evaluation metrics: "
+                f"the server's secure aggregation settings have unexpected values for {', '.join(wrong)}"
+            )
         return counters_K
 
     local = LocalContext(

@@ -195,7 +195,11 @@ class SecAggSteps:
         policy = self._load_member_for(session, request).policy
         try:
             if state.roster_version == UNVERIFIED_ROSTER and not load(Policy, self.home.policy).relaxed:
-                raise abort(AbortCode.POLICY, "the session was joined without verifying the roster")
+                raise abort(
+                    AbortCode.POLICY,
+                    "this site joined secure aggregation without verifying the roster of site keys, "
+                    "which its policy now requires",
+                )
             if session.mode is not Mode.GROUPS:  # there the state has the descriptor of one group only
                 policy.require(session)
             trainings = self.store.trainings(state.base_digest.hex(), work)
@@ -207,7 +211,10 @@ class SecAggSteps:
     def _check_session(self, session: SessionDescriptor, work: Work, query: Query | None) -> Rejection | None:
         """Refuse an offer that does not match ``work``: it would be checked against the wrong round's state."""
         if (session.run, session.round) != (work.run, work.round):
-            reason = f"the session is for round {session.round} of run {session.run}, but the assignment is for {work}"
+            reason = (
+                f"the secure aggregation session is for round {session.round} of run {session.run}, "
+                f"but this site was assigned {work}"
+            )
             return Rejection(AbortCode.POLICY, reason)
         if self.store.is_over(work.run, work.round):
             return Rejection(AbortCode.ALREADY_REVEALED, f"round {work.round} of run {work.run} is over")

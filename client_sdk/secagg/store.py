@@ -98,7 +98,7 @@ class SecAggStore:
             if version > SCHEMA_VERSION:
                 db.close()
                 raise SchemaTooNew(
-                    f"{path} has schema {version}, but this foedus supports {SCHEMA_VERSION}",
+                    f"{path} has database schema {version}, but this foedus supports {SCHEMA_VERSION}",
                     hint="upgrade foedus at this site",
                 )
             for number, script in enumerate(_MIGRATIONS[version:], version + 1):
@@ -130,7 +130,9 @@ class SecAggStore:
         session = state.descriptor
         with self._locked(), transaction(self._db):
             if self._load_state(session.run, session.round) != before:
-                raise StaleRound(f"round {session.round} of run {session.run} changed state concurrently")
+                raise StaleRound(
+                    f"the secure aggregation state of round {session.round} of run {session.run} changed concurrently"
+                )
             self._put(state)
             if state.sent and not session.whole:
                 self._record_training(state)

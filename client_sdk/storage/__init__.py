@@ -1,1 +1,1 @@
-"""A site's durable state: the outbox, local buffers and evaluation results."""
+"""A site's durable state: updates awaiting upload (the outbox), local buffers and evaluation results."""

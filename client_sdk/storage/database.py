@@ -1,4 +1,4 @@
-"""The outbox's SQLite schema, and the transaction and error handling of the site's databases."""
+"""SQLite schema of the upload queue (outbox), and transaction and error handling for the site's databases."""
 
 from __future__ import annotations
 
@@ -101,6 +101,6 @@ def _migrate(db: sqlite3.Connection, path: Path) -> None:
             version = SCHEMA_VERSION
     if version != SCHEMA_VERSION:
         raise SchemaTooNew(
-            f"{path} has schema {version}, but this foedus supports {SCHEMA_VERSION}",
+            f"{path} has database schema {version}, but this foedus supports {SCHEMA_VERSION}",
             hint="upgrade foedus at this site",
         )

@@ -1,4 +1,4 @@
-"""Durable results of protected evaluations, so that a repeated request gets the same answer for the same charge."""
+"""Store DP and securely aggregated evaluation results, so that a repeated request costs no further privacy."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ class ChainedFile(Generic[T]):
         """Read and verify the lines appended since the last read."""
         with storage_errors(f"reading {self.path}"), open(self.path, "a+b", opener=_open_private) as file:
             if file.seek(0, os.SEEK_END) < self._num_bytes:
-                raise Corrupt(f"{self.path} is shorter than it was", hint=self.hint)
+                raise Corrupt(f"the append-only file {self.path} is shorter than when it was last read", hint=self.hint)
             file.seek(self._num_bytes)
             *lines, _torn = file.read().split(b"\n")
         valid = read_valid_prefix(lines, self.last)

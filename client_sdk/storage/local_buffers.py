@@ -1,4 +1,4 @@
-"""Buffers and counters that stay at the site from round to round (a plan's ``buffers = "local"``)."""
+"""Buffers, such as BatchNorm statistics, that stay at the site between rounds (a plan's ``buffers = "local"``)."""
 
 from __future__ import annotations
 

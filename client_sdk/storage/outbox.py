@@ -91,7 +91,9 @@ class Outbox:
         with self._transaction() as db:
             row = self._row(run, round)
             if row is not None and row["state"] == "released" and row["accepted"]:
-                raise StaleRound(f"round {round} of run {run} was already counted and cannot be trained again")
+                raise StaleRound(
+                    f"the server has finished with round {round} of run {run}, so this site does not train it again"
+                )
             same = row is not None and (row["model_sha256"], row["order_sha256"]) == (model_sha256, order_sha256)
             if row is not None and row["state"] in ("ready", "delivered") and same:
                 raise StaleRound(f"the update for round {round} of run {run} is already stored and is not retrained")
@@ -239,7 +241,9 @@ class Outbox:
             row = self._row(run, round)
         if row is None or row["model_sha256"] != model_sha256 or row["state"] not in states:
             state = "unknown" if row is None else row["state"]
-            raise StaleRound(f"round {round} of run {run} is {state} here, expected {' or '.join(states)}")
+            raise StaleRound(
+                f"this site's update for round {round} of run {run} is in state {state}, expected {' or '.join(states)}"
+            )
         return row
 
     def _to_payload(self, row: sqlite3.Row) -> UploadPayload:

@@ -120,7 +120,7 @@ class ArrayTask:
         arrays = {name: np.asarray(array) for name, array in self._initial(0).items()}
         unknown = sorted(self._roles.keys() - arrays.keys())
         if unknown:
-            raise ConfigError(f"task {self.name!r} gives a role to {unknown[0]!r}, but its model has no such array")
+            raise ConfigError(f"task {self.name!r} lists {unknown[0]!r} in roles, but its model has no such array")
         return infer_layout(arrays, self._roles)
 
     def _arrays(self, model: Model) -> dict[str, npt.NDArray[Any]]:

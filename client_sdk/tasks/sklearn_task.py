@@ -88,7 +88,8 @@ class _LinearAdapter:
             )
         if self.estimator.get_params().get("average"):
             raise ConfigError(
-                f"task {self.task!r}: {kind} averages its weights over the steps, which the server does too",
+                f"task {self.task!r}: {kind} averages its weights over the steps (averaged SGD), "
+                "which sklearn_task does not support",
                 hint="set average=False",
             )
         if not hasattr(self.prime(self.estimator), "coef_"):
@@ -208,7 +209,7 @@ def _validate_training(training: LocalTraining, task: str) -> None:
         )
     if training.max_gradient_norm or training.schedule != "constant" or training.warmup_steps:
         raise ConfigError(
-            f"task {task!r}: partial_fit does not support max_gradient_norm, schedule and warmup_steps",
+            f"task {task!r}: partial_fit does not support max_gradient_norm, schedule or warmup_steps",
             hint="remove them from the plan, or write the model as a TorchTask",
         )
     if training.weight_decay:

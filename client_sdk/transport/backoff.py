@@ -1,4 +1,4 @@
-"""Retry delays."""
+"""Exponential backoff for retrying network calls."""
 
 from __future__ import annotations
 

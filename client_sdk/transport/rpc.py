@@ -27,4 +27,4 @@ def translate_rpc_errors() -> Iterator[None]:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise ConnectionFailed("the call was aborted locally") from None
+        raise ConnectionFailed("the gRPC call was aborted locally") from None

@@ -53,14 +53,17 @@ async def download(
             receive = connect().unary_stream(DOWNLOAD, transfer_pb2.DownloadRequest.SerializeToString, decode_chunk)
             async for chunk in receive(transfer_pb2.DownloadRequest(sha256=sha256, offset=received)):
                 if chunk.offset != received or received + len(chunk.data) > num_bytes:
-                    raise ProtocolError(f"a chunk at byte {chunk.offset} does not fit the model's {num_bytes} bytes")
+                    raise ProtocolError(
+                        f"model download failed: a chunk at byte {chunk.offset} does not fit the model's {num_bytes} "
+                        "bytes"
+                    )
                 file.write(chunk.data)
                 digest.update(chunk.data)
                 received += len(chunk.data)
                 moved(len(chunk.data))
     if received != num_bytes or digest.hexdigest() != sha256:
         partial.unlink(missing_ok=True)
-        raise CorruptTransfer(f"the model received does not have the digest {sha256[:12]}…")
+        raise CorruptTransfer(f"the model received does not have the expected SHA-256 digest {sha256[:12]}…")
     with storage_errors(f"saving {path}"):  # the folder is deleted if the round ends meanwhile
         partial.replace(path)
     if kept is not None:
@@ -117,9 +120,11 @@ async def send(
                 if reply.WhichOneof("body") == "receipt":
                     return receipt_from_pb(reply.receipt)
                 if resume.done() or reply.resume_offset > num_bytes:
-                    raise ProtocolError(f"the receiver made an invalid request to resume at byte {reply.resume_offset}")
+                    raise ProtocolError(
+                        f"the receiver made an invalid request to resume the upload at byte {reply.resume_offset}"
+                    )
                 resume.set_result(reply.resume_offset)
-        raise CorruptTransfer("the receiver ended the upload without a receipt")
+        raise CorruptTransfer("the receiver ended the upload without confirming receipt")
     except ConnectionFailed:
         if unreadable is None:
             raise

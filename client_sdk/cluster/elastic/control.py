@@ -199,7 +199,7 @@ class ControlStore:
 
     def _find(self, key: str, kind: type[S]) -> S | None:
         text = self._get_text(key)
-        return None if text is None else validate_json(kind, text, f"the store's {key}")
+        return None if text is None else validate_json(kind, text, f"key {key} of the cluster's TCPStore")
 
     def _get_text(self, key: str) -> str | None:
         # ``get`` blocks on a missing key, so check first.

@@ -149,7 +149,7 @@ def job_folder(under: Path) -> Iterator[JobFolder]:
     _remove_stale(under)
     with storage_errors(f"creating a folder in {under}"):
         path = Path(tempfile.mkdtemp(prefix="job-", dir=under))
-    lock = lock_folder(path, hint="another process locked the new job folder; retry the job")
+    lock = lock_folder(path, hint="another process locked the new cluster job's folder; try again")
     try:
         yield JobFolder(path)
     finally:

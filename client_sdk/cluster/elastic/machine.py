@@ -71,7 +71,7 @@ class SiteMachine:
         text = control.job()
         if text is None or control.closed:
             return
-        job = validate_json(ClusterJob, text, "the client's job")
+        job = validate_json(ClusterJob, text, "the cluster job from the site's main machine")
         try:
             local = self._resolve_job(job)
         except ConfigError as error:
@@ -94,7 +94,7 @@ class SiteMachine:
         if entry is None:
             raise ConfigError(
                 f"there is no task {job.task!r} in {self.home.config}",
-                hint="copy the task's entry from the client's site.toml",
+                hint="copy the task's entry from site.toml on the machine that runs 'foedus site up'",
             )
         require_code(entry.entry, self.home.path, job.code_sha256)
         return LocalJob(job=job, entry=entry, base_folder=self.home.path)

@@ -44,7 +44,7 @@ def host_store(address: str) -> tuple[TCPStore, str]:
             )
     except OSError as error:
         raise ConfigError(
-            f"the cluster's store cannot listen at {address}: {error.strerror or error}",
+            f"the cluster's rendezvous store cannot listen at {address}: {error.strerror or error}",
             hint="set cluster.address to a name or address of this machine and a free port",
         ) from None
     return store, f"{address.rpartition(':')[0]}:{bound_port}"

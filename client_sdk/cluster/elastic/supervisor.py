@@ -1,4 +1,4 @@
-"""Job supervisor in the site client: forms generations of ranks and restarts them after failures."""
+"""Supervise a distributed job: start its ranks, and restart them all (a new generation) after a failure."""
 
 from __future__ import annotations
 
@@ -241,4 +241,4 @@ def _explain_shortage(layout: ParallelLayout, present: int, wanted: int) -> str:
         return f"{present} of {wanted} machines are available"
     least = min_replicas(layout) * layout.tp * layout.pp
     why = " (shard = true needs two replicas)" if layout.shard else ""
-    return f"the layout needs at least {least} processes{why}: add machines, or choose a smaller layout"
+    return f"the task's parallel layout needs at least {least} processes{why}: add machines, or choose a smaller layout"

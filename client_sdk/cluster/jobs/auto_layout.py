@@ -1,4 +1,4 @@
-"""Automatic layout selection (``layout = "auto"``): probe the task on this site's hardware and run the planner."""
+"""Choose data, tensor and pipeline parallelism (``layout = "auto"``) by benchmarking the task at this site."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def _run_probe(task: SiteTask, training: LocalTraining, path: Path, report: Call
     with run_measurement_job(task, "probe", layout, probe_settings, training, report) as folder:
         site = read_probe(folder.path / "probe.json")
     if site is None:
-        raise AssertionError("the probe job succeeded without writing probe.json")
+        raise AssertionError("benchmarking the task to choose a parallel layout produced no probe.json")
     private_folder(path.parent)
     write_private(path, site.model_dump_json())
     return site

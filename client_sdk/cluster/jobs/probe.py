@@ -1,4 +1,4 @@
-"""Probe job: measures block costs, device memory and link speeds for the planner.
+"""Probe job: benchmarks model blocks, device memory and link speeds, from which a parallel layout is chosen.
 
 Blocks are timed on one rank and then on all ranks at once, to capture contention for cores.
 """
@@ -41,7 +41,9 @@ def run_probe_job(rank: RankContext) -> None:
         raise ConfigError("job.json describes a probe job but has no training settings")
     examples = require_sized(task.train_data(), task.name)
     if not len(examples):
-        raise ConfigError(f"task {task.name!r} has no examples to probe with")
+        raise ConfigError(
+            f"task {task.name!r} has no examples, so it cannot be benchmarked to choose a parallel layout"
+        )
     largest = min(job.training.batch_size, len(examples))
     sample = load_sample_batch(task, examples, min(2, largest))
     per_machine = max(1, dist.get_world_size() // job.settings.machines)

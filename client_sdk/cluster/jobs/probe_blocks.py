@@ -191,8 +191,8 @@ def _half_speedup(walk: BlockProfiler, sample: Any, seconds: float) -> float:
 def _too_large(name: str, size: int) -> ConfigError:
     if not name:
         return ConfigError(
-            f"the model does not fit one device in training with {size} examples, and its blocks are unknown",
-            hint="set the task's blocks so that they can be probed one at a time, or set an explicit layout",
+            f"the model does not fit one device in training with {size} examples, and cannot be split automatically",
+            hint="list its sequential submodules in the task's blocks = [...], or set an explicit layout in site.toml",
         )
     return ConfigError(
         f"block {name!r} of the model does not fit one device in training with {size} examples",

@@ -1,4 +1,4 @@
-"""Measure per-step overheads for the planner: the optimizer step and DTensor dispatch."""
+"""Measure per-step overheads for the parallelism planner: the optimizer step and DTensor dispatch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""File format of probe results and their conversion to planner inputs. Does not import torch."""
+"""Benchmark (probe) results: file format and conversion for the parallelism planner. Does not import torch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers shared by the job types: task loading, sample batches and launching measurement jobs."""
+"""Helpers shared by a site's distributed jobs: task loading, sample batches and launching measurement jobs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,10 @@ def load_rank_task(rank: RankContext) -> tuple[TorchTask, torch.device]:
     require_code(local.entry.entry, local.base_folder, local.job.code_sha256)
     task = load_task(local.entry.entry, local.entry.parameters, local.base_folder)
     if not isinstance(task, TorchTask):
-        raise ConfigError(f"task {task.name!r} is a {type(task).__name__}; only a TorchTask can have a layout")
+        raise ConfigError(
+            f"task {task.name!r} is a {type(task).__name__}; "
+            "only a TorchTask can have a layout for distributed training"
+        )
     device = task.checked_device
     if device.type != "cuda":
         return task, device

@@ -1,1 +1,1 @@
-"""Model utilities for all layouts: blocks, buffers, seeding, micro-batches and mixed precision."""
+"""Model utilities for distributed training: blocks, buffers, seeding, micro-batches and mixed precision."""

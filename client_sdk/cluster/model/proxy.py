@@ -49,7 +49,7 @@ class _OutputProxy:
         self._num_calls += 1
         if self._num_calls > 1:
             raise ConfigError(
-                "the task's loss calls the model more than once, which a pipeline cannot do",
+                "the task's loss calls the model more than once, which pipeline parallelism does not support",
                 hint="call it once on all inputs, or choose a layout with pp = 1",
             )
         return self._output

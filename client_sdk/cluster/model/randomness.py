@@ -1,4 +1,4 @@
-"""Layout-independent seeding: each micro-batch, and each block within it, has its own seed."""
+"""Seeding that does not depend on parallelism: each micro-batch, and each block within it, has its own seed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Load balancing from profiled steps. Does not import torch.
 
-Advice never changes a step's examples or micro-batches. It changes only which replica runs them and when gradients are
-reduced, and therefore the summation order.
+Rebalancing never changes a step's examples or micro-batches. It changes only which replica runs them and when gradients
+are reduced, and therefore the summation order.
 """
 
 from __future__ import annotations

@@ -60,7 +60,9 @@ def resolve_tp_plan(model: nn.Module, patterns: Mapping[str, TensorStyle], tp: i
     for name, style in plan.items():
         problem = _check_style(modules[name], style, tp)
         if problem:
-            raise ConfigError(f"module {name!r} cannot be {style} over tp = {tp}: {problem}")
+            raise ConfigError(
+                f"module {name!r} cannot use the tensor-parallel style {style!r} with tp = {tp}: {problem}"
+            )
     return plan
 
 
@@ -128,7 +130,7 @@ def _check_style(module: nn.Module, style: TensorStyle, tp: int) -> str | None:
         if not isinstance(layer, nn.Linear | nn.Embedding):
             return f"it is a {type(layer).__name__}, not an embedding or a linear layer"
         size = layer.out_features if isinstance(layer, nn.Linear) else layer.num_embeddings
-        return None if size >= tp else f"it has {size} entries"
+        return None if size >= tp else f"its vocabulary of {size} is smaller than tp"
     if not isinstance(layer, nn.Linear):
         return f"it is a {type(layer).__name__}, not a linear layer"
     features = layer.out_features if style == "colwise" else layer.in_features

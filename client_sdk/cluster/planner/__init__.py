@@ -1,1 +1,1 @@
-"""Layout planner: an analytical cost model and a search for the fastest layout. Does not import torch."""
+"""Planner for the fastest layout (mix of data, tensor and pipeline parallelism). Does not import torch."""

@@ -1,4 +1,4 @@
-"""Estimate the step time and peak memory of a layout."""
+"""Estimate the step time and peak memory of a layout (mix of data, tensor and pipeline parallelism)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Format a layout search result as text, a table or JSON."""
+"""Format the parallelism planner's result as text, a table or JSON."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ def explain_choice(plan: SearchResult, hardware: Hardware) -> str:
     needed, room = f"{plan.alone.memory_bytes / 1e9:.2g} GB", f"{hardware.memory_bytes / 1e9:.2g} GB"
     fits = plan.alone.memory_bytes <= hardware.memory_bytes
     if c.num_ranks == 1:
-        return f"One process needs {needed} of {room}, and no layout on {hardware.num_devices} devices is much faster."
+        return (
+            f"One process needs {needed} of {room} of memory, "
+            f"and no layout on {hardware.num_devices} devices is much faster."
+        )
     why = f"One process needs {needed} and has {room}: "
     why += "it fits" if fits else "it does not fit"
     if c.dp > 1:

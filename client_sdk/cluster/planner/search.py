@@ -1,4 +1,4 @@
-"""Search for the fastest layout that fits in memory."""
+"""Search for the fastest layout (mix of data, tensor and pipeline parallelism) that fits in memory."""
 
 from __future__ import annotations
 
@@ -63,7 +63,8 @@ def search(
     if not fits:
         least = min(best.values(), key=lambda e: e.memory_bytes)
         raise ConfigError(
-            f"no layout fits: the smallest needs {least.memory_bytes / 1e9:.1f} GB per process, but only "
+            f"no parallel layout fits in memory: the smallest needs {least.memory_bytes / 1e9:.1f} GB per process, "
+            "but only "
             f"{hardware.memory_bytes / 1e9:.1f} GB is available",
             hint="use more devices, smaller micro-batches or shorter inputs, or train adapters only",
         )

@@ -53,7 +53,7 @@ class Transformer:
 
     def refusal(self, tp: int) -> str:
         """Return the reason why ``tp`` is unsupported, or "". Each rank needs whole attention heads."""
-        return f"{self.heads} heads are not divisible by tp {tp}" if self.heads % tp else ""
+        return f"{self.heads} attention heads are not divisible by tp {tp}" if self.heads % tp else ""
 
     def blocks(self, tp: int) -> Sequence[Block]:
         """Return the costs of the embedding, the layers and the head, whose weights are tied to the embedding.

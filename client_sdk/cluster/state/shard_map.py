@@ -1,4 +1,4 @@
-"""Map tensor shards to ranks, validate them against the model's layout, and gather full tensors."""
+"""Map tensor shards to ranks, validate them against the model's tensor shapes, and gather full tensors."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def _validate_shard(named: NamedTensor, expected: TensorSpec | None) -> LocalSha
     if expected is None:
         raise LayoutMismatch(
             f"the parallelised model has a tensor {named.name!r} that is not in the task's model",
-            hint="parts must keep the names of the whole model",
+            hint="each rank's part of the model must keep the original tensor names",
         )
     shard = to_shard(named.name, named.value)
     actual = TensorSpec(named.name, shard.shape, str(shard.tensor.dtype).removeprefix("torch."), named.role)

@@ -34,7 +34,7 @@ class _ModelProxy:
         if name.startswith("__"):
             raise AttributeError(name)
         raise ConfigError(
-            f"the task's metrics use the model's {name!r}, but no process has the whole model in this layout",
+            f"the task's metrics use the model's {name!r}, but no process has the whole model in this parallel layout",
             hint="do not access model attributes in the metrics; only call the model",
         )
 

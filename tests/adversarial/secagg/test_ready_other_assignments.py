@@ -33,7 +33,7 @@ async def test_sites_that_were_to_learn_next_to_nothing_are_in_no_sum_with_other
             shown = await trial.local.ended(run)
         assert shown.state == "failed"
         part = next(iter(trial.local.fed.participations.in_phase(run, 1, Phase.TRAIN)))
-        assert (part.code, "has no prepared update" in part.reason) == ("StaleRound", True)
+        assert (part.code, "has no trained update ready" in part.reason) == ("StaleRound", True)
         assert [kept(home, run) for home in trial.homes] == [None] * 5
 
 
@@ -55,5 +55,5 @@ async def test_an_update_that_was_prepared_since_is_not_masked_in_the_place_of_t
             run = await trial.submit(secure_plan(**PLAN))
             shown = await trial.local.ended(run)
         assert shown.state == "failed"
-        assert "joined with an update from another model" in trial.reason(run, "site-0")
+        assert "trained from another model than it declared" in trial.reason(run, "site-0")
         assert not any(kept(home, run).sent for home in trial.homes)

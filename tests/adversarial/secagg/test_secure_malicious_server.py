@@ -36,8 +36,11 @@ async def trial(tmp_path):
         ({"layout_digest": bytes(32)}, "policy: the session uses another tensor layout"),
         ({"config_digest": bytes(32)}, "policy: the session uses another configuration"),
         ({"num_coordinates": 4}, "policy: the session sums 4 coordinates, the layout has 3"),
-        ({"run": "another"}, "policy: the session is for round 1 of run another, but the assignment is for"),
-        ({"round": 2}, "policy: the session is for round 2 of run"),
+        (
+            {"run": "another"},
+            "policy: the secure aggregation session is for round 1 of run another, but this site was assigned",
+        ),
+        ({"round": 2}, "policy: the secure aggregation session is for round 2 of run"),
         ({"federation": "lungs"}, "policy: the session names another federation"),
         ({"roster_digest": bytes(32)}, "policy: the session names another federation or another roster"),
         ({"min_sites": 2, "min_survivors": 2}, "policy: min_sites"),

@@ -138,16 +138,16 @@ def test_a_slow_network_moves_the_traffic_inside_machines() -> None:
 
 
 def test_no_fitting_layout_reports_available_memory() -> None:
-    with pytest.raises(ConfigError, match=r"no layout fits: .* but only 72\.1 GB"):
+    with pytest.raises(ConfigError, match=r"no parallel layout fits in memory: .* but only 72\.1 GB"):
         search(gpt(96, 12288, 80), a100s(8), 64, MIXED_ADAM)
 
 
 def test_heads_that_do_not_divide_are_refused_with_a_reason() -> None:
     hardware = a100s(8)
     plan = search(gpt(12, 768, 12), hardware, 64, MIXED_ADAM)
-    assert (8, "12 heads are not divisible by tp 8") in plan.refused
-    assert "tp 8: 12 heads are not divisible by tp 8" in plan_table(plan, hardware)
-    assert {"tp": 8, "reason": "12 heads are not divisible by tp 8"} in plan_data(plan, hardware)["refused"]  # type: ignore[operator]
+    assert (8, "12 attention heads are not divisible by tp 8") in plan.refused
+    assert "tp 8: 12 attention heads are not divisible by tp 8" in plan_table(plan, hardware)
+    assert {"tp": 8, "reason": "12 attention heads are not divisible by tp 8"} in plan_data(plan, hardware)["refused"]  # type: ignore[operator]
 
 
 def test_the_table_says_why_each_candidate_was_not_chosen() -> None:

@@ -49,7 +49,9 @@ def test_honest_ledgers_agree_and_vouch_for_each_other(tmp_path):
         ("munich", 5, 5),
     ]
     said = CliRunner().invoke(root, ["audit", "verify", str(tmp_path / "berlin" / "run")]).output
-    assert "6 entries of berlin in run run; others confirm the first 0\nno inconsistencies found" in said
+    assert (
+        "6 entries of berlin in run run; other parties' records confirm the first 0\nno inconsistencies found" in said
+    )
 
 
 def test_a_tail_that_was_cut_off_in_writing_is_no_fault(tmp_path):

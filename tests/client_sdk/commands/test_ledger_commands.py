@@ -57,11 +57,14 @@ def test_what_was_spent_and_how_long_the_rest_lasts(home):
     assert (patients["num_charges"], patients["num_not_counted"]) == (3, 1)
     left = patients["rounds_left"]
     assert epsilon([self_compose(ROUND, 2 + left)], 1e-5) <= 8 < epsilon([self_compose(ROUND, 3 + left)], 1e-5)
-    first, _, guarantee, second, _ = said(home, "show").splitlines()
+    first, unbounded, unlimited, guarantee, spent, budget, _ = said(home, "show").splitlines()
     assert first.startswith("old: training records: not protected")
+    assert unbounded == "  spent: ε is unbounded, because results left the site without differential privacy"
+    assert unlimited == "  budget: no limit (max_epsilon is not set)"
     assert guarantee.startswith("patients: training records: not protected")  # exact metrics, and the split is unknown
-    assert f"neighbours: add or remove one; no amplification by sampling; 8 allowed, which lasts {left} more" in second
-    assert "metrics sent 1 times, declared non-private" in second
+    assert "neighbours: add or remove one; no amplification by sampling" in spent
+    assert "metrics sent 1 times, declared non-private" in spent
+    assert budget == f"  budget: ε = 8, enough for {left} more rounds like the last"
 
     assert said(home, "export") == (home / "ledger" / "ledger").read_text().strip()
     assert [entry["entry"] for entry in said(home, "export", "--json")] == ["Charge"] * 4 + ["Released"]

@@ -107,7 +107,7 @@ async def test_a_server_that_drains_and_a_server_that_is_not_ours(federation, ho
         await enrolled(fed, home, address)
         fed.serving = False
         finding, _ = await doctor.check_server(address, home.credentials(), SystemClock())
-        assert (finding.ok, finding.detail) == (False, "reachable, but not accepting work")
+        assert (finding.ok, finding.detail) == (False, "reachable, but not accepting requests")
     async with other.running() as address:
         finding, _ = await doctor.check_server(address, home.credentials(), SystemClock())
         assert not finding.ok

@@ -185,7 +185,9 @@ def test_what_a_sum_with_noise_costs_is_said(home):
 
 def test_what_the_words_hold_is_said(home):
     assert previewed(home, NOISY)[0]["holds"].startswith("this site's update and skellam noise, masked")
-    assert previewed(home, MASKED)[0]["holds"].startswith("this site's update, its weight and whether it hit a limit,")
+    assert previewed(home, MASKED)[0]["holds"].startswith(
+        "this site's update, its weight and whether it was clipped or capped,"
+    )
     for wanted, what in ((SKETCHED, "sketches"), (SHARED, "updates")):
         holds = {said["message"]: said["holds"] for said in previewed(home, wanted)[0]["secure"]}
         assert f"inner products of the {what}" in holds["products"]
@@ -199,7 +201,7 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
     (home / "policy.toml").write_text(BULYAN_ALLOWED)
     shown, _ = previewed(home, BULYAN)
     holds = {said["message"]: said["holds"] for said in shown["secure"]}
-    assert holds["sum"] == "for each group of 5 or more a share of the sum of the selected updates"
+    assert holds["sum"] == "for each group of 5 or more sites, a share of the sum of the selected updates"
     assert (
         holds["ack"]
         == "the digest of the list of sites selected, which fixes the groups, so that only one sum can be unmasked"
@@ -209,11 +211,11 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
 @pytest.mark.parametrize(
     ("policy", "wanted", "told"),
     [
-        ('protections = ["masks"]', SKETCHED, "the run's protection is sketch, the site's policy allows masks"),
+        ('protections = ["masks"]', SKETCHED, "the run's protection is sketch, but the site's policy allows masks"),
         (
             'protections = ["masks"]',
             MASKED | {"protection": "none"},
-            "the run's protection is none, the site's policy allows masks",
+            "the run's protection is none, but the site's policy allows masks",
         ),
         ("smallest_cohort = 11", SKETCHED, "the round has 10 sites, but the site's smallest_cohort is 11"),
         ("[secure]\nmin_noise_multiplier = 2.0", NOISY, "the noise multiplier is 1, this site expects at least 2"),

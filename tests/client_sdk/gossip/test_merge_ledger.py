@@ -69,7 +69,7 @@ def test_merge_without_local_model_is_not_adopted(ledgers):
     with pytest.raises(ProtocolError, match="but sent"):
         berlin.adopt(receipt, "munich", MUNICH, digest("something else"))
     for leader, key in (("cologne", MUNICH), ("munich", key_of("cologne").public_key().public_bytes_raw())):
-        with pytest.raises(ProtocolError, match="is not signed by its leader"):
+        with pytest.raises(ProtocolError, match="is not signed by the merging site"):
             berlin.adopt(receipt, leader, key, output)
     # The leader may merge, and sign, another model in this site's name; but not have it adopted.
     inputs = [MergeInput(site=site, sha256=digest("foreign"), weight=1.0) for site in SITES]

@@ -105,10 +105,10 @@ def test_a_restored_backup_is_found(chain):
     with chain.held():
         chain.append(charge(2))
     chain.path.write_bytes(backup)
-    with pytest.raises(Corrupt, match=r"has 1 entries, .* has counted 2") as caught:
+    with pytest.raises(Corrupt, match=r"has 1 entries, .* records 2") as caught:
         read(chain)
     assert "restore the newer ledger" in caught.value.hint
-    with pytest.raises(Corrupt, match="shorter than it was"), chain.held():
+    with pytest.raises(Corrupt, match="shorter than when it was last read"), chain.held():
         pass  # a client that runs meanwhile finds out as well
     chain.path.unlink()
     with pytest.raises(Corrupt, match="has 0 entries"):
@@ -134,5 +134,5 @@ def test_a_counter_that_lags_catches_up_and_a_broken_one_is_no_counter(written):
         written.append(released(2))
     assert json.loads(written.counter.read_text())["entries"] == 4
     written.counter.write_text("4")
-    with pytest.raises(Corrupt, match="is not a ledger counter"):
+    with pytest.raises(Corrupt, match="cannot parse the privacy ledger's entry count"):
         read(written)

@@ -83,7 +83,7 @@ def test_events_between_other_neighbours_have_no_price_together(ledger):
 
 
 def test_an_update_leaves_for_one_charge_of_its_round_and_may_leave_again(ledger):
-    with pytest.raises(SiteVeto, match="has no charge for this update of round 1"):
+    with pytest.raises(SiteVeto, match="has not accounted for this update of round 1"):
         ledger.release("hearts", "run", 1, "a")
     ledger.charge(use(1), FREE)
     ledger.charge(use(2, purpose="evaluation"), FREE)

@@ -73,13 +73,13 @@ def test_the_bytes_are_the_differences_whatever_the_blocks(values, seen, block):
     ],
 )
 def test_what_is_not_finite_is_named(change, tensor, value):
-    with pytest.raises(InvalidUpdate, match=f"'{tensor}' {value},") as caught:
+    with pytest.raises(InvalidUpdate, match=f"produced {value} in tensor '{tensor}',") as caught:
         b"".join(update_blocks(model(), model(**change)))
     assert caught.value.hint
 
 
 def test_a_difference_that_overflows_is_refused():
-    with pytest.raises(InvalidUpdate, match="'w' inf"):
+    with pytest.raises(InvalidUpdate, match="produced inf in tensor 'w'"):
         b"".join(update_blocks(model((-3e38, 0, 0, 0)), model((3e38, 0, 0, 0))))
 
 

@@ -80,7 +80,7 @@ def test_a_round_is_never_trained_twice(box):
     box.record_receipt("run", 1, MODEL, Receipt(True))
     box.release("run", 1)
     for model in MODELS:
-        with pytest.raises(StaleRound, match="already counted"):
+        with pytest.raises(StaleRound, match="the server has finished with round"):
             box.begin("run", 1, model, 1)
 
 

@@ -39,7 +39,7 @@ async def change_run(trial, run, action):
 @pytest.mark.parametrize(
     ("policy", "told"),
     [
-        ('protections = ["none"]\n', "SiteVeto: the run's protection is masks, the site's policy allows none"),
+        ('protections = ["none"]\n', "SiteVeto: the run's protection is masks, but the site's policy allows none"),
         ("[secure]\nmin_sites = 7\n", "PolicyRefused: policy: min_sites is 5, this site expects 7"),
         ("[secure]\nlargest_clip_norm = 5.0\n", "PolicyRefused: policy: the clip norm 10 is outside 1e-06 to 5"),
         ("[secure]\ncolluding_percent = 40\n", "tolerates 2 colluding sites, this site expects 3 of 6"),

@@ -35,7 +35,7 @@ async def test_real_sites_train_and_evaluate(tmp_path):
     ("policy", "code", "reason"),
     [
         ("smallest_cohort = 3\n", "SiteVeto", "has 2 sites, but the site's smallest_cohort is 3"),
-        ("max_rounds = 1\n", "BudgetExhausted", "trained in 1 of the run's 2 rounds, its policy allows 1"),
+        ("max_rounds = 1\n", "BudgetExhausted", "trained in 1 of the run's 2 rounds, and its policy's max_rounds is 1"),
         ("hours = 'HOURS'\n", "SiteVeto", "allows only the hours"),
     ],
 )
