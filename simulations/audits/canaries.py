@@ -28,6 +28,7 @@ from ...client_sdk.training.trainer import Batches
 from ...errors import ConfigError
 from ...plan import ExamplePrivacy, Plan
 from ...privacy.accounting.accountant import epsilon
+from . import labels
 from .epsilon_bound import Guesses, epsilon_lower_bound, guess_membership
 from .finding import AuditFinding
 
@@ -160,15 +161,15 @@ def audit_canaries(terms: DpSgdParameters) -> list[AuditFinding]:
     half = replace(terms, noise_multiplier=terms.noise_multiplier / 2)
     return [
         _make_finding(label, run_audit(terms)),
-        _make_finding("half the noise", run_audit(terms, half), control=True),
+        _make_finding(labels.HALF_NOISE, run_audit(terms, half), control=True),
     ]
 
 
 def _make_finding(protection: str, audit: Audit, *, control: bool = False) -> AuditFinding:
     return AuditFinding(
-        attack="canaries",
+        attack=labels.GRADIENT_CANARIES,
         protection=protection,
-        measure="ε at least",
+        measure=labels.EPSILON_LOWER_BOUND,
         measured=audit.lower_bound,
         limit=audit.charged,
         control=control,

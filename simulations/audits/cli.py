@@ -13,16 +13,7 @@ from ...client_sdk.commands.audit import verify
 from ...core.output import emit, json_option, table
 from ...errors import EXIT_FAILED, ConfigError
 from .finding import AuditFinding
-
-# Display names for the identifiers in the JSON output.
-_LABELS = {
-    "read off a layer": "analytic inversion",
-    "search by distance": "gradient matching, L2",
-    "search by direction": "gradient matching, cosine",
-    "masks, one site's": "one masked upload",
-    "share of pictures": "fraction of images recovered",
-    "found at 1 % false alarms": "TPR at 1% FPR",
-}
+from .labels import DISPLAY_NAMES
 
 
 @click.group()
@@ -59,7 +50,9 @@ def privacy(plan: Path | None, examples: int | None, as_json: bool) -> None:
         findings = _audit_plan(plan, examples) if plan and examples else _audit_defaults()
     rows = []
     for finding in findings:
-        attack, protection, measure = (_LABELS.get(x, x) for x in (finding.attack, finding.protection, finding.measure))
+        attack, protection, measure = (
+            DISPLAY_NAMES.get(x, x) for x in (finding.attack, finding.protection, finding.measure)
+        )
         rows.append((attack, protection, f"{measure} {finding.measured:.3g}", finding.expected, finding.verdict))
     data = [asdict(finding) | {"verdict": finding.verdict} for finding in findings]
     emit(data, table(("ATTACK", "PROTECTION", "MEASURED", "EXPECTED", "VERDICT"), rows), as_json=as_json)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from torch import Tensor, nn
 
+from . import labels
 from .digits import make_digits, make_network
 from .finding import AuditFinding
 from .gradient_matching import match_by_cosine, match_by_distance
@@ -27,7 +28,7 @@ MAX_MSE = 0.01  # of a recovered image; the mean of all images scores 0.07
 PROTECTED: dict[str, ServerView] = {
     "noise multiplier 1": noisy_gradient,
     f"mean of {SITES} sites": mean_gradient,
-    "masks, one site's": masked_gradient,
+    labels.ONE_MASKED_UPLOAD: masked_gradient,
 }
 
 InversionAttack = Callable[[nn.Module, Gradients], Tensor]
@@ -55,12 +56,12 @@ def recovery_rate(attack: InversionAttack, protection: ServerView, pictures: int
 
 def audit_inversion() -> list[AuditFinding]:
     """Run each attack on controls, where it must succeed, and on defences, where it must fail."""
-    unprotected: dict[str, ServerView] = {"nothing": raw_gradient}
-    only_clipped: dict[str, ServerView] = {"nothing": raw_gradient, "clipping alone": clipped_gradient}
+    unprotected: dict[str, ServerView] = {labels.NO_DEFENCE: raw_gradient}
+    only_clipped: dict[str, ServerView] = {labels.NO_DEFENCE: raw_gradient, labels.CLIPPING_ONLY: clipped_gradient}
     return [
-        *_run_attack("read off a layer", invert_linear_layer, only_clipped, ANALYTIC_IMAGES),
-        *_run_attack("search by distance", match_by_distance, unprotected, MATCHING_IMAGES),
-        *_run_attack("search by direction", match_by_cosine, only_clipped, MATCHING_IMAGES),
+        *_run_attack(labels.ANALYTIC_INVERSION, invert_linear_layer, only_clipped, ANALYTIC_IMAGES),
+        *_run_attack(labels.L2_GRADIENT_MATCHING, match_by_distance, unprotected, MATCHING_IMAGES),
+        *_run_attack(labels.COSINE_GRADIENT_MATCHING, match_by_cosine, only_clipped, MATCHING_IMAGES),
     ]
 
 
@@ -71,7 +72,7 @@ def _run_attack(
         AuditFinding(
             attack=name,
             protection=protection,
-            measure="share of pictures",
+            measure=labels.RECOVERY_RATE,
             measured=recovery_rate(attack, view, pictures),
             limit=0.9 if protection in controls else 0.0,
             control=protection in controls,

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from . import labels
 from .finding import AuditFinding
 from .shadow_models import NOISE_MULTIPLIER, make_records, sample_members, train_private_shadows, train_shadows
 
@@ -62,7 +63,7 @@ def audit_membership() -> list[AuditFinding]:
     """Attack non-private training, as a control, and DP-SGD."""
     data, included_SN = make_records(seed=0), sample_members(SHADOWS, seed=0)
     return [
-        *_run_attacks("nothing", train_shadows(data, included_SN), included_SN, control=True),
+        *_run_attacks(labels.NO_DEFENCE, train_shadows(data, included_SN), included_SN, control=True),
         *_run_attacks(
             f"noise multiplier {NOISE_MULTIPLIER:g}, 100 steps", train_private_shadows(data, included_SN), included_SN
         ),
@@ -73,14 +74,13 @@ def _run_attacks(
     protection: str, losses_SN: Tensor, included_SN: Tensor, *, control: bool = False
 ) -> list[AuditFinding]:
     simple, calibrated = run_loss_attack(losses_SN, included_SN), run_calibrated_attack(losses_SN, included_SN)
-    area, tpr = "area under the curve", "found at 1 % false alarms"
     return [
         AuditFinding(
             attack=attack, protection=protection, measure=measure, measured=measured, limit=limit, control=control
         )
         for attack, measure, measured, limit in (
-            ("membership by loss", area, simple.area, 0.7 if control else 0.6),
-            ("membership, calibrated", area, calibrated.area, 0.7 if control else 0.6),
-            ("membership, calibrated", tpr, calibrated.tpr, 0.05),
+            (labels.LOSS_MEMBERSHIP, labels.ROC_AUC, simple.area, 0.7 if control else 0.6),
+            (labels.CALIBRATED_MEMBERSHIP, labels.ROC_AUC, calibrated.area, 0.7 if control else 0.6),
+            (labels.CALIBRATED_MEMBERSHIP, labels.TPR_AT_1_PERCENT_FPR, calibrated.tpr, 0.05),
         )
     ]
