@@ -115,7 +115,10 @@ class Aggregator:
         except TooFewUpdates as error:
             if num_inputs == n:
                 raise
-            raise TooFewUpdates(f"{error} after bucketing {n} (a bucket counts as one site)", hint=error.hint) from None
+            raise TooFewUpdates(
+                f"{error}: bucketing reduced {n} updates to {num_inputs} bucket{'' if num_inputs == 1 else 's'}",
+                hint=error.hint,
+            ) from None
 
     def without(self, num_refused: int, n: int, why: str = "") -> Aggregator:
         """Return this aggregator with f reduced by the number of invalid updates.
@@ -356,8 +359,10 @@ def _require_reference(aggregator: Aggregator, rows: Rows, reference: Rows | Non
     num_rows = 0 if reference is None else reference.num_rows
     if num_rows not in allowed[aggregator.rule.reference]:
         raise InvalidUpdate(
-            f"{aggregator.name} got {num_rows} reference rows, expected "
+            f"{aggregator.name} got {num_rows} reference updates, expected "
             + " or ".join(map(str, allowed[aggregator.rule.reference]))
         )
     if reference is not None and reference.num_columns != rows.num_columns:
-        raise InvalidUpdate(f"the reference has {reference.num_columns} values, the updates have {rows.num_columns}")
+        raise InvalidUpdate(
+            f"the reference update has {reference.num_columns} values, the updates have {rows.num_columns}"
+        )

@@ -31,7 +31,9 @@ def decide_by_distances(aggregator: Aggregator, geometry: Geometry, *, num_refus
     """
     rule, n, limit = aggregator.rule, geometry.num_updates, aggregator.reject_norm
     if aggregator.pre or aggregator.clip_norm is not None or not isinstance(rule, DistanceRule | PlainRule):
-        raise ConfigError(f"{aggregator.name} needs more than the distances between updates")
+        raise ConfigError(
+            f"{aggregator.name} needs more than the distances between updates, so it cannot run on hidden updates"
+        )
     norms_N = geometry.norms_N
     refused = {} if limit is None else find_over_norm(norms_N, limit)
     # With f = 0, reject_norm is the only defence, so the updates that it removes do not count against f.
@@ -45,7 +47,9 @@ def decide_by_distances(aggregator: Aggregator, geometry: Geometry, *, num_refus
         assert isinstance(adjusted_rule, PlainRule)  # noqa: S101  (checked above)
         decision = adjusted_rule.decide(shares_K)
     if not isinstance(decision.combination, WeightedSum):
-        raise ConfigError(f"{aggregator.name} needs more than a weighted sum of the updates")
+        raise ConfigError(
+            f"{aggregator.name} needs more than a weighted sum of the updates, so it cannot run on hidden updates"
+        )
     weights_N, scores_N = np.zeros(n), None
     weights_N[kept] = decision.combination.weights_N[: len(kept)]
     if decision.scores_N is not None:

@@ -1,4 +1,4 @@
-"""Decisions of aggregation rules: descriptions of an aggregate, which ``compute.engine`` then computes.
+"""Outputs of aggregation rules, such as a weight per update, from which ``compute.engine`` computes the aggregate.
 
 Shape suffixes: N updates, M mixed rows.
 """

@@ -75,7 +75,7 @@ def rule(
             other rules, because a Byzantine site can report any count.
         max_examples: Cap on the example count of each update.
         pre: Pre-aggregation steps in order of application: "nnm", "bucketing" or both.
-        buckets: Number of updates per bucket.
+        buckets: Bucket size: the number of updates averaged into each bucket.
         clip_norm: L2 norm to which larger updates are scaled down.
         reject_norm: L2 norm above which an update is excluded.
         parameters: Options of the rule itself, such as ``f``, the number of Byzantine sites to tolerate.
@@ -128,7 +128,10 @@ def _create_pre_step(name: str, rule: Rule, buckets: int) -> Mixing:
         case "nnm":
             f = None if isinstance(rule, Mean) else rule.f
             if f is None:  # every mixture would be the mean of all updates, including Byzantine ones
-                raise ConfigError("nnm needs f, the number of Byzantine sites", hint="use a robust rule and set its f")
+                raise ConfigError(
+                    "nearest-neighbour mixing (nnm) needs f, the number of Byzantine sites",
+                    hint="use a robust rule and set its f",
+                )
             return NearestNeighbourMixing(f)
         case "bucketing":
             return Bucketing(buckets)

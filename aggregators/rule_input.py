@@ -96,7 +96,7 @@ class RuleInput:
             return ()
         bad = tuple(suspects[k] for k in find_non_finite_rows(select_rows(self.rows, suspects), workers=workers))
         if any(position >= len(self.indices) for position in bad):
-            raise InvalidUpdate("the reference holds a value that is not finite")
+            raise InvalidUpdate("the aggregation rule's reference update has a value that is not finite")
         return bad
 
     def without(self, positions: Collection[int]) -> RuleInput:

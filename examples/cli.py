@@ -21,7 +21,9 @@ def demo() -> None:
 
 rounds_option = click.option("--rounds", type=click.IntRange(min=1), help="Override the plan's number of rounds.")
 keep_option = click.option(
-    "--keep", type=click.Path(path_type=Path, file_okay=False), help="Keep homes and logs in this new folder."
+    "--keep",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Keep the server's and sites' files in this new folder.",
 )
 json_option = click.option(
     "--json-file",

@@ -116,7 +116,7 @@ def encode_metrics(num_examples: int, metrics: Mapping[str, float], names: Seque
         if not abs(total) < (limit := _WORD**2 / _SCALE):
             raise TaskFailed(
                 f"metric {name!r} sums to more than {limit:.0e} over the examples, the limit of secure aggregation",
-                hint="report it in a larger unit",
+                hint="scale the metric down in the task",
             )
         counters += [count, *divmod(round(total * _SCALE), _WORD)]
     return np.array(counters, np.int64)

@@ -232,7 +232,7 @@ def event_from_dict(found: dict[str, Any]) -> Event:
     """Restore an event from ``event_to_dict``, or raise ``Corrupt`` if its type is unknown."""
     kind = _KINDS.get(found.get("event", ""))
     if kind is None:
-        raise Corrupt(f"the event {found.get('event')!r} is unknown", hint="a newer foedus wrote it: upgrade")
+        raise Corrupt(f"the privacy event {found.get('event')!r} is unknown", hint="a newer foedus wrote it: upgrade")
     return kind(**{name: value for name, value in found.items() if name != "event"})
 
 

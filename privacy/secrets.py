@@ -46,7 +46,9 @@ class Secret:
         return repr(self)
 
     def __reduce_ex__(self, _protocol: object) -> NoReturn:
-        raise TypeError("a Secret is never pickled or copied; pass it on, or reveal() it on purpose")
+        raise TypeError(
+            "a Secret is never pickled or copied; pass the object itself, or call reveal() to get its value"
+        )
 
 
 def new_token() -> Secret:

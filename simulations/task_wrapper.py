@@ -1,4 +1,4 @@
-"""Task wrapper that overrides training."""
+"""Wrapper that replaces a task's training step, for simulated attackers and stragglers."""
 
 from __future__ import annotations
 

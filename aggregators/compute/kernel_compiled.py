@@ -165,10 +165,10 @@ def _address(array: npt.NDArray[Any], dtype: type, shape: tuple[int, ...]) -> in
 def _pack_network(network: Network, num_rows: int) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.int32]]:
     """Convert a network's runs and kept lines to int32 arrays for C."""
     if network.num_lines != num_rows:
-        raise ValueError(f"a network of {network.num_lines} lines cannot order {num_rows} rows")
+        raise ValueError(f"a sorting network with {network.num_lines} inputs cannot order {num_rows} rows")
     return np.array(network.runs, np.int32).reshape(-1, 3), np.array(network.kept, np.int32)
 
 
 def _check(failed: int) -> None:
     if failed:
-        raise MemoryError("out of memory while allocating a block of columns")
+        raise MemoryError("out of memory while allocating a block of columns for aggregation")

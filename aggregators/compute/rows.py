@@ -238,7 +238,9 @@ class ScaledRows:
 def stack_rows(first: Rows, second: Rows) -> Rows:
     """Concatenate two stores, or raise ``InvalidUpdate`` if their row lengths differ."""
     if first.num_columns != second.num_columns:
-        raise InvalidUpdate(f"rows of {second.num_columns} values cannot join rows of {first.num_columns}")
+        raise InvalidUpdate(
+            f"updates of {second.num_columns} values cannot be stacked with updates of {first.num_columns}"
+        )
     return StackedRows(first, second)
 
 

@@ -51,7 +51,7 @@ class FLTrust:
         n = geometry.num_updates
         self.require(n)
         if geometry.num_references != 1:
-            raise InvalidUpdate(f"fltrust got {geometry.num_references} reference rows, expected the server's update")
+            raise InvalidUpdate(f"fltrust got {geometry.num_references} reference updates, expected one trusted update")
         trust_N = np.maximum(cosines(geometry)[:n, n], 0)
         trusted_N = trust_N > 0
         weights_N = np.zeros(n)

@@ -37,7 +37,9 @@ def rounds_left(before: Sequence[Event], round_events: Sequence[Event], budget_e
         ConfigError: ``round_events`` is empty, or ``epsilon`` rejects the arguments.
     """
     if not round_events:
-        raise ConfigError("cannot count the rounds left: a round without events costs nothing")
+        raise ConfigError(
+            "cannot count the rounds left in the privacy budget: a round without privacy events costs nothing"
+        )
 
     def fits(accountant: Accountant, rounds: int) -> bool:
         after = (*before, *(self_compose(event, rounds) for event in round_events))

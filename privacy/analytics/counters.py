@@ -1,4 +1,4 @@
-"""Encoding of a site's records as counters, and decoding of the summed counters into results.
+"""Federated analytics: encode a site's records as integers ("counters"), and decode their sum into statistics.
 
 Shape suffixes: R records, K counters.
 """

@@ -29,11 +29,15 @@ def find_differencing_risk(cohort: Cohort, answered: Collection[Cohort], fewest:
     for before in answered:
         if (count := len(cohort ^ before)) < fewest:
             return (
-                f"these {len(cohort)} sites differ by {count} from the {len(before)} of an earlier query, expected at "
+                f"this query's {len(cohort)} sites differ by {count} from the {len(before)} of an earlier query, "
+                "expected at "
                 f"least {fewest}: subtracting the results would expose the sites that differ"
             )
     if can_isolate_sites([*answered, cohort]):
-        return f"with {len(answered)} earlier results, a result over these {len(cohort)} sites would expose one or two"
+        return (
+            f"combined with {len(answered)} earlier results, an exact result over these {len(cohort)} sites would "
+            "expose one or two of the sites: add [noise] to the query"
+        )
     return ""
 
 

@@ -1,4 +1,4 @@
-"""Schema of a federated analytics query file, and the layout and sensitivity of its counters."""
+"""Schema of a federated analytics query, and the size and DP sensitivity of the integers ("counters") it sums."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ class _Numbers(Settings):
         column: Name of the column.
         low: Lower clipping bound.
         high: Upper clipping bound.
-        scale: Values are rounded to steps of 1/scale. If omitted, the query chooses the finest scale that fits. The
-            query's JSON always holds the scale in use.
+        scale: Values are rounded to steps of 1/scale. Omitting it does not mean 1: the finest scale that fits is then
+            derived from the range, the record limit and the noise. The query's JSON always holds the scale in use.
     """
 
     column: Column
@@ -83,7 +83,9 @@ class _Numbers(Settings):
         if "scale" not in self.model_fields_set:
             return self
         if self.scale * max(abs(self.low), abs(self.high)) > MAX_STEPS:
-            raise ValueError(f"low and high are more than 2^50 steps of 1/{self.scale:g} from 0; lower the scale")
+            raise ValueError(
+                f"low or high, multiplied by scale {self.scale:g}, exceeds the limit of 2^50; lower the scale"
+            )
         if self.largest < 1:
             raise ValueError(f"the range from low to high is less than one step of 1/{self.scale:g}; raise the scale")
         return self
@@ -110,7 +112,9 @@ class _Numbers(Settings):
         """Return the largest 1, 2 or 5 times a power of ten that fits, so that short decimals are counted exactly."""
         width, magnitude = self.high - self.low, max(abs(self.low), abs(self.high))
         if not 1e-100 <= width <= 1e100 or width < magnitude * 1e-14:
-            raise ValueError("the range from low to high is too narrow or too wide; use another unit or origin")
+            raise ValueError(
+                "the range from low to high is too narrow or too wide; rescale or shift the column's values"
+            )
         # Rounding the two ends can add one step.
         limit = min((2 * max(max_steps, 2) - 1) / width, MAX_STEPS / magnitude)
         exponent = math.floor(math.log10(limit))
@@ -290,7 +294,7 @@ class Query(Settings):
         if not isinstance(values, dict) or "question" not in values:
             return values
         if "questions" in values:
-            raise ValueError("give question or questions, not both")
+            raise ValueError("use either [question] or [[questions]] in a query, not both")
         others, given = {name: value for name, value in values.items() if name != "question"}, values["question"]
         return others | {"questions": given if isinstance(given, list) else (given,)}
 
@@ -299,7 +303,8 @@ class Query(Settings):
         self._fit_scales()
         if (num := self.shape.num_counters) > MAX_COUNTERS:
             raise ValueError(
-                f"the query needs {num} counters, at most {MAX_COUNTERS} are allowed; use fewer bins or a smaller "
+                f"the query needs {num} counters (values to aggregate), at most {MAX_COUNTERS} are allowed; use "
+                "fewer bins or a smaller "
                 "quantile height, or split the query"
             )
         if (num := sum(map(_num_estimates, self.questions))) > MAX_ESTIMATES:
@@ -307,8 +312,8 @@ class Query(Settings):
         if self.most_per_site > MAX_STEPS:
             max_records = MAX_STEPS // self.shape.largest
             raise ValueError(
-                f"{self.max_records_per_site} records of up to {self.shape.largest} steps each are more than 2^50 in a "
-                f"counter; lower the scale, or max_records_per_site to {max_records}"
+                f"a site's sum could overflow: {self.max_records_per_site} records with scaled values of up to "
+                f"{self.shape.largest} exceed 2^50; lower the scale, or lower max_records_per_site to {max_records}"
             )
         return self
 

@@ -66,9 +66,15 @@ def require_session(query: Query, session: SessionDescriptor) -> None:
     for name, expected in session_fields(query).items():
         if (value := getattr(session, name)) != expected:
             shown = (value.hex()[:12], expected.hex()[:12]) if isinstance(expected, bytes) else (value, expected)
-            raise abort(AbortCode.POLICY, f"{name} is {shown[0]}, query {query.name!r} needs {shown[1]}")
+            raise abort(
+                AbortCode.POLICY,
+                f"the secure aggregation parameter {name} is {shown[0]}, query {query.name!r} needs {shown[1]}",
+            )
     if session.needed_survivors < query.min_sites:
-        reason = f"the session accepts {session.needed_survivors} sites, query {query.name!r} needs {query.min_sites}"
+        reason = (
+            f"secure aggregation could finish with {session.needed_survivors} sites, query {query.name!r} needs "
+            f"{query.min_sites}"
+        )
         raise abort(AbortCode.POLICY, reason)
 
 

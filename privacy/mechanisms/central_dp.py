@@ -190,11 +190,13 @@ def _check_secagg(plan: Plan, privacy: SitePrivacy) -> tuple[tuple[bool, str], .
         ),
         (
             plan.secure.clip_norm != privacy.clip_norm,
-            f"under masks every site clips its own update: set secure.clip_norm to {privacy.clip_norm:g} too",
+            f"with secure aggregation every site clips its own update: set secure.clip_norm to {privacy.clip_norm:g} "
+            "too",
         ),
         (
             privacy.clipping == "adaptive" or privacy.population is not None or privacy.mechanism == "tree",
-            "masks need a fixed clip norm and cohort size, and their rounds can abort: remove privacy.clipping, "
+            "secure aggregation needs a fixed clip norm and cohort size, and its rounds can abort: remove "
+            "privacy.clipping, "
             "population and mechanism",
         ),
     )
@@ -205,6 +207,7 @@ def validate_central_dp_model(plan: Plan, layout: Layout) -> None:
     others = layout.num_buffers + layout.num_counters
     if plan.site_privacy is not None and others and plan.aggregator.buffers != "local":
         raise ConfigError(
-            f"central DP: the model has {others} values in buffers and counters, which get no noise",
+            f"central DP: the model has {others} values in buffers and counters (such as BatchNorm statistics), "
+            "which get no noise",
             hint='set aggregator.buffers to "local", so that each site keeps its own',
         )

@@ -81,7 +81,7 @@ def _build_table(weights: Callable[[Decimal, int], Iterator[Decimal]], variance:
     if not MIN_DEVIATION**2 <= variance <= MAX_DEVIATION**2:
         raise ConfigError(
             f"the per-site noise has variance {float(variance):.6g}, expected a standard deviation of "
-            f"{MIN_DEVIATION} to {MAX_DEVIATION:.0f} steps",
+            f"{MIN_DEVIATION} to {MAX_DEVIATION:.0f} quantisation steps",
             hint="lower the quantisation scale if the variance is too large, and raise it if it is too small",
         )
     with localcontext(prec=_DIGITS):

@@ -1,6 +1,6 @@
-"""Cross-checks between the merge ledgers of a run (see docs/design/merge-ledger.md).
+"""Cross-checks between the sites' signed records of a gossip run (see docs/design/merge-ledger.md).
 
-A site can sign anything in its own ledger. But its peers record the same transfers and keep its signed heads, so it
+A site can sign anything in its own ledger. But its peers record the same transfers and keep its signed hashes, so it
 cannot rewrite its history alone without a contradiction.
 """
 
@@ -101,14 +101,17 @@ def check_histories(evidence: Evidence) -> Iterator[LedgerFinding]:
         ledger = evidence.ledgers.get(site)
         if ledger is None or ledger.entries[0].seal.key != seal.key:
             if not is_same_entry(seal, first):
-                text = f"{other} and {holder} hold different signed heads for entry {number} of {site}'s ledger"
+                text = f"{other} and {holder} hold different signed hashes for entry {number} of {site}'s ledger"
                 findings.setdefault(site, LedgerFinding("two-histories", site, text))
         elif number > len(ledger.entries):
-            text = f"{site}'s ledger ends with entry {len(ledger.entries)}, but {holder} holds signed head {number}"
+            text = (
+                f"{site}'s ledger ends with entry {len(ledger.entries)}, but {holder} holds its signed hash of entry "
+                f"{number}"
+            )
             findings.setdefault(site, LedgerFinding("cut-off", site, f"{text}: the end is missing"))
         elif not is_same_entry(seal, ledger.entries[number - 1].seal):
             text = (
-                f"entry {number} of {site}'s ledger was rewritten: it contradicts the signed head that {holder} holds"
+                f"entry {number} of {site}'s ledger was rewritten: it contradicts the signed hash that {holder} holds"
             )
             findings.setdefault(site, LedgerFinding("rewritten", site, text))
     yield from findings.values()

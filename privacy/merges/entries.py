@@ -1,4 +1,7 @@
-"""Signed entries of a merge ledger. Field names and tags are hashed and signed, so they must not change."""
+"""Signed entries of a merge ledger, a site's record of the models that it sent and merged in a gossip run.
+
+Field names and tags are hashed and signed, so they must not change.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Verification of a single site's merge ledger."""
+"""Verification of one site's merge ledger, its signed record of the models sent and merged in a gossip run."""
 
 from __future__ import annotations
 

@@ -53,7 +53,9 @@ class CliqueMasks:
             InvalidUpdate: A value is not finite, the norm exceeds 2^20, or this site is not a member.
         """
         if not self._plus and not self._minus:
-            raise InvalidUpdate("this site is not in the sum, so it has no mask for its model")
+            raise InvalidUpdate(
+                "this site is not in the gossip clique that is being averaged, so it has no mask for its model"
+            )
         norm = l2_norm(values_D)
         if norm > _MAX_NORM:
             raise InvalidUpdate(f"the model's norm is {norm:.3g}, above the limit for masking ({_MAX_NORM:.0f})")

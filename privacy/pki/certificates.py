@@ -139,7 +139,7 @@ def issue(
     end = min(now + lifetime_seconds, authority.not_valid_after_utc.timestamp())
     if end <= now:
         raise ConfigError(
-            f"the federation's authority expired on {authority.not_valid_after_utc:%Y-%m-%d}",
+            f"the federation's certificate authority expired on {authority.not_valid_after_utc:%Y-%m-%d}",
             hint="create a new certificate authority and enrol every site again",
         )
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.name)])
@@ -189,7 +189,7 @@ def read_identity(cert_pem: bytes) -> Identity:
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
         return Identity.parse(uri)
     except (ConfigError, ValueError, x509.ExtensionNotFound, x509.DuplicateExtension) as error:
-        raise PeerUntrusted(f"the certificate states no identity of a federation: {error}") from None
+        raise PeerUntrusted(f"the certificate does not identify a foedus server, site or operator: {error}") from None
 
 
 def serves_peers(cert_pem: bytes) -> bool:

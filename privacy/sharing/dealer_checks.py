@@ -1,4 +1,4 @@
-"""Verification of dealers: the degree check, the norm check and the zero-sum check of their masks.
+"""Checks that dealers (sites that secret-share a vector) sent valid shares: degree, norm and zero-sum masks.
 
 In each check, every holder sends one field element per dealer: its share of a public random combination of the dealt
 values, hidden by a mask that the dealer supplied for that check. All checks raise ``QuorumNotMet`` if too few holders

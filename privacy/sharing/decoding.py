@@ -1,4 +1,4 @@
-"""Reed-Solomon decoding of the holders' responses, which also identifies faulty holders.
+"""Reed-Solomon decoding of secret shares, which also identifies the sites ("holders") that sent wrong ones.
 
 Shape suffixes: H responding holders, K blocks, A polynomials decoded together.
 """

@@ -55,7 +55,7 @@ def from_integers(integers: npt.NDArray[np.signedinteger]) -> Elements:
     """
     wide = integers.astype(np.int64, copy=False)
     if wide.size and (wide.max() > P >> 1 or wide.min() < -(P >> 1)):
-        raise InvalidUpdate("an integer is too large to be shared; expected a magnitude below 2^60")
+        raise InvalidUpdate("an integer is too large to be secret-shared; expected a magnitude below 2^60")
     return np.asarray((wide + np.where(wide < 0, np.int64(P), np.int64(0))).view(np.uint64))
 
 
@@ -77,10 +77,12 @@ def from_bytes(data: bytes, count: int) -> Elements:
         ProtocolError: there are not ``count`` elements, or one is not below p.
     """
     if len(data) != ELEMENT_BYTES * count:
-        raise ProtocolError(f"{len(data)} bytes arrived, expected {count} field elements of {ELEMENT_BYTES} bytes")
+        raise ProtocolError(
+            f"a secret share has {len(data)} bytes, expected {count} field elements of {ELEMENT_BYTES} bytes"
+        )
     elements = np.frombuffer(data, "<u8").astype(np.uint64)
     if (elements >= _P).any():
-        raise ProtocolError("a field element is not below 2^61 - 1")
+        raise ProtocolError("a value in a secret share is not below 2^61 - 1")
     return elements
 
 

@@ -1,4 +1,4 @@
-"""Gram matrix of the dealers' vectors, computed from products of shares without revealing per-block products.
+"""Gram matrix of secret-shared vectors, computed from products of shares without revealing per-block products.
 
 Products of shares lie on polynomials whose values at the data points are the per-block inner products. Holders add
 masks that sum to 0 over those points, from more dealers than can collude. Given one honest mask, the decoded polynomial

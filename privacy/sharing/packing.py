@@ -72,7 +72,9 @@ class Packing:
     def require_answers(self, count: int) -> None:
         """Raise ``QuorumNotMet`` if fewer than ``answers_needed`` holders responded."""
         if count < self.answers_needed:
-            raise QuorumNotMet(f"{count} of {self.holders} holders answered, expected at least {self.answers_needed}")
+            raise QuorumNotMet(
+                f"{count} of {self.holders} sites sent their secret shares, expected at least {self.answers_needed}"
+            )
 
     def holder_points(self, holders: Sequence[int] | None = None) -> list[int]:
         """Return the evaluation points of the holders with these indices (default: all)."""
@@ -132,7 +134,7 @@ def reconstruct_blocks(packing: Packing, holders: Sequence[int], shares_HA: Elem
         QuorumNotMet: there are fewer than degree + 1 holders.
     """
     if len(holders) <= degree:
-        raise QuorumNotMet(f"{len(holders)} holders sent consistent shares, expected at least {degree + 1}")
+        raise QuorumNotMet(f"{len(holders)} sites sent consistent secret shares, expected at least {degree + 1}")
     points = packing.holder_points(holders[: degree + 1])
     return matrix_product(interpolation(points, packing.data_points), shares_HA[: degree + 1])
 

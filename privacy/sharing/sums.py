@@ -1,4 +1,4 @@
-"""Reconstruction of weighted sums of the dealers' vectors from sums of shares.
+"""Reconstruction of weighted sums of secret-shared vectors. Dealers send the shares, and holders add them up.
 
 Shape suffixes: N dealers, H responding holders, G sums, K blocks, L columns of a block, C of a chunk, D values.
 """

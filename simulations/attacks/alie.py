@@ -20,8 +20,9 @@ def z_max(n: int, f: int) -> float:
     s = n // 2 + 1 - f
     if n < 3 or f < 0 or s < 1:
         raise ConfigError(
-            f"z_max is not defined for {f} attackers among {n} updates, expected 3 or more, most of them honest",
-            hint="set z",
+            f"the ALIE attack cannot derive its default z for {f} attackers among {n} updates, expected 3 or more, "
+            "most of them honest",
+            hint="set the attack's parameter z",
         )
     return NormalDist().inv_cdf((n - f - s) / (n - f))
 

@@ -30,8 +30,8 @@ def fang_krum_attack(known: Knowledge) -> Reals:
     n, f = known.n, known.num_attackers
     if n < 2 * f + 3 or len(known.honest_HD) != n - f:
         raise ConfigError(
-            f"{f} colluding attackers among {n} updates know {len(known.honest_HD)} honest ones, "
-            f"expected all of them and at least {2 * f + 3} updates"
+            f"the Fang attack with {f} attackers needs at least {2 * f + 3} updates and must know every honest one; "
+            f"got {n} updates and {len(known.honest_HD)} known honest ones"
         )
     direction_D = np.sign(known.mean)
     squared_HH = np.array([((known.honest_HD - row_D) ** 2).sum(axis=1) for row_D in known.honest_HD])

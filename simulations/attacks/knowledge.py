@@ -83,7 +83,10 @@ class Attack:
         """
         rows_HD = np.asarray(honest_HD, np.float64)
         if rows_HD.ndim != 2 or not len(rows_HD):
-            raise ConfigError(f"the honest updates have shape {rows_HD.shape}, expected H x D with H of 1 or more")
+            raise ConfigError(
+                f"the honest updates have shape {rows_HD.shape}, expected a matrix with one row per update and at "
+                "least one row"
+            )
         if not 1 <= num_attackers < n:
             raise ConfigError(f"there are {num_attackers} attackers among {n} updates, expected 1 to {n - 1}")
         known = Knowledge(

@@ -60,7 +60,7 @@ def perturbation(known: Knowledge, direction: str) -> Reals:
             return -known.std(ddof=1)
         case "sign":
             return -np.sign(known.mean)
-    raise ConfigError(f"there is no direction {direction!r}", hint="choose unit, std or sign")
+    raise ConfigError(f"there is no perturbation direction {direction!r}", hint="choose unit, std or sign")
 
 
 def _squared_distances(known: Knowledge) -> Reals:

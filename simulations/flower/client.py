@@ -77,7 +77,7 @@ def client_app(
     def evaluate(message: Message, context: Context) -> Message:
         if privacy is not None:
             raise PolicyRefused(
-                "a private node does not send metrics, because they have no noise",
+                "a node that trains with DP-SGD does not send metrics, because they have no noise",
                 hint="evaluate on the server with start(…, evaluate_fn=…)",
             )
         node_task = get_task(context)

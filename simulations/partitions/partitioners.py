@@ -65,7 +65,8 @@ def dirichlet(
         if min(map(len, joined)) >= minimum:
             return joined
     raise ConfigError(
-        f"{MAX_DRAWS} draws with alpha = {alpha:g} have left some of {num_sites} sites below {minimum} examples",
+        f"{MAX_DRAWS} Dirichlet draws with alpha = {alpha:g} have left some of {num_sites} sites below {minimum} "
+        "examples",
         hint="raise alpha, or lower the minimum or the number of sites",
     )
 

@@ -61,14 +61,17 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     plan = case.plan
     if plan.coordinator != "synchronous" or plan.site_privacy or case.fleet:
         raise ConfigError(
-            "the Flower engine supports only synchronous rounds, without a fleet or central DP",
+            "the Flower engine supports only synchronous rounds, without a [fleet] table or central DP",
             hint="use --engine inproc",
         )
     # With default settings, masks give the plain result. Other modes and settings would change the model.
     if plan.protection != "none" and (plan.protection != "masks" or plan.secure != SecureAggregation()):
         raise ConfigError("the Flower engine does not support secure aggregation", hint='set protection = "none"')
     if plan.evaluation.protected:
-        raise ConfigError("the Flower engine has neither private nor masked evaluation", hint="use --engine inproc")
+        raise ConfigError(
+            "the Flower engine does not support evaluation with differential privacy or secure aggregation",
+            hint="use --engine inproc",
+        )
     case_json = case.model_dump_json(exclude={"fleet"})
     tasks = _load_tasks(case_json)
     plan = adapt_plan(plan, tasks)

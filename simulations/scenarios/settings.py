@@ -86,7 +86,9 @@ class Case(Settings):
         plan: The training plan. Its ``name`` and ``task`` may be omitted.
         attack: An attack by some of the sites.
         stragglers: Sites that complete only part of their local training.
-        fleet: The sites' compute speeds, network links and failures. Enables the virtual clock.
+        fleet: The sites' compute speeds, network links and failures. Enables the virtual clock. Its keys are
+            ``typical``, ``spread``, ``stragglers``, ``straggler_factor``, ``lines`` and ``named``; see ``Fleet`` in
+            the Python reference.
         measure: The result to report: a final metric, or "rounds" or "seconds" to reach ``plan.evaluation.target``.
         published: The published value of that result.
         repeats: The number of runs, with consecutive seeds starting at ``plan.seed``.
@@ -138,8 +140,8 @@ class Scenario(Settings):
     """A set of related experiments, read from one file.
 
     Attributes:
-        name: The file name without its suffix. Set automatically.
-        command: The command that reproduces the results. Set automatically.
+        name: The file name without its suffix. Filled in automatically; do not write it in the file.
+        command: The command that reproduces the results. Filled in automatically; do not write it in the file.
         title: The heading in listings and reports.
         source: The citation for the published results.
         note: Additional text for the report.
@@ -176,7 +178,10 @@ def read_scenario(source: str, changes: Collection[str] = (), only: Collection[s
     if path.stem == source and not path.exists():
         raise ConfigError(f"there is no scenario {source!r}", hint=nearest(source, list_bundled()))
     tables = configuration.read_toml(path)
-    overrides = [parse_toml(change, repr(change[:80]), hint="such as 'plan.rounds = 3'") for change in changes]
+    overrides = [
+        parse_toml(change, repr(change[:80]), hint="write a TOML assignment, such as 'plan.rounds = 3'")
+        for change in changes
+    ]
     cases = tables.pop("cases", {"": {}})
     if not isinstance(cases, dict) or not all(isinstance(case, dict) for case in cases.values()):
         raise ConfigError(f"{path}: cases: expected one table for each case", hint="start each with [cases.NAME]")

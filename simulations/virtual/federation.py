@@ -100,7 +100,9 @@ class VirtualFederation:
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
         if not isinstance(loop, VirtualLoop):
-            raise ConfigError("a virtual federation needs a virtual loop", hint="start it with run_virtually(main())")
+            raise ConfigError(
+                "a simulated federation needs the virtual-time event loop", hint="start it with run_virtually(main())"
+            )
         self._loop, self._started = loop, asyncio.Event()
         self._failure: asyncio.Future[None] = loop.create_future()
         self._exit_stack.enter_context(disable_fsync())
@@ -135,7 +137,7 @@ class VirtualFederation:
             ServerUnreachable: the server is down.
         """
         if self.server is None:
-            raise ServerUnreachable("the server is down")
+            raise ServerUnreachable("the simulated server is down")
         if plan.protection != "none" or plan.evaluation.protection != "none":
             raise ConfigError("simulated sites do not support secure aggregation", hint='set protection = "none"')
         plan, blobs = prepare_plan(plan), self.server.fed.blobs
@@ -204,7 +206,7 @@ class VirtualFederation:
         Sites keep working and reconnect. With no downtime and no deadline near, the run produces the same models.
         """
         if self.server is None:
-            raise ServerUnreachable("the server is down already")
+            raise ServerUnreachable("the simulated server is down already")
         killed, self.server = self.server, None
         self._started.clear()
         for site in self._sites.values():

@@ -63,7 +63,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         elif self._stuck is not None and not self._stuck.done():
             self._stuck.set_result(None)
         else:
-            raise Deadlock("every task waits for another one, and no timer is left")
+            raise Deadlock(
+                "the simulation is deadlocked: every asyncio task waits for another one, and no timer is left"
+            )
         return []
 
     def _jump(self, seconds: float) -> None:

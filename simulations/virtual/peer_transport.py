@@ -70,7 +70,7 @@ class SimulatedPeerTransport:
     def private_key(self, exchange_key: bytes) -> Secret:
         """Return the private key for a public exchange key."""
         if exchange_key != self.record.exchange_key:
-            raise NotFound(f"{self.site!r} has no such key")
+            raise NotFound(f"{self.site!r} has no private key for the requested public key")
         return self._private
 
     def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
@@ -82,7 +82,7 @@ class SimulatedPeerTransport:
         """Send a file. It is stored even if the receiver does not expect it yet."""
         members, max_bytes = self._members.get(exchange, (frozenset(), 0))
         if self._arrivals.is_over(exchange):
-            raise StaleRound(f"{exchange} is over")
+            raise StaleRound(f"the gossip exchange of {exchange} is over")
         if receiver not in members:
             raise AccessDenied(f"{receiver!r} is not a peer of {self.site!r} in {exchange}")
         num_bytes = path.stat().st_size

@@ -72,7 +72,7 @@ class VirtualServer:
             NotFound: the site has no open assignment for this model.
         """
         if not may_fetch(self.fed, site, sha256):
-            raise NotFound(f"no open work of {site!r} uses model {sha256[:12]}…")
+            raise NotFound(f"no open assignment of {site!r} uses model {sha256[:12]}…")
         if sha256 not in self._models:
             self._models[sha256] = ModelFile.open(self.fed.blobs.path(sha256)).read()
             if len(self._models) > MODELS_KEPT:

@@ -1,4 +1,4 @@
-"""A simulated site: presence, link delays and random failures around a worker."""
+"""A simulated site: the production site worker with simulated availability, network delays and failures."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ class VirtualSite:
 
     def set_server(self, server: VirtualServer | None) -> None:
         """Switch to a restarted server, or to none. Running jobs continue."""
-        self._disconnect("the server is gone")
+        self._disconnect("the simulated server has stopped")
         self._server = server
         self._connect()
 
@@ -205,7 +205,7 @@ class VirtualSite:
         self._start_worker()
         if self._server is not None and self._session is not None:
             self._server.conversation.end(self._session)
-        self._disconnect("the site is gone")
+        self._disconnect("the simulated site has disconnected")
 
     def _disconnect(self, reason: str) -> None:
         if self._session is not None:

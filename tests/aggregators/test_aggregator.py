@@ -170,7 +170,7 @@ def test_tensors_that_numpy_cannot_read_are_refused_with_the_mend(error: Excepti
 
 @pytest.mark.parametrize("name", ["mean", "median", "geometric-median", "fltrust", "foolsgold"])
 def test_nnm_requires_f(name: str) -> None:
-    with pytest.raises(ConfigError, match="nnm needs f, the number of Byzantine sites"):
+    with pytest.raises(ConfigError, match=r"\(nnm\) needs f, the number of Byzantine sites"):
         rule(name, pre=["nnm"])
 
 
@@ -245,7 +245,7 @@ def test_too_few_updates_name_what_is_needed() -> None:
     with pytest.raises(TooFewUpdates, match=r"krum needs 13 sites to tolerate 5 Byzantine, got 3"):
         rule("krum", f=5)(np.ones((3, 2)))
     with pytest.raises(
-        TooFewUpdates, match="needs 5 sites to tolerate 1 Byzantine, got 3 after bucketing 6"
+        TooFewUpdates, match="needs 5 sites to tolerate 1 Byzantine, got 3: bucketing reduced 6 updates to 3 buckets"
     ):  # six sites make three buckets
         rule("krum", f=1, pre=["bucketing"])(np.ones((6, 2)))
 
@@ -453,15 +453,15 @@ def test_the_updates_stay_as_they_were(name: str) -> None:
 
 def test_rules_that_want_a_reference_say_so() -> None:
     updates_ND = _honest(5)
-    with pytest.raises(InvalidUpdate, match="fltrust got 0 reference rows, expected 1"):
+    with pytest.raises(InvalidUpdate, match="fltrust got 0 reference updates, expected 1"):
         rule("fltrust")(updates_ND)
-    with pytest.raises(InvalidUpdate, match="krum got 1 reference rows, expected 0"):
+    with pytest.raises(InvalidUpdate, match="krum got 1 reference updates, expected 0"):
         rule("krum", f=1)(updates_ND, reference=updates_ND[:1])
-    with pytest.raises(InvalidUpdate, match="foolsgold got 2 reference rows, expected 0 or 5"):
+    with pytest.raises(InvalidUpdate, match="foolsgold got 2 reference updates, expected 0 or 5"):
         rule("foolsgold")(updates_ND, reference=updates_ND[:2])
-    with pytest.raises(InvalidUpdate, match="the reference has 3 values, the updates have 50"):
+    with pytest.raises(InvalidUpdate, match="the reference update has 3 values, the updates have 50"):
         rule("fltrust")(updates_ND, reference=np.ones((1, 3)))
-    with pytest.raises(InvalidUpdate, match="the reference holds a value that is not finite"):
+    with pytest.raises(InvalidUpdate, match="reference update has a value that is not finite"):
         rule("fltrust")(updates_ND, reference=np.full((1, 50), np.nan))
 
 

@@ -1,4 +1,4 @@
-"""Consistency checks: before revealing shares, a site verifies that a quorum has the same view of the session."""
+"""Secure aggregation consistency checks: a site helps to unmask only if a quorum received the same messages."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ def accept_key_list(state: SiteState, body: bytes) -> SiteState:
     require_signed(keys, state.keys_by_site)
     own = next((answer.reply for answer in state.answers if answer.reply[:1] == bytes([Kind.KEYS])), None)
     if own not in {message.to_bytes() for message in keys if message.sender == state.site}:
-        raise abort(AbortCode.BAD_LIST, "the key list does not contain the keys that this site sent")
-    require_enough(len(keys), session.min_sites, "sites have sent keys")
+        raise abort(
+            AbortCode.BAD_LIST,
+            "the server's list of secure aggregation keys does not contain the keys that this site sent",
+        )
+    require_enough(len(keys), session.min_sites, "sites have sent keys for secure aggregation")
     require_distinct_keys(keys)
     return replace(state, keys=keys)
 
@@ -41,11 +44,18 @@ def require_single_unmasking(state: SiteState, members: Collection[bytes], thres
     """
     for exposure in state.exposures:
         if not exposure.threshold:
-            reason = "this site acknowledged a selection in an earlier attempt, which may yet be summed"
+            reason = (
+                "cannot retry secure aggregation: the server may still reconstruct the sum that this site approved "
+                "in an earlier attempt, and comparing two sums could reveal an update"
+            )
             raise abort(AbortCode.POLICY, reason)
         union_size = len(set(exposure.members) | set(members))
         if exposure.threshold + threshold <= union_size + state.descriptor.colluders:
-            raise abort(AbortCode.POLICY, "so many sites have left since the last attempt that both could be unmasked")
+            raise abort(
+                AbortCode.POLICY,
+                "cannot retry secure aggregation: so many sites have left since the last attempt that both attempts "
+                "could be unmasked, which could reveal an update",
+            )
 
 
 def accept_survivors(state: SiteState, body: bytes) -> SiteState:
@@ -58,13 +68,20 @@ def accept_survivors(state: SiteState, body: bytes) -> SiteState:
     masked = read_signed_list(body, Kind.MASKED, sid)
     survivors = tuple(message.sender for message in masked)
     if state.site not in survivors:
-        raise abort(AbortCode.LATE, "the aggregation continues without this site")
+        raise abort(
+            AbortCode.LATE,
+            "secure aggregation continues without this site: the server did not include its masked update",
+        )
     require_enough(len(survivors), session.needed_survivors, "masked updates are in the sum")
     if not set(survivors) <= set(state.dealers):
-        raise abort(AbortCode.BAD_LIST, "a survivor has dealt no shares")
+        raise abort(
+            AbortCode.BAD_LIST, "the server's list of masked updates includes a site that sent no secret shares"
+        )
     require_signed(masked, state.keys_by_site)
     if state.masked not in masked:
-        raise abort(AbortCode.BAD_LIST, "the survivor list does not contain the masked update that this site sent")
+        raise abort(
+            AbortCode.BAD_LIST, "the server's list of masked updates does not contain the one that this site sent"
+        )
     return replace(state, survivors=survivors, view=view_digest(sid, state.keys, state.dealers, masked))
 
 
@@ -78,8 +95,16 @@ def require_agreement(
     """
     require_signed(messages, state.keys_by_site)
     if wrong := [message.sender for message in messages if message.body != digest or message.sender not in among]:
-        raise abort(AbortCode.BAD_LIST, "sites have acknowledged another view of this session", wrong)
-    require_enough(len(messages), state.descriptor.needed_acks, "sites have acknowledged this view")
+        raise abort(
+            AbortCode.BAD_LIST,
+            "other sites confirmed different secure aggregation participants or messages than this site received",
+            wrong,
+        )
+    require_enough(
+        len(messages),
+        state.descriptor.needed_acks,
+        "sites have confirmed the same secure aggregation participants and messages",
+    )
 
 
 def select_revealed_shares(state: SiteState, summed: Collection[bytes]) -> tuple[RevealedShare, ...]:

@@ -1,4 +1,4 @@
-"""Privacy events for accounting the distributed DP noise of a session.
+"""Privacy accounting for distributed DP, in which sites add noise inside secure aggregation.
 
 Only the noise of n_min - c sites counts: colluders know their own, and only n_min survivors are guaranteed.
 """
@@ -42,7 +42,7 @@ def make_example_event(session: SessionDescriptor) -> Event:
 def _norm_bounds(session: SessionDescriptor) -> tuple[float, float]:
     """Return the L2 and L1 bounds on one site's quantised update, in steps."""
     if session.whole:
-        raise ConfigError("the sensitivity of an integer sum depends on its query")
+        raise ConfigError("cannot derive the DP sensitivity of an analytics session: it depends on the query")
     bound = session.scale * max_update_norm(session)
     return bound, bound * min(math.sqrt(session.num_coordinates), bound)
 

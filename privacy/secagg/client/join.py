@@ -44,21 +44,34 @@ def join(message: bytes, member: Member, local: LocalContext, previous: SiteStat
 
 def _accept_offer(message: bytes, member: Member, local: LocalContext, previous: SiteState | None) -> SiteState:
     if len(message) > MAX_OFFER_BYTES:
-        raise abort(AbortCode.BAD_MESSAGE, f"the offer has {len(message)} bytes, expected at most {MAX_OFFER_BYTES}")
+        raise abort(
+            AbortCode.BAD_MESSAGE,
+            f"the server's secure aggregation offer has {len(message)} bytes, expected at most {MAX_OFFER_BYTES}",
+        )
     kind, sid, body = unframe(message)
     offer = Offer.from_bytes(body)
     session, roster = SessionDescriptor.from_bytes(offer.descriptor), Roster.from_bytes(offer.roster)
     if kind is not Kind.OFFER or sid != session.sid:
-        raise abort(AbortCode.BAD_MESSAGE, "the message is not an offer, or its session id does not match")
+        raise abort(
+            AbortCode.BAD_MESSAGE,
+            "the message is not an offer to start secure aggregation, or its session id does not match",
+        )
     if member.operator_key is not None:
         roster.verify(member.operator_key, federation=member.federation, at_least=local.roster_version)
     if session.federation != member.federation or session.roster_digest != roster.digest:
-        raise abort(AbortCode.POLICY, "the session names another federation or another roster")
+        raise abort(
+            AbortCode.POLICY,
+            "the secure aggregation session names another federation or another roster (the signed list of site keys)",
+        )
     site, keys = member.site, roster.by_id
     if unknown := [other for other in session.participants if other not in keys]:
-        raise abort(AbortCode.NOT_IN_ROSTER, "participants are not in the roster", unknown)
+        raise abort(
+            AbortCode.NOT_IN_ROSTER,
+            "some secure aggregation participants are not in the roster (the signed list of site keys)",
+            unknown,
+        )
     if site not in session.participants:
-        raise abort(AbortCode.BAD_LIST, "this site is not among the participants")
+        raise abort(AbortCode.BAD_LIST, "this site is not among the participants of this secure aggregation")
     member.policy.require(session)
     _require_same_work(session, local)
     _require_own_staleness(session, site, local)
@@ -86,18 +99,26 @@ def _accept_offer(message: bytes, member: Member, local: LocalContext, previous:
 
 def _require_same_work(session: SessionDescriptor, local: LocalContext) -> None:
     for what, theirs, ours in (
-        ("tensor layout", session.layout_digest, local.layout_digest),
+        ("model architecture", session.layout_digest, local.layout_digest),
         ("model", session.model_digest, local.model_digest),
         ("configuration", session.config_digest, local.config_digest),
     ):
         if theirs != ours:
-            reason = f"the session uses another {what} ({theirs.hex()[:12]}) than this site was given"
+            reason = (
+                f"the secure aggregation session uses another {what} ({theirs.hex()[:12]}) than this site was given"
+            )
             raise abort(AbortCode.POLICY, f"{reason} ({ours.hex()[:12]})")
     if session.num_buffers not in (0, local.num_buffers):
-        reason = f"the session sums {session.num_buffers} buffer values, the assignment asks for {local.num_buffers}"
+        reason = (
+            f"the secure aggregation session sums {session.num_buffers} buffer values, the assignment asks for "
+            f"{local.num_buffers}"
+        )
         raise abort(AbortCode.POLICY, reason)
     if session.num_coordinates != local.num_coordinates:
-        reason = f"the session sums {session.num_coordinates} coordinates, the layout has {local.num_coordinates}"
+        reason = (
+            f"the secure aggregation session sums {session.num_coordinates} values, but this site expects "
+            f"{local.num_coordinates}"
+        )
         raise abort(AbortCode.POLICY, reason)
 
 
@@ -106,13 +127,18 @@ def _require_own_staleness(session: SessionDescriptor, site: bytes, local: Local
     limit = local.prepared.staleness if local.prepared else None
     theirs = session.staleness[session.participants.index(site)] if session.staleness else None
     if (limit is None) != (theirs is None) or (limit is not None and theirs is not None and theirs > limit):
-        reason = f"this site's staleness weight is {theirs} in the session, but {limit} in its assignment"
+        reason = (
+            f"this site's staleness weight is {theirs} in the secure aggregation session, but {limit} in its assignment"
+        )
         raise abort(AbortCode.POLICY, reason)
 
 
 def _require_same_group(session: SessionDescriptor, local: LocalContext) -> None:
     if local.group and not session.regroups and local.group != session.participants:
-        reason = "this site's group changed during the run: comparing both groups' sums could reveal its update"
+        reason = (
+            "this site's secure aggregation group changed during the run: comparing both groups' sums could reveal "
+            "its update"
+        )
         raise abort(AbortCode.BAD_GROUPING, reason)
 
 
@@ -144,14 +170,19 @@ def _require_fresh(session: SessionDescriptor, previous: SiteState | None) -> No
         return
     before = previous.descriptor
     if (before.run, before.round) != (session.run, session.round):
-        raise ValueError("previous must be of the same run and round")
+        raise ValueError("the previous secure aggregation state must belong to the same run and round")
     if previous.stage is Stage.REVEALED:
         raise abort(AbortCode.ALREADY_REVEALED, f"round {session.round} of run {session.run} was already unmasked")
     if previous.exposures and session.model_digest != before.model_digest:
         # Otherwise the round would be recorded under the new model, and reuse of the first would go undetected.
-        raise abort(AbortCode.POLICY, "this site has sent an update of another model in this round")
+        raise abort(
+            AbortCode.POLICY,
+            "cannot retry secure aggregation: this site already sent an update of another model in this round",
+        )
     if session.mode in (Mode.SKETCH, Mode.SHARES) and len(previous.exposures) >= MAX_SHARING_ATTEMPTS:
-        reason = f"this site has sent its update in {MAX_SHARING_ATTEMPTS} attempts"
-        raise abort(AbortCode.POLICY, f"{reason}; another would reveal more of its inner products")
+        reason = f"this site has sent its update in {MAX_SHARING_ATTEMPTS} attempts at secure aggregation"
+        raise abort(AbortCode.POLICY, f"{reason}; another would reveal more of its inner products with other updates")
     if session.attempt <= before.attempt:
-        raise abort(AbortCode.POLICY, f"attempt {session.attempt} is not after attempt {before.attempt}")
+        raise abort(
+            AbortCode.POLICY, f"secure aggregation attempt {session.attempt} is not after attempt {before.attempt}"
+        )

@@ -51,12 +51,18 @@ def mask(
     """
     session, sid = state.descriptor, state.descriptor.sid
     if state.stage not in (Stage.DELIVERED, Stage.MASKED):
-        refusal = Rejection(AbortCode.BAD_MESSAGE, f"cannot mask an update in stage {state.stage.name.lower()}")
+        refusal = Rejection(
+            AbortCode.BAD_MESSAGE,
+            f"cannot mask an update while secure aggregation is in stage {state.stage.name.lower()}",
+        )
         return Step(state, refusal=state.refusal or refusal)
     if len(update_D) != session.num_values:
         raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_values}")
     if (weight is not None) != session.weighted:
-        raise InvalidUpdate(f"the weight is {weight}, and the session is {'' if session.weighted else 'not '}weighted")
+        raise InvalidUpdate(
+            f"the update's weight is {weight}, but the secure aggregation session is "
+            f"{'' if session.weighted else 'not '}weighted"
+        )
     discount, site_clip_norm = session.discount(state.site), member.policy.clip_norms[1]
     words_D = encode_input(session, update_D, state.rounding, weight, discount, site_clip_norm)
     sharing = SharingState(hash_input(words_D)) if session.mode is Mode.SKETCH else None

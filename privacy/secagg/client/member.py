@@ -1,4 +1,4 @@
-"""Inputs of the client that do not come from the server's offer: identity, policy, storage and local context."""
+"""A site's own inputs to secure aggregation: its identity, policy, file storage and expected model."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ class NoFiles:
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
         """Raise ``ValueError``, since nothing can be stored."""
-        raise ValueError(f"{name!r} of session {sid.hex()[:12]} needs a file store")
+        raise ValueError(f"{name!r} of secure aggregation {sid.hex()[:12]} needs a file store")
 
     def open(self, sid: bytes, name: str) -> BinaryIO:
         """Raise ``ValueError``, since no file exists."""
-        raise ValueError(f"there is no file {name!r} of session {sid.hex()[:12]}")
+        raise ValueError(f"there is no file {name!r} of secure aggregation {sid.hex()[:12]}")
 
     def has(self, sid: bytes, name: str) -> bool:  # noqa: ARG002
         """Return False."""

@@ -44,7 +44,10 @@ def check_same_participants(session: SessionDescriptor, earlier: Sequence[ModelU
     """Return why the session may sum other sites than the earlier sums of its model did, or "" if it cannot."""
     cohort = find_fixed_cohort(session)
     if not cohort:
-        return "a repeat needs synchronous masks that tolerate no dropout (remove cohort.quorum and over_selection)"
+        return (
+            "reusing a model needs synchronous rounds with protection 'masks' that tolerate no dropout (remove "
+            "cohort.quorum and over_selection)"
+        )
     if any(training.summed != cohort for training in earlier):
         return "an earlier sum of this model was, or may have been, over other participants"
     return ""

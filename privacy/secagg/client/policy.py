@@ -94,14 +94,16 @@ class SumPolicy:
         _require(
             (mode in self.modes, f"this site does not allow the protection {mode.name.lower()!r}"),
             *self._noise_conditions(session),
-            (c >= expected, f"the session tolerates {c} colluding sites, this site expects {expected} of {n}"),
+            (c >= expected, f"secure aggregation tolerates {c} colluding sites, this site expects {expected} of {n}"),
             (
                 session.whole or self.clip_norms[0] <= session.clip_norm <= self.clip_norms[1],
-                f"the clip norm {session.clip_norm:g} is outside {self.clip_norms[0]:g} to {self.clip_norms[1]:g}",
+                f"the clip norm {session.clip_norm:g} is outside this site's allowed range, {self.clip_norms[0]:g} "
+                f"to {self.clip_norms[1]:g}",
             ),
             (
                 self.scales[0] <= session.scale <= self.scales[1],
-                f"the scale {session.scale:g} is outside {self.scales[0]:g} to {self.scales[1]:g}",
+                f"the quantisation scale {session.scale:g} is outside this site's allowed range, {self.scales[0]:g} "
+                f"to {self.scales[1]:g}",
             ),
             (
                 self.mixed_models or not session.staleness,
@@ -147,7 +149,10 @@ class SumPolicy:
             SecureSumFailed: "policy".
         """
         equal = set(weights) == {1}
-        reason = f"the selection has weights from {min(weights)} to {max(weights)}, this site expects 1 for each"
+        reason = (
+            f"the aggregation rule gave the selected updates weights from {min(weights)} to {max(weights)}, this "
+            "site expects 1 for each"
+        )
         _require((self.unequal_weights or equal, reason))
 
     def require_mixed(self, session: SessionDescriptor, summed: Collection[bytes]) -> None:
@@ -162,7 +167,8 @@ class SumPolicy:
         minimum += self.min_honest
         if not is_balanced([weights[site] for site in summed], minimum):
             reason = (
-                f"the freshest updates outweigh the others and are hidden less well than among {minimum} equal ones"
+                "the staleness weights are too unequal for secure aggregation: the freshest updates would be hidden "
+                f"less well than among {minimum} equally weighted updates"
             )
             raise abort(AbortCode.SELECTION_TOO_SMALL, reason)
 
@@ -184,7 +190,7 @@ class SumPolicy:
             ),
             (
                 not session.whole or (mode is Mode.MASKS and not session.weighted and session.scale == 1),
-                "integers must be summed under masks, unweighted, with scale 1",
+                "analytics counts must be aggregated with protection 'masks', unweighted, with scale 1",
             ),
         )
 
@@ -206,11 +212,22 @@ class SumPolicy:
             (n >= session.min_sites, f"{n} sites take part, fewer than min_sites {session.min_sites}"),
             (
                 session.min_survivors >= survivors,
-                f"min_survivors is {session.min_survivors}, this site expects {survivors}",
+                f"min_survivors (the fewest updates in a sum) is {session.min_survivors}, this site expects "
+                f"{survivors}",
             ),
-            (session.threshold == t, f"the threshold is {session.threshold}, this site computes {t}"),
-            (t <= num_holders(n, session.degree), f"{t} shares are needed, more than there are holders"),
-            (session.fits, f"a sum of {n} sites can overflow words of {session.ring.value} bits"),
+            (
+                session.threshold == t,
+                f"the server's secret-sharing threshold is {session.threshold}, this site computes {t}",
+            ),
+            (
+                t <= num_holders(n, session.degree),
+                f"unmasking needs {t} secret shares, but fewer sites would receive one",
+            ),
+            (
+                session.fits,
+                f"a sum of {n} sites can overflow the {session.ring.value}-bit integers of secure aggregation: lower "
+                "secure.scale",
+            ),
             (not (fault := check_noise(session)), fault),
         )
 
@@ -220,7 +237,7 @@ class SumPolicy:
         _require(
             (
                 Mode.GROUPS in self.modes,
-                f"the rule {session.rule!r} needs sums of groups, which this site does not allow",
+                f"the rule {session.rule!r} reveals the sum of each group of sites, which this site does not allow",
             ),
             (self.regrouping, "this site does not allow groups that change from round to round (regrouping)"),
             (
@@ -239,7 +256,9 @@ class SumPolicy:
         n, g, f = session.num_sites, session.group_size, session.byzantine
         minimum = max(2, session.min_sites, self.min_sites)
         if not minimum <= g <= n:
-            reason = f"the session has groups of {g} from {n} sites, this site expects groups of at least {minimum}"
+            reason = (
+                f"secure aggregation uses groups of {g} from {n} sites, this site expects groups of at least {minimum}"
+            )
             raise abort(AbortCode.BAD_GROUPING, reason)
         sizes, t = group_sizes(n, g), group_threshold(n, session.colluders, session.degree, g)
         _require(
@@ -247,13 +266,19 @@ class SumPolicy:
                 self.regrouping or not session.regroups,
                 "this site does not allow groups that change from round to round (regrouping)",
             ),
-            (not session.weighted, "sums over groups are not weighted: a false weight could dominate the result"),
+            (
+                not session.weighted,
+                "protection 'groups' does not support example weights: a false weight could dominate the result",
+            ),
             (
                 len(sizes) >= min_groups(f),
                 f"Needs {min_groups(f) * g} sites ({min_groups(f)} groups of {g}) to tolerate {f} Byzantine; the "
                 f"session has {n}.",
             ),
-            (session.threshold == t, f"the threshold is {session.threshold}, this site computes {t}"),
+            (
+                session.threshold == t,
+                f"the server's secret-sharing threshold is {session.threshold}, this site computes {t}",
+            ),
         )
         for size, group in {group.num_sites: group for group in derive_group_sessions(session)}.items():
             try:

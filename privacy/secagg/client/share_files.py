@@ -1,4 +1,4 @@
-"""Client-side files for out-of-band shares, which are too large for messages.
+"""A site's encrypted files for secret shares that are too large for a message ("out of band").
 
 The state then stores each encrypted file's key instead of the data. Erasing the key makes the file unreadable, and the
 file is deleted too. At most one chunk of each share is in memory at a time.
@@ -134,7 +134,10 @@ def require_same_deal(state: SiteState, deal: SignedMessage) -> None:
         InvalidUpdate: the deal differs and must not be sent.
     """
     if state.stage is Stage.DEALT and state.sharing is not None and deal.to_bytes() != state.sharing.deal:
-        raise InvalidUpdate("the regenerated shares are not those that were signed; the round continues without them")
+        raise InvalidUpdate(
+            "the regenerated secret shares of this site's update differ from those that were signed; the round "
+            "continues without them"
+        )
 
 
 def hash_deal_file(state: SiteState, member: Member) -> bytes:

@@ -1,4 +1,4 @@
-"""Client message handlers of the sketch mode (from the survivor list on) and of the shares mode.
+"""Client message handlers of Byzantine-robust secure aggregation (``protection = "sketch"`` or ``"shares"``).
 
 A quorum signs every list before a site sends a response that depends on it: deals confirm the survivors, agreements
 confirm the deals, and acknowledgements confirm the selection. Otherwise the server could show holders different lists,
@@ -123,14 +123,28 @@ def _validate_deals(state: SiteState, messages: Sequence[SignedMessage], view: b
     for message in messages:
         deal = Deal.from_bytes(message.body)
         if message.sender not in among or deal.view != view:
-            raise abort(AbortCode.BAD_LIST, "a deal belongs to another view of this session", [message.sender])
+            raise abort(
+                AbortCode.BAD_LIST,
+                "a site sent secret shares for different secure aggregation participants or messages than this site "
+                "received",
+                [message.sender],
+            )
         if set(deal.digests) != members - {message.sender}:
-            raise abort(AbortCode.BAD_LIST, "a deal must have one share for every other survivor", [message.sender])
-    require_enough(len(messages), session.needed_acks, "sites have acknowledged the survivors")
-    require_enough(len(messages), session.needed_survivors, "sites have dealt")
+            raise abort(
+                AbortCode.BAD_LIST,
+                "a site did not send exactly one secret share for every other remaining site",
+                [message.sender],
+            )
+    require_enough(
+        len(messages), session.needed_acks, "sites have confirmed the remaining secure aggregation participants"
+    )
+    require_enough(len(messages), session.needed_survivors, "sites have sent secret shares")
     build_scheme(session, state.survivors).require_masks([message.sender for message in messages])
     if not any(own.startswith(message.to_bytes()) for message in messages):
-        raise abort(AbortCode.LATE, "the list of deals does not contain this site's deal")
+        raise abort(
+            AbortCode.LATE,
+            "secure aggregation continues without this site: the server did not include its secret shares",
+        )
 
 
 def _handle_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
@@ -146,7 +160,10 @@ def _handle_shares(state: SiteState, body: bytes, member: Member) -> tuple[SiteS
     kept = SharingState(challenge=sharing.challenge)
     if is_out_of_band(session):
         if received.boxes:
-            raise abort(AbortCode.BAD_LIST, "received inline shares, but this session transfers them out of band")
+            raise abort(
+                AbortCode.BAD_LIST,
+                "received secret shares inside a message, but this secure aggregation session transfers them as files",
+            )
         keys = derive_share_keys(state)
         with open_share_readers(state, keys, member) as read:
             answer = stream_products(scheme, read, proofs, sharing.agreement, sharing.challenge)
@@ -177,9 +194,11 @@ def _decrypt_shares(
     deals = {message.sender: Deal.from_bytes(message.body) for message in messages}
     received = {share.other: share for share in shares}
     if set(received) != set(deals) - {state.site}:
-        raise abort(AbortCode.BAD_LIST, "the encrypted shares are not from the agreed dealers")
+        raise abort(
+            AbortCode.BAD_LIST, "the encrypted shares that the server forwarded are not from the agreed list of sites"
+        )
     if any(share.digest != deals[dealer].digests[state.site] for dealer, share in received.items()):
-        raise abort(AbortCode.BAD_LIST, "an encrypted share is not the one that its dealer has signed")
+        raise abort(AbortCode.BAD_LIST, "an encrypted share is not the one that its sender has signed")
     return {
         dealer: from_bytes(own.reveal_bytes(), num_elements(dealer))
         if dealer == state.site
@@ -195,9 +214,9 @@ def _handle_selection(state: SiteState, body: bytes, member: Member) -> tuple[Si
     require_effective_size(selection.weights.values(), session.needed_survivors)
     shares = dict(sharing.shares)
     if not set(selection.sites) <= set(shares):
-        raise abort(AbortCode.BAD_LIST, "a selected site has dealt nothing")
+        raise abort(AbortCode.BAD_LIST, "the server selected an update for which this site has no secret share")
     if session.mode is Mode.SKETCH and set(selection.weights.values()) != {1}:
-        raise abort(AbortCode.BAD_LIST, "the sketch mode requires weight 1 for every selected update")
+        raise abort(AbortCode.BAD_LIST, "protection 'sketch' requires weight 1 for every selected update")
     member.policy.require_weights(selection.weights.values())
     member.policy.require_mixed(session, selection.sites)
     view = hash_selection(session.sid, sharing.challenge, selection)

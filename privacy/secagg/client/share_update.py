@@ -1,4 +1,4 @@
-"""Dealing in shares mode: quantise the full update, secret-share it and encrypt a share for each holder.
+"""Secret sharing of a site's update (``protection = "shares"``): quantise, split, and encrypt a share for each site.
 
 Shape suffixes: D coordinates.
 """
@@ -52,7 +52,10 @@ def share_update(state: SiteState, update_D: npt.NDArray[np.float32] | npt.NDArr
     elif state.sharing is not None and state.stage is Stage.DEALT:
         sharing = state.sharing
     else:
-        refusal = Rejection(AbortCode.BAD_MESSAGE, f"cannot share an update in stage {state.stage.name.lower()}")
+        refusal = Rejection(
+            AbortCode.BAD_MESSAGE,
+            f"cannot secret-share an update while secure aggregation is in stage {state.stage.name.lower()}",
+        )
         return Step(state, refusal=state.refusal or refusal)
     draw = stream(derive(session.sid, sharing.draw, "deal"))
     words: Words | None = None

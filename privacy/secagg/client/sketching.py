@@ -1,4 +1,4 @@
-"""Dealing of a site's sketch once all masked updates are committed, and encryption of in-memory shares.
+"""Secret sharing of a site's sketch: a random projection of its update, which robust rules score in its place.
 
 Shape suffixes: D coordinates, S = 2,048 values of a sketch, L values of a shared vector.
 """
@@ -42,7 +42,10 @@ def share_sketch(state: SiteState, update_D: npt.NDArray[np.float32], member: Me
     if sharing is not None and state.stage is Stage.DEALT:
         return Step(state, sharing.deal)
     if sharing is None or state.stage is not Stage.SETTLED:
-        refusal = Rejection(AbortCode.BAD_MESSAGE, f"cannot sketch an update in stage {state.stage.name.lower()}")
+        refusal = Rejection(
+            AbortCode.BAD_MESSAGE,
+            f"cannot sketch an update while secure aggregation is in stage {state.stage.name.lower()}",
+        )
         return Step(state, refusal=state.refusal or refusal)
     session = state.descriptor
     words_D = encode_input(session, update_D, state.rounding, None, session.discount(state.site))

@@ -1,4 +1,4 @@
-"""Client state of one session, and its stored JSON format. Store each state before sending its reply."""
+"""A site's state during one secure aggregation, and its JSON format. Store each state before sending its reply."""
 
 from __future__ import annotations
 

@@ -49,7 +49,12 @@ def receive(state: SiteState, message: bytes, member: Member) -> Step:
     except SecureSumFailed as error:
         return Step(state, refusal=to_rejection(error))
     if state.stage is Stage.REVEALED:
-        return Step(state, refusal=Rejection(AbortCode.ALREADY_REVEALED, "this site has already revealed its shares"))
+        return Step(
+            state,
+            refusal=Rejection(
+                AbortCode.ALREADY_REVEALED, "this site has already revealed its shares for unmasking this round"
+            ),
+        )
     if state.stage is Stage.ENDED:
         return Step(state, refusal=state.refusal)
     if not state.answers:
@@ -58,7 +63,10 @@ def receive(state: SiteState, message: bytes, member: Member) -> Step:
     try:
         expected, handler = _get_handlers(state.descriptor).get(kind, (None, None))
         if handler is None or state.stage is not expected:
-            raise abort(AbortCode.BAD_MESSAGE, f"no {kind.label} message is expected after {state.stage.name.lower()}")
+            raise abort(
+                AbortCode.BAD_MESSAGE,
+                f"unexpected secure aggregation message {kind.label!r} in stage {state.stage.name.lower()}",
+            )
         after, reply = handler(state, body, member)
     except SecureSumFailed as error:
         refusal = to_rejection(error)
@@ -69,10 +77,14 @@ def receive(state: SiteState, message: bytes, member: Member) -> Step:
 def _parse_frame(state: SiteState, message: bytes) -> tuple[Kind, bytes]:
     limit = max_session_message_bytes(state.descriptor)
     if len(message) > limit:
-        raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(message)} bytes, expected at most {limit}")
+        raise abort(
+            AbortCode.BAD_MESSAGE, f"the secure aggregation message has {len(message)} bytes, expected at most {limit}"
+        )
     kind, sid, body = unframe(message)
     if sid != state.descriptor.sid:
-        raise abort(AbortCode.BAD_MESSAGE, f"the message belongs to another session, {sid.hex()[:12]}")
+        raise abort(
+            AbortCode.BAD_MESSAGE, f"the secure aggregation message belongs to another session, {sid.hex()[:12]}"
+        )
     return kind, body
 
 
@@ -81,7 +93,7 @@ def _handle_key_list(state: SiteState, body: bytes, member: Member) -> tuple[Sit
     session, sid = state.descriptor, state.descriptor.sid
     state = replace(accept_key_list(state, body), stage=Stage.SHARES_SENT)
     holders = session_graph(session, state.keys).holders(state.site)
-    require_enough(len(holders), state.threshold, "sites would hold shares of this site's secrets")
+    require_enough(len(holders), state.threshold, "sites would hold shares of this site's masking secrets")
     require_single_unmasking(state, state.members, state.threshold)
     bodies = {message.sender: Keys.from_bytes(message.body) for message in state.keys}
     seed_shares = share(state.seed, state.threshold, len(holders))
@@ -107,15 +119,22 @@ def _handle_delivery(state: SiteState, body: bytes, member: Member) -> tuple[Sit
     """Handle Deliver: store the shares. Reply only to complain about undecryptable or invalid ones."""
     session, sid = state.descriptor, state.descriptor.sid
     delivered = Deliver.from_bytes(body)
-    require_sorted(delivered.dealers, "the list of dealers")
-    require_enough(len(delivered.dealers), session.min_sites, "sites have dealt shares")
+    require_sorted(delivered.dealers, "the list of sites that sent secret shares")
+    require_enough(len(delivered.dealers), session.min_sites, "sites have sent secret shares")
     graph, dealers = session_graph(session, state.keys), set(delivered.dealers)
     neighbours = [site for site in graph.neighbours(state.site) if site in dealers]
     if state.site not in dealers or not dealers <= set(state.members):
-        raise abort(AbortCode.BAD_LIST, "the dealers must all have sent keys, and must include this site")
-    require_enough(len(neighbours) + 1, state.threshold, "holders of this site's shares are left")
+        raise abort(
+            AbortCode.BAD_LIST,
+            "the server's list of sites that sent secret shares omits this site, or includes one that sent no keys",
+        )
+    require_enough(len(neighbours) + 1, state.threshold, "remaining sites hold shares of this site's masking secrets")
     if [item.other for item in delivered.sealed] != neighbours:
-        raise abort(AbortCode.BAD_LIST, "the shares delivered are not those of this site's neighbours, in order")
+        raise abort(
+            AbortCode.BAD_LIST,
+            "the server forwarded the wrong secret shares: expected one from each site that shares a pairwise mask "
+            "with this site, sorted by site id",
+        )
     bodies = {message.sender: Keys.from_bytes(message.body) for message in state.keys}
     held, bad, seal_key = list(state.held), [], load_private_key(state.seal_key)
     for item in delivered.sealed:

@@ -45,7 +45,9 @@ def agree(private: X25519PrivateKey, public: bytes) -> Secret:
     try:
         shared = private.exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError:
-        raise abort(AbortCode.BAD_KEY, "a public key is a point of low order") from None
+        raise abort(
+            AbortCode.BAD_KEY, "an X25519 public key is unsafe for key agreement: it is a point of low order"
+        ) from None
     return Secret(shared)
 
 

@@ -91,7 +91,8 @@ def quantise(
     _validate_input(update_D, weight)
     if largest_coordinate(scale, clip_norm) > ring.largest:
         raise ValueError(
-            f"updates with scale {scale} and clip norm {clip_norm} do not fit into words of {ring.value} bits"
+            f"updates with scale {scale} and clip norm {clip_norm} do not fit into {ring.value}-bit integers: lower "
+            "secure.scale or secure.clip_norm"
         )
     norm = l2_norm(update_D)
     if not math.isfinite(norm):
@@ -115,10 +116,13 @@ def encode_integers(counters_D: npt.NDArray[np.int64], *, largest: int, ring: Ri
     """
     if counters_D.dtype != np.int64 or counters_D.ndim != 1:
         raise InvalidUpdate(
-            f"the counters are {counters_D.dtype} of shape {counters_D.shape}, expected a flat int64 vector"
+            f"the counts for secure aggregation are {counters_D.dtype} of shape {counters_D.shape}, expected a flat "
+            "int64 vector"
         )
     if len(counters_D) and max(-int(counters_D.min()), int(counters_D.max())) > largest:
-        raise InvalidUpdate(f"a counter's magnitude is above {largest}, the most that one site may add")
+        raise InvalidUpdate(
+            f"a count or sum is above {largest} in magnitude, the most that one site may add to a secure aggregation"
+        )
     return counters_D.astype(ring.unsigned)
 
 
@@ -130,7 +134,7 @@ def _validate_input(update_D: npt.NDArray[Any], weight: int | None) -> None:
         )
     if weight is not None and (isinstance(weight, bool) or not 1 <= weight <= MAX_WEIGHT or int(weight) != weight):
         raise InvalidUpdate(
-            f"the weight is {weight!r}, expected an integer from 1 to {MAX_WEIGHT}",
+            f"the update's weight is {weight!r}, expected an integer from 1 to {MAX_WEIGHT}",
             hint="divide every site's number of examples by the same number, and round",
         )
 

@@ -83,12 +83,12 @@ class Roster:
             Ed25519PublicKey.from_public_bytes(operator_key).verify(self.signature, self._signed_bytes())
         except (InvalidSignature, ValueError):
             raise abort(
-                AbortCode.BAD_SIGNATURE, "the roster is not signed by the operator key pinned at enrolment"
+                AbortCode.BAD_SIGNATURE, "the roster of site keys is not signed by the operator key pinned at enrolment"
             ) from None
         if self.federation != federation:
             raise abort(AbortCode.POLICY, f"the roster is for federation {self.federation!r}, expected {federation!r}")
         if self.version < at_least:
-            reason = f"the roster has version {self.version}, but version {at_least} has been seen"
+            reason = f"the roster has version {self.version}, but the newer version {at_least} has been seen"
             raise abort(AbortCode.POLICY, reason)
 
 

@@ -81,7 +81,7 @@ class SignedMessage:
         """Read the next message. Raises SecureSumFailed("bad-message") if it is truncated or of unknown kind."""
         code = reader.number(1)
         if code not in KINDS:
-            raise abort(AbortCode.BAD_MESSAGE, f"there is no message of kind {code}")
+            raise abort(AbortCode.BAD_MESSAGE, f"unknown secure aggregation message kind {code}")
         sid, sender = reader.take(DIGEST_BYTES), reader.take(SITE_ID_BYTES)
         body = reader.take(reader.number(4))
         return SignedMessage(Kind(code), sid, sender, body, reader.take(SIGNATURE_BYTES))

@@ -1,1 +1,1 @@
-"""Session parameters of secure aggregation: the descriptor, thresholds, masking graph and number format."""
+"""Public parameters of a session (one attempt at secure aggregation): thresholds, masking graph, number format."""

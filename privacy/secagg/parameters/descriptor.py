@@ -1,4 +1,4 @@
-"""Session descriptor: the public parameters of a session, whose canonical encoding hashes to the session id."""
+"""Public parameters of a session (one attempt at secure aggregation). Their hash is the session id."""
 
 from __future__ import annotations
 
@@ -146,24 +146,39 @@ class SessionDescriptor:
             (any(len(site) != SITE_ID_BYTES for site in sites), "a participant's id is not 16 bytes long"),
             (not 1 <= len(sites) <= MAX_SITES, f"there are {len(sites)} participants, expected 1 to {MAX_SITES}"),
             (any(len(digest) != DIGEST_BYTES for digest in digests), "a digest is not 32 bytes long"),
-            (not 0 <= self.round < 2**63, f"the round is {self.round}"),
+            (not 0 <= self.round < 2**63, f"the round is {self.round}, expected 0 to 2^63 - 1"),
             (not 1 <= self.attempt < 2**32, f"the attempt is {self.attempt}, expected 1 or more"),
-            (any(not 0 <= count < 2**32 for count in (*counts, *self.deadlines_seconds)), "a count is out of range"),
+            (
+                any(not 0 <= count < 2**32 for count in (*counts, *self.deadlines_seconds)),
+                "a site count, threshold or deadline is out of range",
+            ),
             (
                 any(len(name.encode()) > MAX_TEXT_BYTES for name in (self.federation, self.run, self.rule)),
                 f"a name is longer than {MAX_TEXT_BYTES} bytes",
             ),
-            (not 1 <= self.num_coordinates < 2**40, f"the update has {self.num_coordinates} coordinates"),
-            (not (math.isfinite(self.clip_norm) and self.clip_norm > 0), f"the clip norm is {self.clip_norm}"),
-            (not (math.isfinite(self.scale) and self.scale > 0), f"the scale is {self.scale}"),
-            (self.degree % 2 == 1, f"the degree {self.degree} is odd, expected an even number of neighbours"),
+            (
+                not 1 <= self.num_coordinates < 2**40,
+                f"the update has {self.num_coordinates} coordinates, expected 1 to 2^40 - 1",
+            ),
+            (
+                not (math.isfinite(self.clip_norm) and self.clip_norm > 0),
+                f"the clip norm is {self.clip_norm}, expected a positive number",
+            ),
+            (
+                not (math.isfinite(self.scale) and self.scale > 0),
+                f"the scale is {self.scale}, expected a positive number",
+            ),
+            (
+                self.degree % 2 == 1,
+                f"the masking graph's degree {self.degree} is odd, expected an even number of neighbours",
+            ),
             (
                 not (math.isfinite(self.noise_multiplier) and self.noise_multiplier >= 0),
-                f"the noise multiplier is {self.noise_multiplier}",
+                f"the noise multiplier is {self.noise_multiplier}, expected 0 or more",
             ),
             (
                 (self.noise is Noise.NONE) != (self.noise_multiplier == 0),
-                f"the noise is {self.noise.name.lower()}, its multiplier {self.noise_multiplier}",
+                f"the noise is {self.noise.name.lower()}, but its multiplier is {self.noise_multiplier}",
             ),
             (
                 len(self.staleness) not in (0, len(sites))
@@ -182,13 +197,13 @@ class SessionDescriptor:
             ),
             (
                 self.fixed_point is not None and self.fixed_point.ring is not self.ring,
-                "the ring does not match the fixed-point format",
+                "the integer width does not match the fixed-point format",
             ),
         ):
             if wrong:
-                raise ConfigError(f"invalid session: {reason}")
+                raise ConfigError(f"invalid secure aggregation parameters: {reason}")
         if self.fixed_point is None and self.scale * self.clip_norm > MAX_STEPS:
-            raise ConfigError(f"invalid session: scale times clip norm is above {MAX_STEPS}")
+            raise ConfigError(f"invalid secure aggregation parameters: scale times clip norm is above {MAX_STEPS}")
 
     @property
     def num_sites(self) -> int:
@@ -324,10 +339,13 @@ class SessionDescriptor:
         Raises:
             SecureSumFailed: "bad-message"; "policy" for an unknown version, suite, mode or ring, or an invalid field.
         """
-        reader = Reader(data, "a session descriptor")
+        reader = Reader(data, "the secure aggregation parameter block")
         try:
             if (version := reader.number(2)) not in (VERSION, STALE_VERSION, FIXED_POINT_VERSION):
-                reason = f"the session uses version {version}, expected {VERSION} to {FIXED_POINT_VERSION}"
+                reason = (
+                    f"the secure aggregation session uses protocol version {version}, expected {VERSION} to "
+                    f"{FIXED_POINT_VERSION}"
+                )
                 raise abort(AbortCode.POLICY, reason)
             return _read(reader, version)
         except (ConfigError, ValueError) as error:
@@ -396,5 +414,5 @@ def _read_fixed_point(reader: Reader) -> FixedPoint:
 
 def _to_flag(value: int) -> bool:
     if value > 1:
-        raise abort(AbortCode.BAD_MESSAGE, f"a flag is {value}, expected 0 or 1")
+        raise abort(AbortCode.BAD_MESSAGE, f"a boolean secure aggregation parameter is {value}, expected 0 or 1")
     return value == 1

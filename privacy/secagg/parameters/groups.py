@@ -1,4 +1,4 @@
-"""Groups mode: partition n sites into groups of at least g, each of which runs its own masking session.
+"""Secure aggregation in groups: split n sites into groups of at least g, whose sums a robust rule compares.
 
 The partition follows from the offer alone, before any keys are exchanged. Every site computes it locally, so the server
 cannot choose whose acknowledgements and shares a group's sum needs.

@@ -40,13 +40,18 @@ def check_noise(session: SessionDescriptor) -> str:
     if session.noise is Noise.NONE:
         return ""
     if session.honest_survivors < 1:
-        return f"{session.colluders} of {session.needed_survivors} sites may collude, so no honest noise would remain"
+        return (
+            f"{session.colluders} of {session.needed_survivors} sites may collude, so no honest site would be left "
+            "to add DP noise"
+        )
     variance = site_variance(session)
     minimum = inverse.MIN_DEVIATION if session.noise is Noise.SKELLAM else events.MIN_DEVIATION
     if minimum**2 <= variance <= inverse.MAX_DEVIATION**2:
         return ""
     expected = f"expected {minimum} to {inverse.MAX_DEVIATION:.0f}"
-    return f"the noise of one site has a standard deviation of {math.sqrt(variance):.6g} steps, {expected}"
+    return (
+        f"the DP noise of one site has a standard deviation of {math.sqrt(variance):.6g} quantisation steps, {expected}"
+    )
 
 
 def choose_noisy_scale(num_sites: int, honest_survivors: int, clip_norm: float, noise_multiplier: float) -> float:

@@ -1,4 +1,4 @@
-"""Thresholds of the sketch and shares modes, which need n >= 2(T + K - 1) + 1 + D + 2E sites.
+"""Secret-sharing thresholds of robust secure aggregation, which needs n >= 2(T + K - 1) + 1 + D + 2E sites.
 
 Each site shares a vector among all n, packing K blocks into one polynomial. Any T holders learn nothing, D may drop
 out, and E may be faulty as dealers or as holders. A Byzantine site can also send wrong shares, so f <= E is required.
@@ -49,9 +49,12 @@ def check_tolerances(
     if t < 1:
         return f"the privacy threshold is {t}, expected at least 1: otherwise a single share reveals the secret"
     if n > MAX_HOLDERS:
-        return f"Supports at most {MAX_HOLDERS} sites per round; you have {n}."
+        return f"Secret sharing supports at most {MAX_HOLDERS} sites per round; you have {n}."
     if f > e:
-        return f"aggregator.f is {f}, but secure.wrong_holders is only {e}: raise it to {f}, or lower aggregator.f"
+        return (
+            f"aggregator.f is {f}, but secure.wrong_holders (sites that may send wrong shares) is only {e}: raise it "
+            f"to {f}, or lower aggregator.f"
+        )
     if n < (needed := answers_needed(t, e, k) + d):
         return describe_shortfall(needed, n, t, d, e, k)
     return None

@@ -1,4 +1,4 @@
-"""Parameters of the sketch mode, and the conditions that its sessions must meet."""
+"""Parameters and checks of ``protection = "sketch"``, where robust rules score random projections of updates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def check_sketch_scale(scale: float, clip_norm: float, num_coordinates: int) -> 
     """Return why this scale is too large for sketches, or None if it is not."""
     bound = padded_norm_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
     return (
-        f"the quantised norm can reach {bound}, expected at most {MAX_BOUND}: lower the scale"
+        f"an update's quantised norm can reach {bound}, expected at most {MAX_BOUND}: lower the scale"
         if bound > MAX_BOUND
         else None
     )
@@ -59,12 +59,18 @@ def check_sketch_session(session: SessionDescriptor) -> str | None:
     t, c = session.privacy_threshold, session.colluders
     too_fine = check_sketch_scale(session.scale, session.clip_norm, session.num_coordinates)
     conditions = (
-        (fault is None, f"sketches cannot be shared: {fault}"),
+        (fault is None, f"cannot use protection 'sketch': {fault}"),
         (c <= t, f"{c} sites may collude, but the privacy threshold is {t}: together they could see a sketch"),
         (session.packing == 1, f"secure.packing is {session.packing}, expected 1 for sketches"),
-        (not session.weighted, "the sketch mode does not support example weights"),
-        (session.degree == 0, f"each site has {session.degree} neighbours, expected all (0) for sketches"),
-        (session.ring is Ring.W32, f"sums have words of {session.ring.value} bits, expected 32 for sketches"),
+        (not session.weighted, "protection 'sketch' does not support example weights"),
+        (
+            session.degree == 0,
+            f"each site has {session.degree} neighbours, but protection 'sketch' needs a complete masking graph",
+        ),
+        (
+            session.ring is Ring.W32,
+            f"updates are encoded as {session.ring.value}-bit integers, expected 32 for protection 'sketch'",
+        ),
         (too_fine is None, f"{too_fine}"),
     )
     return next((reason for holds, reason in conditions if not holds), None)

@@ -1,4 +1,4 @@
-"""Plans for retries and fallback rounds, from which some sites are excluded."""
+"""Plans for the rounds that follow a failed secure aggregation, from which some sites are excluded."""
 
 from __future__ import annotations
 

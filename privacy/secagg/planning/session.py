@@ -1,4 +1,4 @@
-"""Construction of a round's session descriptor from the plan and the cohort.
+"""Choice of a round's secure aggregation parameters from the training plan and the sampled sites.
 
 These functions are pure, so a preview computes the same session that the server would offer.
 """

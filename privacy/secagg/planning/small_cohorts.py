@@ -1,4 +1,4 @@
-"""Adapt the cohort of a plan that was written for plain training to masking."""
+"""Adjust a training plan's site sampling settings so that it can use secure aggregation."""
 
 from __future__ import annotations
 

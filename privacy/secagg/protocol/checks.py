@@ -1,4 +1,4 @@
-"""Validation of message lists, and the digest of a session's view, used by both client and server."""
+"""Secure aggregation checks for client and server: signed message lists, site counts and the transcript hash."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def require_signed(messages: Sequence[SignedMessage], public_keys: Mapping[bytes
     """
     for message in messages:
         if message.sender not in public_keys:
-            reason = f"site {message.sender.hex()} is not among the session's participants"
+            reason = f"site {message.sender.hex()} is not among the participants of this secure aggregation"
             raise abort(AbortCode.NOT_IN_ROSTER, reason, [message.sender])
         verify(message, public_keys[message.sender])
 
@@ -37,9 +37,11 @@ def require_group(session: SessionDescriptor, key_list: bytes) -> None:
     """
     if session.mode is not Mode.GROUPS:
         return
-    for message in read_messages(key_list, "a list of keys messages"):
+    for message in read_messages(key_list, "the list of secure aggregation keys"):
         if message.sender not in session.participants:
-            raise abort(AbortCode.BAD_GROUPING, f"site {message.sender.hex()} is not in this site's group")
+            raise abort(
+                AbortCode.BAD_GROUPING, f"site {message.sender.hex()} is not in this site's secure aggregation group"
+            )
 
 
 def require_distinct_keys(messages: Sequence[SignedMessage]) -> None:
@@ -55,7 +57,11 @@ def require_distinct_keys(messages: Sequence[SignedMessage]) -> None:
             owners.setdefault(key, []).append(message.sender)
     for sites in owners.values():
         if len(sites) > 1:
-            raise abort(AbortCode.BAD_KEY, "a public key appears twice", sorted(set(sites)))
+            raise abort(
+                AbortCode.BAD_KEY,
+                "a public key appears twice in the list of secure aggregation keys",
+                sorted(set(sites)),
+            )
 
 
 def require_enough(count: int, needed: int, what: str) -> None:
@@ -67,7 +73,10 @@ def require_enough(count: int, needed: int, what: str) -> None:
 def require_effective_size(weights: Collection[int], least: int) -> None:
     """Raise SecureSumFailed("selection-too-small") unless the weights satisfy ``has_effective_size``."""
     if not has_effective_size(np.array(list(weights), np.int64), least):
-        reason = f"the selection of {len(weights)} sites hides an update less well than {least} equally weighted sites"
+        reason = (
+            f"the {len(weights)} updates that the aggregation rule selected are too few or too unequally weighted: "
+            f"their sum hides an update less well than a sum of {least} equally weighted sites"
+        )
         raise abort(AbortCode.SELECTION_TOO_SMALL, reason)
 
 

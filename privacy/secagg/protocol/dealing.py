@@ -1,4 +1,4 @@
-"""Dealer and holder computations of the sketch and shares modes, on field elements.
+"""Secret-sharing arithmetic of robust secure aggregation. A dealer sends shares, and a holder receives them.
 
 Every survivor is both a dealer and a holder. A dealer sends each holder a bundle with shares of, in order:
 
@@ -93,7 +93,9 @@ class SharingScheme:
     def require_masks(self, dealers: Sequence[bytes]) -> None:
         """Raise SecureSumFailed("too-few") unless T + 1 mask dealers dealt, so that one does not collude."""
         mask_dealers = set(self.mask_dealers) & set(dealers)
-        require_enough(len(mask_dealers), self.packing.colluders + 1, "sites have dealt masks")
+        require_enough(
+            len(mask_dealers), self.packing.colluders + 1, "sites have sent masks for the secure distance computation"
+        )
 
 
 def build_scheme(session: SessionDescriptor, survivors: Sequence[bytes]) -> SharingScheme:
@@ -106,7 +108,7 @@ def build_scheme(session: SessionDescriptor, survivors: Sequence[bytes]) -> Shar
     """
     n, k, t, e = len(survivors), session.packing, session.privacy_threshold, session.wrong_holders
     needed = answers_needed(t, e, k)
-    require_enough(n, needed, "sites are left to share vectors")
+    require_enough(n, needed, "sites are left for secret sharing")
     sid = session.sid
     drawn = sorted(survivors, key=lambda site: hashlib.sha256(sid + site).digest())
     mask_dealers = tuple(sorted(drawn[: t + 1 + session.dropouts]))

@@ -39,10 +39,10 @@ def frame(kind: Kind, sid: bytes, body: bytes) -> bytes:
 
 def unframe(data: bytes) -> tuple[Kind, bytes, bytes]:
     """Split a server message into kind, sid and body."""
-    reader = Reader(data[:_FRAME_BYTES], "a server message")
+    reader = Reader(data[:_FRAME_BYTES], "a secure aggregation message from the server")
     code, sid = reader.number(1), reader.take(DIGEST_BYTES)
     if code not in KINDS:
-        raise abort(AbortCode.BAD_MESSAGE, f"there is no message of kind {code}")
+        raise abort(AbortCode.BAD_MESSAGE, f"unknown secure aggregation message kind {code}")
     return Kind(code), sid, data[_FRAME_BYTES:]
 
 
@@ -60,7 +60,7 @@ class Offer:
     @staticmethod
     def from_bytes(body: bytes) -> Offer:
         """Decode a message body."""
-        reader = Reader(body, "an offer")
+        reader = Reader(body, "the server's secure aggregation offer")
         descriptor = reader.take(reader.number(4))
         roster = reader.take(reader.number(4))
         reader.end()
@@ -86,7 +86,7 @@ class Keys:
     @staticmethod
     def from_bytes(body: bytes) -> Keys:
         """Decode a message body."""
-        reader = Reader(body, "a keys message")
+        reader = Reader(body, "a site's public key message")
         found = Keys(reader.take(KEY_BYTES), reader.take(KEY_BYTES), reader.take(DIGEST_BYTES))
         reader.end()
         return found
@@ -122,7 +122,7 @@ class Shares:
     @staticmethod
     def from_bytes(body: bytes) -> Shares:
         """Decode a message body."""
-        reader = Reader(body, "a shares message")
+        reader = Reader(body, "a site's message of secret shares")
         pairs = _read_pairs(reader)
         reader.end()
         return Shares(pairs)
@@ -142,7 +142,7 @@ class Deliver:
     @staticmethod
     def from_bytes(body: bytes) -> Deliver:
         """Decode a message body."""
-        reader = Reader(body, "a delivery")
+        reader = Reader(body, "the server's message of forwarded secret shares")
         dealers = _read_ids(reader)
         pairs = _read_pairs(reader)
         reader.end()
@@ -162,7 +162,7 @@ class Complaint:
     @staticmethod
     def from_bytes(body: bytes) -> Complaint:
         """Decode a message body."""
-        reader = Reader(body, "a complaint")
+        reader = Reader(body, "a report of invalid secret shares")
         dealers = _read_ids(reader)
         reader.end()
         return Complaint(dealers)
@@ -206,7 +206,9 @@ class Unmask:
         for _ in range(reader.count(SITE_ID_BYTES + 1 + SHARE_BYTES)):
             owner, which = reader.take(SITE_ID_BYTES), reader.number(1)
             if which not in set(SecretKind):
-                raise abort(AbortCode.BAD_MESSAGE, f"there is no secret of kind {which}")
+                raise abort(
+                    AbortCode.BAD_MESSAGE, f"an unmask message has a share of an unknown secret of kind {which}"
+                )
             shares.append(RevealedShare(owner, SecretKind(which), Secret(reader.take(SHARE_BYTES))))
         reader.end()
         return Unmask(tuple(shares))

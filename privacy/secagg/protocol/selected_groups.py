@@ -1,4 +1,4 @@
-"""Grouping of the selected sites in shares mode, for Bulyan's second stage.
+"""Bulyan under secure aggregation: group the selected sites, so that its second stage sees only group sums.
 
 The server makes the selection, and could try selections until it obtains a grouping that it wants. Every possible group
 must therefore hide its updates: all colluders are assumed to be in the same group.

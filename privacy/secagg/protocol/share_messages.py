@@ -1,4 +1,4 @@
-"""Messages of the sketch and shares modes: deals, the holders' responses and the selection.
+"""Messages of robust secure aggregation. In a "deal", one site (the dealer) sends shares to the others (holders).
 
 A dealer signs the digests of its encrypted shares, and the server forwards each share to its holder. The server
 therefore cannot substitute a share, and a holder that cannot decrypt one knows that the dealer is at fault.
@@ -107,11 +107,11 @@ class Deal:
     @staticmethod
     def from_bytes(body: bytes) -> Deal:
         """Decode a message body."""
-        reader = Reader(body, "a deal")
+        reader = Reader(body, "a site's list of secret share digests")
         view, count = reader.take(DIGEST_BYTES), reader.count(SITE_ID_BYTES + DIGEST_BYTES)
         found = [(reader.take(SITE_ID_BYTES), reader.take(DIGEST_BYTES)) for _ in range(count)]
         reader.end()
-        require_sorted([holder for holder, _ in found], "the deal")
+        require_sorted([holder for holder, _ in found], "a site's list of secret share digests")
         return Deal(view, dict(found))
 
 
@@ -163,7 +163,7 @@ class ShareDelivery:
     @staticmethod
     def from_bytes(body: bytes, kind: Kind, sid: bytes) -> ShareDelivery:
         """Decode a message body whose agreements must be of the given kind."""
-        reader = Reader(body, "a share delivery")
+        reader = Reader(body, "the server's message of forwarded secret shares")
         found = ShareDelivery(read_signed(reader, kind, sid), read_shares(reader), read_shares(reader))
         reader.end()
         return found
@@ -192,7 +192,7 @@ class Products:
     @staticmethod
     def from_bytes(body: bytes, num_dealers: int, num_mask_dealers: int, num_proofs: int) -> Products:
         """Decode a message body."""
-        reader = Reader(body, "a products message")
+        reader = Reader(body, "a site's message of inner product shares")
         counts = (pair_count(num_dealers), num_dealers, num_mask_dealers, num_proofs)
         products_A, degrees_N, masks_Z, short_S = (read_elements(reader, count) for count in counts)
         reader.end()
@@ -225,11 +225,11 @@ class Selection:
     @staticmethod
     def from_bytes(body: bytes) -> Selection:
         """Decode a message body."""
-        reader = Reader(body, "a selection")
+        reader = Reader(body, "the list of selected updates")
         count = reader.count(SITE_ID_BYTES + _WEIGHT_BYTES)
         found = [(reader.take(SITE_ID_BYTES), reader.number(_WEIGHT_BYTES)) for _ in range(count)]
         reader.end()
-        require_sorted([site for site, _ in found], "the selection")
+        require_sorted([site for site, _ in found], "the list of selected updates")
         return Selection(dict(found))
 
 
@@ -248,7 +248,7 @@ class SumShares:
     def from_bytes(body: bytes, length: int) -> SumShares:
         """Decode a message body."""
         cut = max(0, len(body) - ELEMENT_BYTES * length)
-        reader = Reader(body[cut:], "a sum message")
+        reader = Reader(body[cut:], "a site's message of aggregated shares")
         sum_L = read_elements(reader, length)
         return SumShares(Unmask.from_bytes(body[:cut]), sum_L)
 
@@ -268,5 +268,5 @@ class SumDigest:
     def from_bytes(body: bytes) -> SumDigest:
         """Decode a message body."""
         cut = max(0, len(body) - DIGEST_BYTES)
-        reader = Reader(body[cut:], "a sum message")
+        reader = Reader(body[cut:], "a site's message of aggregated shares")
         return SumDigest(Unmask.from_bytes(body[:cut]), reader.take(DIGEST_BYTES))

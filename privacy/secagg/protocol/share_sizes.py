@@ -1,4 +1,4 @@
-"""Sizes of shared vectors and their messages, and the conditions of the shares mode."""
+"""Sizes of secret-shared vectors and their messages, and parameter checks for ``protection = "shares"``."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def check_shares_scale(scale: float, clip_norm: float, num_coordinates: int, pac
     bound = padded_norm_bound(math.ceil(norm_bound(scale, clip_norm, num_coordinates)), num_coordinates)
     if not _can_wrap(bound, _padded_length(num_coordinates + count_padding(num_coordinates), packing)):
         return None
-    return f"the quantised norm can reach {bound}, so inner products could wrap around: lower the scale"
+    return f"an update's quantised norm can reach {bound}, so inner products could wrap around: lower the scale"
 
 
 def choose_shares_scale(clip_norm: float, num_coordinates: int, packing: int) -> float:
@@ -101,7 +101,7 @@ def check_shares_session(session: SessionDescriptor) -> str | None:
     )
     t, c, d = session.privacy_threshold, session.colluders, session.num_coordinates
     conditions = (
-        (fault is None, f"updates cannot be shared: {fault}"),
+        (fault is None, f"cannot use protection 'shares': {fault}"),
         (c <= t, f"{c} sites may collude, but the privacy threshold is {t}: together they could see an update"),
         (
             (session.rule in GROUPED_RULES) == session.in_groups,
@@ -112,11 +112,21 @@ def check_shares_session(session: SessionDescriptor) -> str | None:
             session.regroups == session.in_groups,
             "regrouping must be on if and only if selected sites are grouped",
         ),
-        (session.strict, "the shares mode requires norm proofs (strict)"),
-        (not session.weighted, "the shares mode does not support example weights"),
-        (session.degree == 0, f"each site has {session.degree} neighbours, expected all (0) for shares"),
-        (session.ring is Ring.W32, f"updates have words of {session.ring.value} bits, expected 32 for shares"),
-        (d <= MAX_COORDINATES, f"the update has {d} values, expected at most {MAX_COORDINATES} to be shared"),
+        (session.strict, "protection 'shares' requires norm proofs (secure.strict)"),
+        (not session.weighted, "protection 'shares' does not support example weights"),
+        (
+            session.degree == 0,
+            f"each site has {session.degree} neighbours, but protection 'shares' needs every pair of sites to "
+            "exchange shares",
+        ),
+        (
+            session.ring is Ring.W32,
+            f"updates are encoded as {session.ring.value}-bit integers, expected 32 for protection 'shares'",
+        ),
+        (
+            d <= MAX_COORDINATES,
+            f"the update has {d} values, expected at most {MAX_COORDINATES} for protection 'shares'",
+        ),
     )
     found = next((reason for holds, reason in conditions if not holds), None)
     return found or check_shares_scale(session.scale, session.clip_norm, d, session.packing)

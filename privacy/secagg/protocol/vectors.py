@@ -1,4 +1,4 @@
-"""Encode, mask, add and decode the vectors of a session in the fixed-point format.
+"""Fixed-point vectors for secure aggregation: encode and mask updates, add them, and decode the sum.
 
 Shape suffixes: W machine words, D coordinates, F floating buffer values, V = D + F, T trailer values, L limbs,
 B a block of values.
@@ -69,7 +69,7 @@ def encode_vector(
     if values_V.dtype != np.float32 or values_V.ndim != 1:
         raise InvalidUpdate(f"the update is {values_V.dtype} of shape {values_V.shape}, expected a flat float32 vector")
     if weight < 1:
-        raise InvalidUpdate(f"the weight is {weight}, expected 1 or more")
+        raise InvalidUpdate(f"the update's weight is {weight}, expected 1 or more")
     update_D, buffers_F = np.split(values_V, [session.num_coordinates])
     norm = l2_norm(update_D)
     if not math.isfinite(norm) or not np.isfinite(buffers_F).all():
@@ -132,7 +132,7 @@ def add_vector(session: SessionDescriptor, total_W: Words, words_W: Words) -> No
 
 def _get_format(session: SessionDescriptor) -> FixedPoint:
     if session.fixed_point is None:
-        raise ValueError("the session does not use the fixed-point format")
+        raise ValueError("the secure aggregation session does not use the fixed-point format")
     return session.fixed_point
 
 

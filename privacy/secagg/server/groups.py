@@ -1,4 +1,4 @@
-"""Server side of the groups mode: one masking session per group, advanced in lockstep and unmasked separately.
+"""Server side of ``protection = "groups"``: one secure aggregation per group of sites, advanced in lockstep.
 
 Shape suffixes: D coordinates.
 """
@@ -75,7 +75,9 @@ class GroupServer:
         """Route a site's message to its group. Return the reason if it is rejected."""
         index = self._index_by_sid.get(message[1 : 1 + DIGEST_BYTES])
         if index is None:
-            return Rejection(AbortCode.BAD_MESSAGE, "the message belongs to no group's session")
+            return Rejection(
+                AbortCode.BAD_MESSAGE, "the message does not belong to any secure aggregation group of this round"
+            )
         if index in self.lost:
             return Rejection(AbortCode.LATE, f"the round continues without group {index}: {self.lost[index].reason}")
         return self.groups[index].receive(message, words_digest=words_digest, num_bytes=num_bytes)

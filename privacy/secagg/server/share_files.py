@@ -1,4 +1,4 @@
-"""Streaming parser for an uploaded deal file, with constant memory use."""
+"""Streaming parser, in constant memory, for the file of encrypted secret shares that a site uploads (a "deal")."""
 
 from __future__ import annotations
 
@@ -43,7 +43,11 @@ def read_deal(file: BinaryIO) -> DealInfo:
     head = _read_exactly(file, HEADER_BYTES)
     body_bytes = int.from_bytes(head[-4:], "big")
     if body_bytes > _MAX_BODY_BYTES:
-        raise abort(AbortCode.BAD_MESSAGE, f"a deal's body has {body_bytes} bytes, expected at most {_MAX_BODY_BYTES}")
+        raise abort(
+            AbortCode.BAD_MESSAGE,
+            f"the signed message in an uploaded file of secret shares has {body_bytes} bytes, expected at most "
+            f"{_MAX_BODY_BYTES}",
+        )
     signed = head + _read_exactly(file, body_bytes + SIGNATURE_BYTES)
     count = int.from_bytes(_read_exactly(file, 4), "big")
     if count > MAX_HOLDERS:
@@ -55,7 +59,7 @@ def read_deal(file: BinaryIO) -> DealInfo:
         shares.append((holder, ShareInfo(num_bytes, _sha256(file, num_bytes))))
     require_sorted([holder for holder, _ in shares], "the list of encrypted shares")
     if file.read(1):
-        raise abort(AbortCode.BAD_MESSAGE, "a deal has trailing bytes after its shares")
+        raise abort(AbortCode.BAD_MESSAGE, "an uploaded file of secret shares has trailing bytes")
     return DealInfo(signed, dict(shares))
 
 
@@ -71,5 +75,7 @@ def _sha256(file: BinaryIO, num_bytes: int) -> bytes:
 def _read_exactly(file: BinaryIO, num_bytes: int) -> bytes:
     data = file.read(num_bytes)
     if len(data) != num_bytes:
-        raise abort(AbortCode.BAD_MESSAGE, f"a deal ends {num_bytes - len(data)} bytes too early")
+        raise abort(
+            AbortCode.BAD_MESSAGE, f"an uploaded file of secret shares ends {num_bytes - len(data)} bytes too early"
+        )
     return data

@@ -1,4 +1,4 @@
-"""Server state machine of the sketch and shares modes.
+"""Server state machine of Byzantine-robust secure aggregation (``protection = "sketch"`` or ``"shares"``).
 
 In sketch mode, a robust rule selects updates between masking and unmasking. In shares mode nothing is masked: sites
 secret-share their full updates directly after the key exchange.
@@ -194,7 +194,10 @@ class SharingServer:
         try:
             limit = max_session_message_bytes(self.descriptor)
             if len(message) > limit:
-                raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(message)} bytes, expected at most {limit}")
+                raise abort(
+                    AbortCode.BAD_MESSAGE,
+                    f"the secure aggregation message has {len(message)} bytes, expected at most {limit}",
+                )
             if is_out_of_band(self.descriptor) and message[:1] == bytes([Kind.DEAL]):
                 message += encode_list(())
             signed, inline = detach_shares(message)
@@ -225,14 +228,22 @@ class SharingServer:
                 self._shares[sender, Kind.AGREE] = {share.other: share for share in shares}
             case Kind.CONFIRM:
                 if body != self._challenge:
-                    raise abort(AbortCode.BAD_LIST, "the site has confirmed other proofs", [sender])
+                    raise abort(
+                        AbortCode.BAD_LIST,
+                        "the site confirmed a different list of update norm proofs than the server sent",
+                        [sender],
+                    )
             case Kind.PRODUCTS:
                 n, mask_dealers = len(self.deals), set(self.dealing.mask_dealers) & set(self.deals)
                 self.products[sender] = Products.from_bytes(body, n, len(mask_dealers), n * self.descriptor.strict)
             case _ if is_out_of_band(self.descriptor):
                 named = SumDigest.from_bytes(body)
                 if file.sums is None or (named.sha256, self.sum_bytes) != (file.sha256, file.num_bytes):
-                    raise abort(AbortCode.BAD_MESSAGE, "the shares of sums are not those that were signed", [sender])
+                    raise abort(
+                        AbortCode.BAD_MESSAGE,
+                        "the aggregated shares are missing or do not match their signed digest or expected size",
+                        [sender],
+                    )
                 self.masks.unmask[sender] = self.masks.validate_unmask(sender, named.unmask)
                 self.sums[sender] = file.sums
             case _:
@@ -246,14 +257,23 @@ class SharingServer:
         """Check that a deal or proof has a signed share for every other survivor, or none if ``num_elements`` is 0."""
         sender, deal = message.sender, Deal.from_bytes(message.body)
         if deal.view != view:
-            raise abort(AbortCode.BAD_LIST, "the site has dealt in another view", [sender])
+            raise abort(
+                AbortCode.BAD_LIST,
+                "the site sent secret shares for different secure aggregation participants or messages than the "
+                "server announced",
+                [sender],
+            )
         if set(deal.digests) != (set(self.survivors) - {sender} if num_elements else set()):
-            raise abort(AbortCode.BAD_LIST, "a deal must have one share for every other survivor", [sender])
+            raise abort(
+                AbortCode.BAD_LIST,
+                "the site did not send exactly one secret share for every other remaining site",
+                [sender],
+            )
         size, shares = ciphertext_size(ELEMENT_BYTES * num_elements), shares or {}
         if any(share.num_bytes != size for share in shares.values()):
             raise abort(AbortCode.BAD_MESSAGE, f"the encrypted shares must have {size} bytes each", [sender])
         if {holder: share.sha256 for holder, share in shares.items()} != deal.digests:
-            raise abort(AbortCode.BAD_MESSAGE, "the encrypted shares are not those that were signed", [sender])
+            raise abort(AbortCode.BAD_MESSAGE, "the encrypted shares do not match their signed digests", [sender])
 
     def close(self) -> Mapping[bytes, bytes]:
         """End the phase, and return the next message for each remaining site.
@@ -313,13 +333,13 @@ class SharingServer:
     def _require_dealers(self) -> None:
         session = self.descriptor
         needed = max(session.needed_acks, session.needed_survivors, self.dealing.packing.answers_needed)
-        require_enough(len(self.deals), needed, "sites have dealt")
+        require_enough(len(self.deals), needed, "sites have sent secret shares")
         self.dealing.require_masks(tuple(self.deals))
 
     def _deliver(self) -> Mapping[bytes, bytes]:
         session = self.descriptor
         agreed = self._inbox.sent(Kind.CONFIRM if session.strict else Kind.AGREE)
-        require_enough(len(agreed), session.needed_acks, "sites have agreed to the deals")
+        require_enough(len(agreed), session.needed_acks, "sites have confirmed the list of secret shares")
         messages = {}
         for holder in agreed:
             proofs = self._collect_shares(holder, Kind.AGREE) if session.strict else ()
@@ -349,7 +369,9 @@ class SharingServer:
         chosen = self.choose(candidates)
         weights = dict(chosen) if isinstance(chosen, Mapping) else dict.fromkeys(chosen, 1)
         if not set(weights) <= set(candidates.sites):
-            raise ValueError("a rule may only choose from the candidate sites")
+            raise ValueError(
+                "the aggregation rule may only choose from the sites whose secret shares passed verification"
+            )
         selection = Selection(weights)
         require_effective_size(weights.values(), session.needed_survivors)
         self.groups = assign_selected_groups(session, selection)

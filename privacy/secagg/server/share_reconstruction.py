@@ -1,4 +1,4 @@
-"""Reconstruction and verification of the selected updates' sum, after the last phase of a ``SharingServer``.
+"""Last step of robust secure aggregation: reconstruct and verify the sum of the updates that the rule selected.
 
 Shape suffixes: G sums, L values of a shared vector, D coordinates.
 """
@@ -77,10 +77,10 @@ def _decode_group_sums(collection: SharingServer, bound: int) -> tuple[Integers,
     """Return each group's weighted sum of shared vectors of norm at most ``bound``, and the faulty holders."""
     session, candidates = collection.descriptor, collection.candidates
     if candidates is None:
-        raise ValueError("nothing was selected yet")
+        raise ValueError("cannot reconstruct the sum before the aggregation rule has selected the updates")
     scheme = collection.dealing
     holders = [holder for holder in candidates.holders if holder in collection.sums]
-    require_enough(len(holders), candidates.packing.answers_needed, "sites have answered for the sum")
+    require_enough(len(holders), candidates.packing.answers_needed, "sites have sent their secret shares of the sum")
     count = len(collection.selected)
     try:
         result = decode_sums(
@@ -103,5 +103,8 @@ def _decode_group_sums(collection: SharingServer, bound: int) -> tuple[Integers,
 
 
 def _mismatch_error(count: int) -> Exception:
-    reason = f"the sum of {count} updates does not match their sketches; the round is aborted"
+    reason = (
+        f"the sum of {count} updates does not match their sketches (the random projections that the aggregation rule "
+        "scored); the round is aborted"
+    )
     return abort(AbortCode.SKETCH_MISMATCH, reason)

@@ -1,6 +1,7 @@
-"""Verification of the holders' responses: exclude faulty sites, then decode the distances for the robust rule.
+"""Robust secure aggregation: exclude sites that sent wrong shares, then decode the distances between updates.
 
-A dispute between a dealer and a holder is resolved without opening the share. Only the server reports disputes, so it
+A dispute between a share's sender (dealer) and receiver (holder) is resolved without opening the share.
+Only the server reports disputes, so it
 could invent T + 1 of them and reconstruct a vector from the opened shares. Instead, both sites are excluded from the
 round. At least one of them is faulty, so each faulty site removes at most one honest site.
 
@@ -128,7 +129,11 @@ def verify_products(
         SecureSumFailed: "too-few" responses; "bad-dealer" if product masks are wrong, which requires a retry without
             the blamed sites; or "undecodable" if more than E sites are faulty.
     """
-    require_enough(len(answers), dealing.packing.answers_needed, "sites have answered")
+    require_enough(
+        len(answers),
+        dealing.packing.answers_needed,
+        "sites have sent their secret shares of the updates' inner products",
+    )
     outcome = _check_dealers(dealing, dealers, answers)
     kept = [dealer for dealer in dealers if dealer not in outcome.excluded]
     holders = tuple(holder for holder in sorted(answers) if holder not in outcome.excluded)
@@ -138,10 +143,14 @@ def verify_products(
     answers_HA = np.stack([answers[holder].products_A for holder in holders])[:, pair_indices(scheme, kept)]
     found = decode_gram(packing, len(kept), dealing.indices(holders), answers_HA, draw)
     if found is None:
-        raise abort(AbortCode.UNDECODABLE, f"more than {dealing.packing.max_faulty} sites sent wrong shares")
+        raise abort(
+            AbortCode.UNDECODABLE,
+            f"more than {dealing.packing.max_faulty} sites sent wrong shares, too many for secure aggregation to "
+            "correct",
+        )
     refused = _explain_exclusions(outcome)
     faulty = {dealing.members[index] for index in found.faulty}
-    refused |= dict.fromkeys(faulty, "it sent wrong shares of the inner products")
+    refused |= dict.fromkeys(faulty, "it sent wrong shares of the inner products between updates")
     limit, unit = (bound**2, 1.0) if shift is None else (MAX_SQUARED_NORM, squared_unit(shift))
     for reason, found_at in _find_invalid(found.gram_NN, byzantine, shift, bound):
         refused |= {kept[index]: reason for index in found_at if kept[index] not in refused}
@@ -194,19 +203,32 @@ def _check_dealers(
     bad = {*bad_masks, *(dealers[index] for index in (*degrees.bad, *norms.bad))}
     outcome = resolve_disputes(bad, share_disputes | mask_disputes, packing.max_faulty)
     if outcome.num_faulty > packing.max_faulty:
-        raise abort(AbortCode.UNDECODABLE, f"more than {packing.max_faulty} sites sent wrong shares")
+        raise abort(
+            AbortCode.UNDECODABLE,
+            f"more than {packing.max_faulty} sites sent wrong shares, too many for secure aggregation to correct",
+        )
     if bad_masks:
-        raise abort(AbortCode.BAD_DEALER, "a dealer's masks do not sum to zero; retrying without it", bad_masks)
+        raise abort(
+            AbortCode.BAD_DEALER,
+            "a site's masks for the secure distance computation do not sum to zero; retrying without that site",
+            bad_masks,
+        )
     if any(holder not in outcome.excluded for _, holder in mask_disputes):
         # An excluded dealer's masks are still part of every response, and here they corrupt a response in use.
-        reason = "dealers and holders disagree about masks; at least half of the blamed sites are faulty"
+        reason = (
+            "senders and receivers disagree about the masks for the secure distance computation; at least half of "
+            "the blamed sites are faulty"
+        )
         raise abort(AbortCode.BAD_DEALER, f"{reason}; retrying without them", sorted(outcome.excluded))
     return outcome
 
 
 def _explain_exclusions(outcome: DisputeResult) -> dict[bytes, str]:
-    reasons = dict.fromkeys(outcome.faulty, "its shares are inconsistent with those of the other sites")
+    reasons = dict.fromkeys(outcome.faulty, "its secret shares are inconsistent with those of the other sites")
     for one, other in outcome.pairs:
         for site, against in ((one, other), (other, one)):
-            reasons[site] = f"it and site {against.hex()} contradict each other, so at least one of them is faulty"
+            reasons[site] = (
+                f"it and site {against.hex()} contradict each other about a secret share, so at least one of them is "
+                "faulty"
+            )
     return reasons

@@ -66,16 +66,20 @@ class SessionInbox:
                 expected now, or is rejected by ``keep``.
         """
         if message.sid != self.sid:
-            raise abort(AbortCode.BAD_MESSAGE, "the message belongs to another session", [message.sender])
+            raise abort(
+                AbortCode.BAD_MESSAGE, "the secure aggregation message belongs to another session", [message.sender]
+            )
         require_signed([message], self.public_keys)
         before = self.accepted.get((message.sender, message.kind))
         if before is not None:
             if before.body != message.body:
-                reason = f"a second {message.kind.label} message that differs from the first"
+                reason = f"the site sent a second {message.kind.label} message that differs from the first"
                 raise abort(AbortCode.BAD_MESSAGE, reason, [message.sender])
             return
         if message.kind not in expected or message.sender not in asked:
-            reason = f"a {message.kind.label} message is not expected from this site in this phase"
+            reason = (
+                f"a {message.kind.label} message is not expected from this site in this phase of secure aggregation"
+            )
             raise abort(AbortCode.LATE, reason, [message.sender])
         keep(message)
         self.accepted[message.sender, message.kind] = message
@@ -141,7 +145,9 @@ class MaskingServer:
         self._sid = self.descriptor.sid
         keys = self.roster.by_id
         if not set(self.descriptor.participants) <= set(keys):
-            raise ConfigError("the session has participants that are not in the roster")
+            raise ConfigError(
+                "some secure aggregation participants are not in the roster (the signed list of site keys)"
+            )
         self._inbox = SessionInbox(self._sid, {site: keys[site] for site in self.descriptor.participants})
 
     @property
@@ -194,7 +200,9 @@ class MaskingServer:
     def _accept(self, data: bytes, words_digest: bytes | None, num_bytes: int) -> None:
         limit = max_message_bytes(self.descriptor.num_sites)
         if len(data) > limit:
-            raise abort(AbortCode.BAD_MESSAGE, f"the message has {len(data)} bytes, expected at most {limit}")
+            raise abort(
+                AbortCode.BAD_MESSAGE, f"the secure aggregation message has {len(data)} bytes, expected at most {limit}"
+            )
         self._inbox.take(
             SignedMessage.from_bytes(data),
             lambda message: self._record(message, words_digest, num_bytes),
@@ -210,24 +218,38 @@ class MaskingServer:
             case Kind.SHARES:
                 shares = Shares.from_bytes(body)
                 if [item.other for item in shares.sealed] != list(self.graph.neighbours(sender)):
-                    raise abort(AbortCode.BAD_LIST, "expected one share for each holder, in order", [sender])
+                    raise abort(
+                        AbortCode.BAD_LIST,
+                        "the site must send one secret share for each site that shares a pairwise mask with it, "
+                        "sorted by site id",
+                        [sender],
+                    )
                 self.shares[sender] = shares
             case Kind.COMPLAINT:
                 dealers = Complaint.from_bytes(body).dealers
-                require_sorted(dealers, "the complaint")
+                require_sorted(dealers, "the report of invalid secret shares")
                 if not set(dealers) <= set(self.shares) & set(self.graph.neighbours(sender)):
-                    raise abort(AbortCode.BAD_LIST, "the complaint is not about dealers of this site", [sender])
+                    raise abort(
+                        AbortCode.BAD_LIST,
+                        "the site reported invalid secret shares from a site that sent it none",
+                        [sender],
+                    )
                 for dealer in dealers:
                     self.complaints.setdefault(dealer, set()).add(sender)
             case Kind.MASKED:
                 size = self.descriptor.num_words * self.descriptor.ring.word_bytes
                 if num_bytes != size or words_digest != body:
-                    reason = f"the masked vector is not the {size} bytes that were signed"
+                    reason = f"the masked update does not match its signed digest or the expected size of {size} bytes"
                     raise abort(AbortCode.BAD_MESSAGE, reason, [sender])
                 self.masked[sender] = message
             case Kind.ACK:
                 if message.body != self._view:
-                    raise abort(AbortCode.BAD_LIST, "the site has acknowledged another view", [sender])
+                    raise abort(
+                        AbortCode.BAD_LIST,
+                        "the site confirmed different secure aggregation participants or messages than the server "
+                        "announced",
+                        [sender],
+                    )
                 self.acks[sender] = message
             case _:
                 self.unmask[sender] = self.validate_unmask(sender, Unmask.from_bytes(body))
@@ -252,12 +274,14 @@ class MaskingServer:
             SecureSumFailed: "bad-share" or "bad-list".
         """
         owners = [item.owner for item in unmask.shares]
-        require_sorted(owners, "the shares revealed")
+        require_sorted(owners, "the list of shares revealed for unmasking")
         held = set(self.graph.holders(sender)) & set(self.shares)
         for item in unmask.shares:
             which = SecretKind.SEED if item.owner in self.masked else SecretKind.MASK_KEY
             if item.owner not in held or item.which is not which or not is_share(item.share):
-                raise abort(AbortCode.BAD_SHARE, "a revealed share is invalid or was not requested", [sender])
+                raise abort(
+                    AbortCode.BAD_SHARE, "a share revealed for unmasking is invalid or was not requested", [sender]
+                )
         return unmask
 
     @property
@@ -303,13 +327,13 @@ class MaskingServer:
         self._view, self._expected = view, frozenset(asked)
 
     def _close_keys(self) -> dict[bytes, bytes]:
-        require_enough(len(self.keys), self.descriptor.min_sites, "sites have sent keys")
+        require_enough(len(self.keys), self.descriptor.min_sites, "sites have sent keys for secure aggregation")
         self.keys = dict(sorted(self.keys.items()))
         message = frame(Kind.KEY_LIST, self._sid, encode_signed_list(list(self.keys.values())))
         return dict.fromkeys(self.keys, message)
 
     def _close_shares(self) -> dict[bytes, bytes]:
-        require_enough(len(self.shares), self.descriptor.min_sites, "sites have dealt shares")
+        require_enough(len(self.shares), self.descriptor.min_sites, "sites have sent secret shares")
         dealers = tuple(sorted(self.shares))
         pairs: dict[bytes, list[EncryptedPair]] = {site: [] for site in dealers}
         for dealer in dealers:
@@ -321,8 +345,14 @@ class MaskingServer:
 
     def _close_masked(self) -> dict[bytes, bytes]:
         if blamed := self.bad_dealers:
-            raise abort(AbortCode.BAD_DEALER, "a dealer sent invalid shares; retrying without it", blamed)
-        require_enough(self._min_valid_shares, self.threshold, "holders have good shares of a dealer")  # blames nobody
+            raise abort(
+                AbortCode.BAD_DEALER,
+                "a site sent invalid secret shares; retrying secure aggregation without it",
+                blamed,
+            )
+        require_enough(
+            self._min_valid_shares, self.threshold, "sites hold valid shares of one site's masking secrets"
+        )  # blames nobody
         require_enough(len(self.masked), self.descriptor.needed_survivors, "masked updates have arrived")
         self.masked = dict(sorted(self.masked.items()))
         masked = list(self.masked.values())
@@ -330,6 +360,10 @@ class MaskingServer:
         return dict.fromkeys(self.masked, frame(Kind.SURVIVORS, self._sid, encode_signed_list(masked)))
 
     def _close_acks(self) -> dict[bytes, bytes]:
-        require_enough(len(self.acks), self.descriptor.needed_acks, "sites have acknowledged the survivors")
+        require_enough(
+            len(self.acks),
+            self.descriptor.needed_acks,
+            "sites have confirmed the remaining secure aggregation participants",
+        )
         acks = [self.acks[site] for site in sorted(self.acks)]
         return dict.fromkeys(sorted(self.acks), frame(Kind.ACK_LIST, self._sid, encode_signed_list(acks)))

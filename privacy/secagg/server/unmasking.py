@@ -107,7 +107,10 @@ def _recover_secret(
     sid, holders = collection.descriptor.sid, collection.graph.holders(owner)
     by_point = {x: shares[holder] for x, holder in enumerate(holders, 1) if holder in shares}
     if len(by_point) < collection.threshold:
-        reason = f"{len(by_point)} shares of site {owner.hex()} were revealed, expected at least {collection.threshold}"
+        reason = (
+            f"{len(by_point)} shares of site {owner.hex()} were revealed for unmasking, expected at least "
+            f"{collection.threshold}"
+        )
         raise abort(AbortCode.TOO_FEW, reason)
 
     def is_right(secret: Secret) -> bool:
@@ -122,7 +125,7 @@ def _recover_secret(
     margin = colluders if owner in collection.masked else colluders + 1
     found = recover(by_point, collection.threshold, is_right, colluders=margin, distrusted=distrusted)
     if found is None:
-        reason = f"the shares of site {owner.hex()} do not reconstruct the secret that it committed to"
+        reason = f"the shares of site {owner.hex()} do not reconstruct the masking secret that it committed to"
         if can_blame_dealer(len(by_point), collection.threshold, colluders):
             raise abort(AbortCode.BAD_DEALER, reason, [owner])
         if awaited := collection.waiting.intersection(holders) - collection.complaints.get(owner, set()):
@@ -146,11 +149,18 @@ def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterab
     seen = []
     for site, words_D in rows:
         if words_D.dtype != total_D.dtype or words_D.shape != total_D.shape:
-            raise abort(AbortCode.BAD_LIST, f"a masked vector is {words_D.dtype} of shape {words_D.shape}", [site])
+            raise abort(
+                AbortCode.BAD_LIST,
+                f"a masked update has the wrong type or size: {words_D.dtype} of shape {words_D.shape}",
+                [site],
+            )
         add_vector(session, total_D, words_D)
         seen.append(site)
     if sorted(seen) != list(opening.survivors):
-        raise abort(AbortCode.BAD_LIST, f"the {len(seen)} masked vectors are not exactly those of the survivors")
+        raise abort(
+            AbortCode.BAD_LIST,
+            f"the {len(seen)} masked updates to unmask are not exactly those that the sites confirmed",
+        )
     apply_session_masks(session, total_D, add=opening.minus, subtract=opening.plus)
     if session.fixed_point is not None:
         sum_D, trailer = decode_vector(session, total_D)

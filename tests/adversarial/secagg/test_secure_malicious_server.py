@@ -32,19 +32,22 @@ async def trial(tmp_path):
 @pytest.mark.parametrize(
     ("lie", "told"),
     [
-        ({"model_digest": bytes(32)}, "policy: the session uses another model"),
-        ({"layout_digest": bytes(32)}, "policy: the session uses another tensor layout"),
-        ({"config_digest": bytes(32)}, "policy: the session uses another configuration"),
-        ({"num_coordinates": 4}, "policy: the session sums 4 coordinates, the layout has 3"),
+        ({"model_digest": bytes(32)}, "policy: the secure aggregation session uses another model"),
+        ({"layout_digest": bytes(32)}, "policy: the secure aggregation session uses another model architecture"),
+        ({"config_digest": bytes(32)}, "policy: the secure aggregation session uses another configuration"),
+        ({"num_coordinates": 4}, "policy: the secure aggregation session sums 4 values, but this site expects 3"),
         (
             {"run": "another"},
             "policy: the secure aggregation session is for round 1 of run another, but this site was assigned",
         ),
         ({"round": 2}, "policy: the secure aggregation session is for round 2 of run"),
-        ({"federation": "lungs"}, "policy: the session names another federation"),
-        ({"roster_digest": bytes(32)}, "policy: the session names another federation or another roster"),
+        ({"federation": "lungs"}, "policy: the secure aggregation session names another federation"),
+        (
+            {"roster_digest": bytes(32)},
+            "policy: the secure aggregation session names another federation or another roster",
+        ),
         ({"min_sites": 2, "min_survivors": 2}, "policy: min_sites"),
-        ({"colluders": 0, "threshold": 3}, "policy: the session tolerates 0 colluding sites"),
+        ({"colluders": 0, "threshold": 3}, "policy: secure aggregation tolerates 0 colluding sites"),
         ({"clip_norm": 1e9, "scale": 1.0}, "policy: the clip norm"),
     ],
 )
@@ -155,8 +158,8 @@ async def test_the_newest_roster_seen_is_remembered_though_its_offer_was_refused
         return said.reason
 
     assert "policy: min_sites" in await said_to("one", second, min_sites=2, min_survivors=2)
-    assert "the roster is not signed" in await said_to("two", forged)
-    assert "the roster has version 1, but version 2 has been seen" in await said_to("three", first)
+    assert "the roster of site keys is not signed" in await said_to("two", forged)
+    assert "the roster has version 1, but the newer version 2 has been seen" in await said_to("three", first)
     assert "model-reused" in await said_to("four", second)
 
 

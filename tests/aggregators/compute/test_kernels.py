@@ -345,7 +345,7 @@ def test_what_does_not_fit_is_refused_before_memory_is_touched(shipped: Path) ->
         kernel.weighted_sum(block, weights_N, out_C[:99])
     with pytest.raises(ValueError, match="expected 100 columns"):
         kernel.finite([*block, block[0][:50]])
-    with pytest.raises(ValueError, match="a network of 5 lines cannot order 4 rows"):
+    with pytest.raises(ValueError, match="a sorting network with 5 inputs cannot order 4 rows"):
         kernel.middle(block, middle_network(5, 2), out_C)
     with pytest.raises(ValueError, match="the 5 closest of 4"):
         kernel.closest(block, sorting_network(4), 5, out_C)

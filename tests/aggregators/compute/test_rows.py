@@ -107,7 +107,7 @@ def test_stores_can_be_stacked_chosen_from_and_scaled(tmp_path: Path) -> None:
     scaled = ScaledRows(both, np.array([1, 0.5, 2, 0.1]))
     expected = updates_ND * np.array([1, 0.5, 2, 0.1])[:, None]
     np.testing.assert_array_equal(scaled.read(0, 30), expected.astype(np.float32))
-    with pytest.raises(InvalidUpdate, match="rows of 3 values cannot join rows of 30"):
+    with pytest.raises(InvalidUpdate, match="updates of 3 values cannot be stacked with updates of 30"):
         stack_rows(both, ArrayRows(np.ones((1, 3))))
 
 

@@ -55,5 +55,5 @@ def test_requires_one_honest_site_and_a_reference() -> None:
     FLTrust(4).require(5)
     with pytest.raises(TooFewUpdates, match="fltrust needs 5 sites to tolerate 4 Byzantine, got 4"):
         FLTrust(4).require(4)
-    with pytest.raises(InvalidUpdate, match="fltrust got 0 reference rows, expected the server's update"):
+    with pytest.raises(InvalidUpdate, match="fltrust got 0 reference updates, expected one trusted update"):
         FLTrust().judge(geometry(np.ones((3, 2))), uniform(3))

@@ -214,7 +214,7 @@ def test_certificates(federation):
     for credentials, detail in (
         (Credentials(federation().pem, certificate, key), "not issued by"),
         (Credentials(fed.pem, certificate, fed.certify("site", "x")[0]), "does not match key.pem"),
-        (Credentials(fed.pem, b"x", key), "no identity"),
+        (Credentials(fed.pem, b"x", key), "does not identify"),
         (Credentials(fed.pem, certificate, b"x"), "private key"),
     ):
         finding = doctor.check_certificate(credentials, fed.now)

@@ -221,7 +221,11 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
         ("[secure]\nmin_noise_multiplier = 2.0", NOISY, "the noise multiplier is 1, this site expects at least 2"),
         ("[secure]\nmin_noise_multiplier = 0.5", SHARED, "the noise multiplier is 0, this site expects at least 0.5"),
         ("[secure]\ncolluding_percent = 40", SKETCHED, "tolerates 2 colluding sites, this site expects 4 of 10"),
-        ("[secure]\nlargest_clip_norm = 5", SHARED, "the clip norm 10 is outside 1e-06 to 5"),
+        (
+            "[secure]\nlargest_clip_norm = 5",
+            SHARED,
+            "the clip norm 10 is outside this site's allowed range, 1e-06 to 5",
+        ),
         (
             "[secure]\nmin_sites = 7\ncolluding_percent_in_groups = 13",
             IN_GROUPS,
@@ -234,7 +238,11 @@ def test_what_is_summed_in_groups_of_those_selected_is_said(home):
         ),
         ("", IN_GROUPS, "tolerates 2 colluding sites, this site expects 3 of 15"),
         ("", BULYAN, "tolerates 2 colluding sites, this site expects 4 of 20"),
-        (f'protections = ["shares"]\n{BULYAN_ALLOWED}', BULYAN, "needs sums of groups, which this site does not allow"),
+        (
+            f'protections = ["shares"]\n{BULYAN_ALLOWED}',
+            BULYAN,
+            "sum of each group of sites, which this site does not allow",
+        ),
         (BULYAN_ALLOWED.replace("true", "false"), BULYAN, "does not allow groups that change from round to round"),
     ],
 )

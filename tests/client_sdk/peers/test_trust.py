@@ -56,7 +56,7 @@ def test_who_is_on_the_newest_roster_is_known(trust):
     assert trust.filter_trusted(members) == {"berlin"}
     with pytest.raises(AccessDenied, match="not on the operator's roster"):
         trust.verify(members["anna"])
-    with pytest.raises(AccessDenied, match="version 2, but version 3 has been seen"):
+    with pytest.raises(AccessDenied, match="version 2, but the newer version 3 has been seen"):
         trust.update_roster(roster(2, "anna", "berlin"))
     again = PeerVerifier(trust.home, trust.store)  # after a restart too
     with pytest.raises(AccessDenied, match="version 3 has been seen"):

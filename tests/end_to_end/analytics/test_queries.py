@@ -80,7 +80,7 @@ async def test_a_site_that_does_not_answer_is_left_out(tmp_path):
         refused = await trial.ask(asked(COUNT))
         assert refused.state == "failed"
         assert told(refused)["site-0"] == ("refused", "PolicyRefused")
-        assert "these 6 sites differ by 1 from the 5 of an earlier query" in refused.sites[0].reason
+        assert "this query's 6 sites differ by 1 from the 5 of an earlier query" in refused.sites[0].reason
         with pytest.raises(PolicyRefused, match="differ by 1"):
             read_answers(refused)
         # With noise the difference of two answers is nobody's.
@@ -108,7 +108,7 @@ async def test_differencing_threshold_accounts_for_colluders(tmp_path):
         async with serving(trial.local, *trial.homes[:5]):
             refused = await trial.ask(asked(COUNT))
         assert (
-            "these 5 sites differ by 3 from the 8 of an earlier query, expected at least 4" in refused.sites[0].reason
+            "query's 5 sites differ by 3 from the 8 of an earlier query, expected at least 4" in refused.sites[0].reason
         )
 
 

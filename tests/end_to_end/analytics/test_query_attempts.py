@@ -70,7 +70,10 @@ async def test_two_attempts_are_enough(tmp_path):
         shown = await trial.ask(asked(MEAN, deadline_seconds=0.5))
         for home in trial.homes[4:]:
             (home.path / "hold").unlink()
-        assert (shown.state, shown.reason) == ("failed", "4 sites have sent keys, expected at least 5")
+        assert (shown.state, shown.reason) == (
+            "failed",
+            "4 sites have sent keys for secure aggregation, expected at least 5",
+        )
         assert trial.local.fed.queries.find(shown.id).attempt == 2
 
 

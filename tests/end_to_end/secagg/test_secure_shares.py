@@ -123,7 +123,7 @@ async def test_median_equal_to_one_update_is_not_revealed(tmp_path, operator):
             run = await local.submit(shared_plan({"name": "geometric-median", "f": 1}), initial(PADDING_VALUES))
             shown = await local.ended(run)
         assert shown.state == "failed"
-        assert "hides an update less well than 5" in shown.reason
+        assert "hides an update less well than a sum of 5" in shown.reason
 
 
 async def test_a_site_that_does_not_allow_unequal_weights_says_so_before_it_sends_anything(tmp_path, operator):
@@ -196,7 +196,7 @@ async def test_an_update_of_150_000_values_is_shared(tmp_path, operator):
         ({"name": "median", "f": 1}, {}, "does more than weigh"),
         ({"name": "multi-krum", "f": 1}, {"secure": {"packing": 3}}, "Needs 12 .* 1 dropout and 1 faulty .* = 3;"),
         ({"name": "geometric-median", "f": 3}, {}, "Needs 12 sites .* 3 faulty; you have 10"),
-        ({"name": "multi-krum", "f": 1}, {"secure": {"wrong_holders": 0}}, "wrong_holders is only 0"),
+        ({"name": "multi-krum", "f": 1}, {"secure": {"wrong_holders": 0}}, r"wrong_holders \(.*\) is only 0"),
     ],
 )
 def test_shares_mode_rejects_invalid_plan(aggregator, changes, reason):
@@ -222,7 +222,7 @@ def test_oversized_scale_is_rejected_at_submission(protection, finest):
         validate_secagg_model(wanted.model_copy(update={"protection": protection}), layout)
 
     require(finest)
-    with pytest.raises(ConfigError, match=r"with secure\.scale 1\.04858e\+06 the quantised norm can reach \d+"):
+    with pytest.raises(ConfigError, match=r"with secure\.scale 1\.04858e\+06 an update's quantised norm can reach \d+"):
         require(2.0**20)
     with pytest.raises(ConfigError, match="lower the scale"):
         require(2 * finest)

@@ -130,7 +130,7 @@ def test_updates_and_counters_are_not_mistaken_for_each_other() -> None:
 def test_integer_sums_require_unweighted_masks(changes: dict[str, Any]) -> None:
     made = session(TEN, rule="sum", scale=1.0, clip_norm=100.0, ring=Ring.W64)
     SumPolicy().require(made)
-    with pytest.raises(SecureSumFailed, match="integers must be summed"):
+    with pytest.raises(SecureSumFailed, match="analytics counts must be aggregated"):
         SumPolicy(modes=frozenset(Mode)).require(replace(made, **changes))
 
 
@@ -222,7 +222,7 @@ def acknowledged(asked: Query, answered: list[Cohort], survivors: int) -> list[S
             assert "differ by" in step.refusal.reason
         states.append(site.state)
     if not run.collection.acks:
-        with pytest.raises(SecureSumFailed, match="acknowledged"):
+        with pytest.raises(SecureSumFailed, match="sites have confirmed"):
             run.collection.close()
     return states
 

@@ -128,6 +128,6 @@ def test_a_target_that_cannot_be_met_is_refused() -> None:
 
 def test_what_gets_no_noise_must_stay_at_the_sites() -> None:
     layout = Layout((TensorSpec("w", (2,), "float32", Role.TRAINABLE), TensorSpec("m", (2,), "float32", Role.BUFFER)))
-    with pytest.raises(ConfigError, match="2 values in buffers and counters, which get no noise"):
+    with pytest.raises(ConfigError, match=r"2 values in buffers and counters \(.*\), which get no noise"):
         validate_central_dp_model(plan(), layout)
     validate_central_dp_model(plan(aggregator={"buffers": "local"}), layout)

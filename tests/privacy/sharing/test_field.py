@@ -82,7 +82,7 @@ def test_integers_come_back(integers: list[int]) -> None:
 
 @pytest.mark.parametrize("integer", [(P >> 1) + 1, -(P >> 1) - 1, 2**63 - 1, -(2**63)])
 def test_an_integer_that_would_come_back_as_another_is_refused(integer: int) -> None:
-    with pytest.raises(InvalidUpdate, match="too large to be shared"):
+    with pytest.raises(InvalidUpdate, match="too large to be secret-shared"):
         field.from_integers(np.array([0, integer]))
 
 

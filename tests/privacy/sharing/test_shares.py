@@ -119,7 +119,7 @@ def test_more_drop_outs_than_agreed_end_the_round() -> None:
     round_ = dealt(packing, honest_and_reversed(10, 40, 0))
     for answer in (products, lambda *args: weighted_sum(*args, [1] * 10, 40)):
         assert answer(round_, list(range(9))) is not None
-        with pytest.raises(QuorumNotMet, match="8 of 10 holders answered, expected at least 9"):
+        with pytest.raises(QuorumNotMet, match="8 of 10 sites sent their secret shares, expected at least 9"):
             answer(round_, list(range(8)))
 
 

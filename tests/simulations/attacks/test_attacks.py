@@ -202,7 +202,7 @@ def test_collusion_gives_up_where_no_step_is_small_enough() -> None:
 
 @pytest.mark.parametrize(("num_honest", "f", "n"), [(3, 1, 4), (4, 1, 6)])
 def test_collusion_needs_the_conditions_of_krum_and_full_knowledge(num_honest: int, f: int, n: int) -> None:
-    with pytest.raises(ConfigError, match=f"{f} colluding attackers among {n} updates know {num_honest}"):
+    with pytest.raises(ConfigError, match=f"with {f} attackers .* got {n} updates and {num_honest} known"):
         attack("collusion")(np.ones((num_honest, 2)), f, n, 0)
 
 

@@ -136,5 +136,5 @@ def test_it_needs_virtual_time() -> None:
         async with VirtualFederation(pulls(1)):
             pass
 
-    with pytest.raises(ConfigError, match="virtual loop"):
+    with pytest.raises(ConfigError, match="virtual-time event loop"):
         asyncio.run(main())

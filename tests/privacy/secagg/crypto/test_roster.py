@@ -44,7 +44,10 @@ def test_nothing_can_be_changed_under_the_signature(changes: dict[str, object]) 
 
 
 def test_an_older_or_a_stranger_s_roster_is_refused() -> None:
-    for federation_name, at_least, words in ((FEDERATION, 2, "version 1, but version 2"), ("lungs", 1, "'hearts'")):
+    for federation_name, at_least, words in (
+        (FEDERATION, 2, "version 1, but the newer version 2"),
+        ("lungs", 1, "'hearts'"),
+    ):
         with pytest.raises(SecureSumFailed, match=words) as caught:
             MADE.roster.verify(PINNED, federation=federation_name, at_least=at_least)
         assert caught.value.reason == "policy"

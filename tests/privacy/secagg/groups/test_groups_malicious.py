@@ -112,10 +112,10 @@ def test_sizes_that_cannot_be_are_bad_groupings(size: int) -> None:
         ({"colluders": 0, "threshold": 3}, "tolerates 0 colluding sites, this site expects 1 of 25"),
         ({"colluders": 3, "threshold": 5}, "min_sites is 5, but 3 colluding and 3 honest sites need 6"),
         ({"colluders": 2**32 - 1, "threshold": 5}, "4 colluding and 3 honest sites need 7"),
-        ({"min_survivors": 4}, "min_survivors is 4, this site expects 5"),
+        ({"min_survivors": 4}, "min_survivors (the fewest updates in a sum) is 4, this site expects 5"),
         ({"regroups": True}, "does not allow groups that change"),
         ({"mode": Mode.SHARES}, "does not allow the protection"),
-        ({"scale": 2.0**27}, "a sum of 5 sites can overflow words of 32 bits"),
+        ({"scale": 2.0**27}, "a sum of 5 sites can overflow the 32-bit integers"),
     ],
 )
 def test_sessions_against_the_policy_get_no_key(changes: dict[str, object], words: str) -> None:
@@ -182,7 +182,7 @@ def test_messages_of_a_site_count_in_its_own_group_alone() -> None:
     assert refusal.code == "bad-message"
     refusal = run.collection.receive(b"\x04" + bytes(32) + sender.sent[-1][33:])
     assert refusal is not None
-    assert "no group" in refusal.reason
+    assert "not belong to any secure aggregation group" in refusal.reason
     assert run.collection.receive(b"") is not None
 
 

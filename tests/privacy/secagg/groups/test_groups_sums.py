@@ -209,7 +209,7 @@ def test_abort_for_too_few_groups_names_blamed_sites() -> None:
         sealed=tuple(replace(item, ciphertext=bytes(82)) for item in group.shares[dealer].sealed),
     )
     run.send()
-    with pytest.raises(SecureSumFailed, match="a dealer sent invalid shares") as caught:
+    with pytest.raises(SecureSumFailed, match="a site sent invalid secret shares") as caught:
         run.send()
     assert caught.value.blamed == (dealer,)
 
@@ -336,4 +336,4 @@ def test_sites_that_keep_to_their_policy_allow_no_weights() -> None:
     run = groups(TEN, grouped(TEN, 5, weighted=True, scale=16.0), allowed=policy())
     run.offer()
     assert {str(site.refusal and site.refusal.code) for site in run.sites.values()} == {"policy"}
-    assert "not weighted" in str(run.sites[TEN.ids[0]].refusal)
+    assert "does not support example weights" in str(run.sites[TEN.ids[0]].refusal)

@@ -137,9 +137,9 @@ def test_a_session_without_me_is_refused() -> None:
         ({"min_sites": 4}, "min_sites is 4"),
         ({"min_sites": 11}, "10 sites take part"),
         ({"colluders": 3, "threshold": 7, "min_sites": 5}, "and 3 honest sites need"),
-        ({"min_survivors": 4}, "min_survivors is 4, this site expects 5"),
-        ({"ring": Ring.W16}, "overflow words of 16 bits"),
-        ({"weighted": True, "scale": 1e6}, "overflow words of 32 bits"),
+        ({"min_survivors": 4}, "min_survivors (the fewest updates in a sum) is 4, this site expects 5"),
+        ({"ring": Ring.W16}, "overflow the 16-bit integers"),
+        ({"weighted": True, "scale": 1e6}, "overflow the 32-bit integers"),
         ({"rule": "multi-krum"}, "'multi-krum' needs more"),
         ({"clip_norm": 1e-9}, "clip norm 1e-09 is outside"),
         ({"scale": 0.5}, "scale 0.5 is outside"),
@@ -199,7 +199,7 @@ def test_another_model_for_one_site_is_refused_by_it(what: str) -> None:
 
 
 def test_another_length_is_refused() -> None:
-    assert "sums 40 coordinates, the layout has 41" in str(joined(session(TEN), num_coordinates=41).refusal)
+    assert "sums 40 values, but this site expects 41" in str(joined(session(TEN), num_coordinates=41).refusal)
 
 
 @pytest.mark.parametrize("summed", [frozenset(TEN.ids), None])

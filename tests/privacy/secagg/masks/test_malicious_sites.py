@@ -118,7 +118,9 @@ def test_wrong_share_does_not_abort_while_responses_are_outstanding() -> None:
     run.run(dict.fromkeys((LIAR, *late), MaskingPhase.UNMASK))
     run.sites[LIAR].receive(run.outbox[LIAR])
     lies(run, LIAR, lambda value, place: value + 1 + place)
-    with pytest.raises(SecureSumFailed, match=r"do not reconstruct the secret .*; 3 more may be revealed") as caught:
+    with pytest.raises(
+        SecureSumFailed, match=r"do not reconstruct the masking secret .*; 3 more may be revealed"
+    ) as caught:
         run.result()
     assert (caught.value.reason, caught.value.blamed) == ("too-few", ())
     for site in late:
@@ -227,7 +229,7 @@ def test_unmasking_waits_only_for_holders(complains: bool, code: str) -> None:
     run.mask()
     run.send({gone})
     run.send({gone, silent})
-    with pytest.raises(SecureSumFailed, match="do not reconstruct the secret") as caught:
+    with pytest.raises(SecureSumFailed, match="do not reconstruct the masking secret") as caught:
         run.result()
     assert (caught.value.reason, caught.value.blamed) == (code, ())
 
@@ -260,7 +262,9 @@ def test_too_few_good_holders_without_as_many_complaints_are_nobodys_fault() -> 
     assert run.collection.waiting == frozenset(
         TEN.ids[:8]
     )  # more complaints may still come, and tell whose fault it is
-    with pytest.raises(SecureSumFailed, match="6 holders have good shares of a dealer, expected at least 7") as caught:
+    with pytest.raises(
+        SecureSumFailed, match="6 sites hold valid shares of one site's masking secrets, expected at least 7"
+    ) as caught:
         run.send()
     assert (caught.value.reason, caught.value.blamed) == ("too-few", ())
 

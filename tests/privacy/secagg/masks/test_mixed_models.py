@@ -98,7 +98,7 @@ def test_a_site_that_has_not_allowed_it_sums_no_updates_from_different_models() 
 @pytest.mark.parametrize("prepared", [None, BufferedUpdate(b"o" * 32, 1000)])
 def test_staleness_weight_is_capped_by_assignment(prepared: BufferedUpdate | None) -> None:
     (refused,) = refusals(offered((1024,) * 8, prepared=prepared))
-    assert refused[1].startswith("this site's staleness weight is 1024 in the session")
+    assert refused[1].startswith("this site's staleness weight is 1024 in the secure aggregation session")
 
 
 def test_an_update_is_remembered_by_the_model_that_it_starts_from() -> None:

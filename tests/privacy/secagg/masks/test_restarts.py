@@ -179,7 +179,7 @@ def test_retry_is_refused_if_both_attempts_could_be_unmasked() -> None:
         refusal = run.sites[site].refusal
         assert refusal is not None
         assert refusal.code == "policy"
-        assert "both could be unmasked" in refusal.reason
+        assert "both attempts could be unmasked" in refusal.reason
     # Had nothing been masked in the first attempt, the second would do no harm.
     fresh = server(TEN, session(TEN, num_coordinates=6, **loose))
     fresh.offer()

@@ -98,7 +98,7 @@ def test_the_acknowledgements_of_another_list_end_the_session_and_tell_nothing()
     fooled = run.sites[FOOLED[0]]
     assert fooled.receive(acks) is None
     assert fooled.refusal is not None
-    assert "another view" in fooled.refusal.reason
+    assert "confirmed different secure aggregation participants or messages" in fooled.refusal.reason
     assert fooled.state.summed == frozenset()
 
 

@@ -213,14 +213,17 @@ def test_without_the_weights_of_colluders_the_others_hide_as_many_less(
         ({"packing": 3}, "with secure.packing = 3; you have 10."),
         ({"packing": 0}, "secure.packing is 0, expected at least 1"),
         ({"wrong_holders": 2}, "Needs 12 sites to tolerate 2 colluding, 1 dropout and 2 faulty"),
-        ({"byzantine": 2, "wrong_holders": 1}, "aggregator.f is 2, but secure.wrong_holders is only 1"),
+        (
+            {"byzantine": 2, "wrong_holders": 1},
+            "aggregator.f is 2, but secure.wrong_holders (sites that may send wrong shares) is only 1",
+        ),
         ({"strict": False}, "requires norm proofs"),
         ({"weighted": True, "scale": 1.0}, "does not support example weights"),
-        ({"ring": Ring.W64}, "words of 64 bits, expected 32"),
-        ({"degree": 8}, "8 neighbours, expected all"),
+        ({"ring": Ring.W64}, "64-bit integers, expected 32"),
+        ({"degree": 8}, "8 neighbours, but protection"),
         ({"scale": 2.0**20}, "could wrap around: lower the scale"),
         ({"num_coordinates": 10**7 + 1}, "expected at most 10000000"),
-        ({"min_survivors": 4}, "min_survivors is 4"),
+        ({"min_survivors": 4}, "min_survivors (the fewest updates in a sum) is 4"),
     ],
 )
 def test_unsafe_shares_session_is_refused(changes: dict[str, object], reason: str) -> None:

@@ -206,9 +206,9 @@ def selecting(selection: Selection) -> bytes:
     ("weights", "code", "reason"),
     [
         (dict.fromkeys(MADE.ids[:11], 1), "bad-grouping", "11 selected sites form 2 groups of 4, expected at least 3"),
-        (dict.fromkeys(MADE.ids[:8], 1), "selection-too-small", "hides an update less well than 9"),
-        (dict.fromkeys(MADE.ids, 2), "policy", "the selection has weights from 2 to 2"),
-        (dict.fromkeys((*MADE.ids[:16], b"s" * 16), 1), "bad-list", "a selected site has dealt nothing"),
+        (dict.fromkeys(MADE.ids[:8], 1), "selection-too-small", "hides an update less well than a sum of 9"),
+        (dict.fromkeys(MADE.ids, 2), "policy", "the selected updates weights from 2 to 2"),
+        (dict.fromkeys((*MADE.ids[:16], b"s" * 16), 1), "bad-list", "for which this site has no secret share"),
     ],
 )
 def test_a_selection_whose_groups_are_too_few_is_refused(weights: dict[bytes, int], code: str, reason: str) -> None:
@@ -324,7 +324,12 @@ def found_with(described: SessionDescriptor, victim: bytes, colluding: Collectio
         ({}, {"min_honest": 4, "min_sites": 5}, "policy", "min_sites is 4, this site expects 5"),
         ({}, {"min_survivors": 5}, "bad-grouping", "groups of at least 5"),
         ({}, {"colluding_percent_in_groups": 12}, "policy", "tolerates 1 colluding sites, this site expects 3 of 17"),
-        ({}, {"modes": frozenset({Mode.SHARES})}, "policy", "needs sums of groups, which this site does not allow"),
+        (
+            {},
+            {"modes": frozenset({Mode.SHARES})},
+            "policy",
+            "sum of each group of sites, which this site does not allow",
+        ),
         ({}, {"regrouping": False}, "policy", "groups that change from round to round"),
         ({"group_size": 0, "regroups": False}, {}, "policy", "'bulyan' with group size 0"),
         ({"rule": "multi-krum"}, {}, "policy", "required for bulyan and not allowed otherwise"),

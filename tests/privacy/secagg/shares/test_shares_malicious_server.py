@@ -166,7 +166,7 @@ def test_site_refuses_retry_after_acknowledging_a_selection() -> None:
     again.send()
     for site in TEN.ids:
         assert again.sites[site].refusal is not None
-        assert "acknowledged a selection in an earlier attempt" in again.sites[site].refusal.reason
+        assert "sum that this site approved in an earlier attempt" in again.sites[site].refusal.reason
 
 
 @pytest.mark.slow

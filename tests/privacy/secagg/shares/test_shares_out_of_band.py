@@ -148,7 +148,7 @@ def test_a_deal_that_is_made_again_otherwise_than_it_was_signed_is_neither_filed
     del files_of(site).held[run.described.sid, DEAL]
     left, sent = dict(files_of(site).held), list(site.sent)
     site.stored = serialise_state(replace(site.state, sharing=replace(site.state.sharing, draw=Secret(bytes(32)))))
-    with pytest.raises(InvalidUpdate, match="not those that were signed"):
+    with pytest.raises(InvalidUpdate, match="differ from those that were signed"):
         deal_apart(site, run.updates[site.id])
     assert (files_of(site).held, site.sent) == (left, sent)
 
@@ -275,7 +275,7 @@ def test_message_without_its_file_is_rejected() -> None:
     deal_apart(run.sites[LIAR], run.updates[LIAR])
     refusal = run.collection.receive(run.sites[LIAR].state.sharing.deal)
     assert refusal is not None
-    assert refusal.reason == "the encrypted shares are not those that were signed"
+    assert refusal.reason == "the encrypted shares do not match their signed digests"
     run = at(MaskingPhase.ACKS)
     run.outbox = run.collection.close()
     site = run.sites[LIAR]
@@ -290,7 +290,9 @@ def test_message_without_its_file_is_rejected() -> None:
     ):
         refusal = run.collection.receive(reply, **beside)
         assert refusal is not None
-        assert refusal.reason == "the shares of sums are not those that were signed"
+        assert (
+            refusal.reason == "the aggregated shares are missing or do not match their signed digest or expected size"
+        )
     assert run.collection.receive(reply, words_digest=digest, num_bytes=len(sums), sums=read) is None
     assert SumDigest.from_bytes(SignedMessage.from_bytes(reply).body).sha256 == digest
 

@@ -110,7 +110,7 @@ def test_an_update_is_dealt_once() -> None:
     run.to(MaskingPhase.SUMS)
     assert deal(site, update_D) is None
     assert site.refusal is not None
-    assert "cannot share an update in stage revealed" in site.refusal.reason
+    assert "cannot secret-share an update while secure aggregation is in stage revealed" in site.refusal.reason
 
 
 def test_what_cannot_be_made_again_as_it_was_signed_does_not_leave() -> None:
@@ -119,7 +119,7 @@ def test_what_cannot_be_made_again_as_it_was_signed_does_not_leave() -> None:
     site = run.sites[TEN.ids[0]]
     state, sent = site.state, list(site.sent)
     site.stored = serialise_state(replace(state, sharing=replace(state.sharing, draw=Secret(bytes(32)))))
-    with pytest.raises(InvalidUpdate, match="not those that were signed"):
+    with pytest.raises(InvalidUpdate, match="differ from those that were signed"):
         deal(site, run.updates[site.id])
     assert site.sent == sent
     site.stored = serialise_state(state)

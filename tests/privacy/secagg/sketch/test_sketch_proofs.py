@@ -200,4 +200,4 @@ def test_products_are_not_answered_before_the_proofs_are_confirmed() -> None:
     assert site.receive(frame(Kind.BOXES, run.described.sid, ShareDelivery((), boxes).to_bytes())) is None
     assert site.refusal is not None
     assert site.refusal.code == "bad-message"
-    assert "no boxes message is expected after agreed" in site.refusal.reason
+    assert "unexpected secure aggregation message 'boxes' in stage agreed" in site.refusal.reason

@@ -96,7 +96,7 @@ def test_a_sketch_is_dealt_once_and_of_the_update_that_was_masked() -> None:
     run.require_exact()
     assert sketch(site, update_D) is None
     assert site.refusal is not None
-    assert "cannot sketch an update in stage revealed" in site.refusal.reason
+    assert "cannot sketch an update while secure aggregation is in stage revealed" in site.refusal.reason
 
 
 def test_a_site_keeps_no_longer_than_it_needs() -> None:

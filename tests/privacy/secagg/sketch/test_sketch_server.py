@@ -85,11 +85,11 @@ def test_a_selection_of_a_site_that_has_dealt_nothing_is_refused() -> None:
 def test_the_server_itself_refuses_what_the_sites_would() -> None:
     run = at(MaskingPhase.PRODUCTS)
     run.collection.choose = lambda judged: judged.sites[:4]
-    with pytest.raises(SecureSumFailed, match="4 sites hides an update less well than 5") as caught:
+    with pytest.raises(SecureSumFailed, match=r"the 4 updates .* less well than a sum of 5") as caught:
         run.collection.close()
     assert caught.value.reason == "selection-too-small"
     run.collection.choose = lambda _: [bytes(16)] * 6
-    with pytest.raises(ValueError, match="only choose from the candidate sites"):
+    with pytest.raises(ValueError, match="only choose from the sites whose secret shares passed"):
         run.collection.close()
     run.collection.choose = lambda judged: judged.sites[:5]
     run.to(MaskingPhase.SUMS)

@@ -197,14 +197,14 @@ def test_unclipped_update_is_excluded_by_its_sketch() -> None:
         ({"privacy_threshold": 0, "colluders": 0}, "tolerates 0 colluding sites"),
         ({"dropouts": 2}, "Needs 11 sites to tolerate 2 colluding, 2 dropouts and 2 faulty; you have 10."),
         ({"wrong_holders": 3}, "Needs 12 sites to tolerate 2 colluding, 1 dropout and 3 faulty; you have 10."),
-        ({"byzantine": 3}, "aggregator.f is 3, but secure.wrong_holders is only 2"),
+        ({"byzantine": 3}, "aggregator.f is 3, but secure.wrong_holders (sites that may send wrong shares) is only 2"),
         ({"packing": 2}, "secure.packing is 2, expected 1"),
         ({"packing": 0}, "secure.packing is 0, expected 1"),
         ({"weighted": True, "scale": 1.0}, "does not support example weights"),
-        ({"ring": Ring.W64}, "words of 64 bits, expected 32"),
-        ({"degree": 8}, "8 neighbours, expected all"),
+        ({"ring": Ring.W64}, "64-bit integers, expected 32"),
+        ({"degree": 8}, "8 neighbours, but protection"),
         ({"scale": 2.0**15}, "expected at most 1048576: lower the scale"),
-        ({"min_survivors": 4}, "min_survivors is 4"),
+        ({"min_survivors": 4}, "min_survivors (the fewest updates in a sum) is 4"),
     ],
 )
 def test_unsafe_sketch_session_is_refused(changes: dict[str, object], reason: str) -> None:
