@@ -104,10 +104,10 @@ def test_another_model_starts_the_round_afresh(box):
 
 
 def test_steps_out_of_order_are_refused(box):
-    with pytest.raises(StaleRound, match="is unknown here"):
+    with pytest.raises(StaleRound, match="is in state unknown,"):
         box.put("run", 1, MODEL, [b"x"], TRAINED)
     box.begin("run", 1, MODEL, 1)
-    with pytest.raises(StaleRound, match="is training here"):
+    with pytest.raises(StaleRound, match="is in state training,"):
         box.record_receipt("run", 1, MODEL, Receipt(True))
     box.release("never", 9)
     box.release("run", 1)

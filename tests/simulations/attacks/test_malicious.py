@@ -125,7 +125,7 @@ def test_steps_count_on_while_the_colluders_train() -> None:
 def test_what_is_not_finite_does_not_leave_the_site() -> None:
     malicious = Malicious(task_towards([1.0, 2.0]), attack("non-finite"))
     received = malicious.initial(0)
-    with pytest.raises(InvalidUpdate, match="'w' nan"):
+    with pytest.raises(InvalidUpdate, match="produced nan in tensor 'w'"):
         list(update_blocks(received, malicious.train(received, job()).model))
 
 
