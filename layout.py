@@ -1,6 +1,6 @@
 """Model layouts: the ordered tensors of a model and their mapping to flat vectors.
 
-Shape suffixes: D trainable values, B floating-point buffer values, C integer counters.
+Shape suffixes: D trainable values, B floating-point buffer values, C counters (integer buffers).
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class Layout:
                 for name, shape, dtype, role in rows
             )
         except (ValueError, TypeError, OverflowError, RecursionError) as error:
-            raise ConfigError(f"this is not a model layout: {error}") from None
+            raise ConfigError(f"cannot parse the model's list of tensor names, shapes and dtypes: {error}") from None
         return Layout(tensors)
 
     def require(self, other: Layout, whose: str) -> None:
@@ -145,7 +145,7 @@ class Layout:
                 raise LayoutMismatch(
                     f"{whose} differs from the run's model at tensor {name!r}: "
                     f"{_describe(got)} instead of {_describe(ours)}",
-                    hint="train with the code that made the initial model, or submit a new run",
+                    hint="use the same model architecture as the run's initial model, or submit a new run",
                 )
         raise LayoutMismatch(f"{whose} orders its tensors differently from the run's model")
 
@@ -171,7 +171,9 @@ class Layout:
     def unflatten(self, flat: npt.NDArray[Any], role: Role) -> dict[str, npt.NDArray[Any]]:
         """Split ``flat`` into views by tensor name; raise LayoutMismatch if it has the wrong length."""
         if flat.shape != (self.count(role),):
-            raise LayoutMismatch(f"the {role} vector has shape {flat.shape}, expected ({self.count(role)},)")
+            raise LayoutMismatch(
+                f"the model's flattened {role} vector has shape {flat.shape}, expected ({self.count(role)},)"
+            )
         views: dict[str, npt.NDArray[Any]] = {}
         offset = 0
         for tensor in self.of(role):
@@ -226,7 +228,7 @@ def _validate_tensor(tensor: TensorSpec) -> None:
     }[tensor.role]
     if tensor.dtype not in allowed:
         raise ConfigError(
-            f"tensor {tensor.name!r} has dtype {tensor.dtype}, which cannot be {tensor.role}",
+            f"tensor {tensor.name!r} has dtype {tensor.dtype}, which is not supported for {tensor.role} tensors",
             hint=f"use one of {', '.join(sorted(allowed))}",
         )
 

@@ -181,7 +181,7 @@ class ModelFile:
         start, length = self.window(role)
         flat = np.fromfile(self.path, dtype, length // dtype.itemsize, offset=start)
         if flat.nbytes != length:
-            raise Corrupt(f"{self.path} is shorter than its header says")
+            raise Corrupt(f"the model file {self.path} is shorter than its header says")
         return flat
 
     def mapped(self, role: Role) -> npt.NDArray[Any]:
@@ -200,7 +200,7 @@ class ModelFile:
             while remaining:
                 block = file.read(min(1 << 20, remaining))
                 if not block:
-                    raise Corrupt(f"{self.path} is shorter than its header says")
+                    raise Corrupt(f"the model file {self.path} is shorter than its header says")
                 remaining -= len(block)
                 yield block
 
@@ -284,7 +284,7 @@ def _parse_layout(table: dict[str, Any], path: Path) -> Layout:
             rows = sorted(table.items(), key=lambda item: item[1]["data_offsets"])
             layout = Layout(tuple(_foreign_tensor(name, row, path) for name, row in rows))
         except (KeyError, TypeError, AttributeError, ValueError, OverflowError):
-            raise ConfigError(f"{path} is not a safetensors file: its table is malformed") from None
+            raise ConfigError(f"{path} is not a safetensors file: the tensor list in its header is malformed") from None
     expected = json.loads(header(layout)[8:])
     del expected["__metadata__"]
     if expected != table:

@@ -270,22 +270,23 @@ class SecureAggregation(Settings):
     """Secure aggregation settings. ``protection`` selects the mode, and a site's policy may require stricter limits.
 
     Attributes:
-        clip_norm: L2 norm to which each site clips its update. If unset, "masks" and "groups" without noise do not
-            clip, and the other modes use the default.
+        clip_norm: L2 norm to which each site clips its update. The listed default does not apply to "masks" and
+            "groups" without distributed or central DP: they clip only if this key is set, or in rounds with a site
+            of release 0.1.0.
         scale: Fixed-point quantisation steps per unit. Chosen automatically if unset.
         max_word_bits: Largest width of a masked integer. If unset, it is wide enough to match plain aggregation.
         examples_per_weight: If set, a site's weight is its example count in units of this size, at most 1024. If unset,
-            the exact count is used.
+            the exact count is used: the listed default applies only in rounds with a site of release 0.1.0.
         min_sites: Fewest sites with which any protocol stage may continue. Under "masks", the default is lowered to fit
             a cohort of three or four.
         min_honest: For "masks": fewest non-colluding sites in a sum. The default is lowered for sums of three sites.
         colluders: Number of sites that may collude with the server. Defaults to a fifth, rounded up.
         group_size: Smallest group, in modes that reveal group sums.
         regroup: Sample the groups once per "run", or every "round".
-        wrong_holders: For "sketch" and "shares": faulty share holders to tolerate. Defaults to ``aggregator.f``, at
-            least 1.
-        dropouts: Unresponsive share holders to tolerate. Defaults to as many as the cohort allows for "sketch", and to
-            5% for "shares".
+        wrong_holders: For "sketch" and "shares": number of sites that may return wrong secret shares. Defaults to
+            ``aggregator.f``, at least 1.
+        dropouts: Number of sites that may fail to return their secret shares. Defaults to as many as the cohort allows
+            for "sketch", and to 5% for "shares".
         strict: For "sketch": require a proof that each sketch has a bounded norm. "shares" always proves the norm.
         packing: For "shares": number of blocks in packed secret sharing. Defaults to the most that the cohort allows.
         fallback: For "sketch": mode for retrying from the same model when a round aborts after unmasking. Defaults to
@@ -606,9 +607,15 @@ class Evaluation(Settings):
         if self.target is not None and not self.every:
             raise ValueError("a target needs evaluation: set every to 1 or more")
         if self.metrics and (self.protection == "none" or self.privacy is not None):
-            raise ValueError('metrics is only for protection = "masks" without privacy, whose bounds name the metrics')
+            raise ValueError(
+                'metrics is only for protection = "masks" without [evaluation.privacy]; with that table, list '
+                "the metrics in its bounds"
+            )
         if self.privacy is not None and self.metric not in self.privacy.bounds:
-            raise ValueError(f"metric {self.metric!r} has no privacy.bounds: add them, or choose a metric that has")
+            raise ValueError(
+                f"metric {self.metric!r} has no privacy.bounds: add its [low, high] range there, or choose "
+                "another metric"
+            )
         return self
 
 
@@ -624,9 +631,10 @@ class Plan(Settings):
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator, which requires them.
         gossip: Settings of the "gossip" coordinator, which requires them.
-        protection: Secure aggregation mode. The server sees every update ("none"), only their sum ("masks"), group sums
-            ("groups"), approximate distances and the sum of the selected updates ("sketch"), or exact distances and one
-            weighted sum ("shares").
+        protection: Secure aggregation mode. The server sees every update ("none"), their sum ("masks"), group sums
+            ("groups"), approximate distances and the sum of the selected updates ("sketch"), or exact distances and a
+            weighted sum ("shares"; several sums with Bulyan). A weighted sum can still reveal an update, including
+            under "masks" with example weights: see docs/design/threat-model.md.
         secure: Secure aggregation settings.
         max_failed_rounds: Consecutive retries after a missed quorum before the run fails. Also limits consecutive
             rounds that abort after unmasking.

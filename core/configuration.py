@@ -121,6 +121,8 @@ def _explain(model: type[BaseModel], error: ValidationError, source: str) -> Con
     seen = fault.get("input")
     shown = "" if isinstance(seen, Mapping) or seen is None else f" (got {seen!r:.80})"
     hint = f'for example "{make_name(str(seen))}"' if rule == _NAME_RULE else ""
+    if rule == "a table" and key:
+        hint = _suggest_table(model, location, key, seen)
     return ConfigError(f"{source}: {key or 'the file'}: {reason}{shown}", hint=hint)
 
 
@@ -129,8 +131,17 @@ def make_name(text: str) -> str:
     return re.sub(r"[^a-z0-9._-]+", "-", text.lower()).lstrip("._-")[:63] or "unnamed"
 
 
+def _suggest_table(model: type[BaseModel], location: Sequence[str], key: str, value: object) -> str:
+    """Show how to write the table ``key``, which was given a plain value."""
+    parent, _, index = key.rpartition(".")
+    header = f"[[{parent}]]" if index.isdigit() else f"[{key}]"
+    is_name = isinstance(value, str) and value == make_name(value) and (tuple(location), "name") in _list_keys(model)
+    entry = f'name = "{value}"' if is_name else "key = value"
+    return f"write {header} on a line of its own, with {entry} below it"
+
+
 def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
-    """Suggest the table that an unknown key belongs in, or the key that was meant."""
+    """Suggest the table that an unknown key belongs in, or the key that was meant, or list the valid keys."""
     *parents, key = location
     tables: dict[tuple[str, ...], set[str]] = {}
     for path, name in _list_keys(model):
@@ -151,7 +162,7 @@ def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
     for names in (known, sorted(set().union(*tables.values()) - {key})):
         if near := difflib.get_close_matches(key.lower(), names, 1):
             return f"did you mean {near[0]}?"
-    return "remove it"
+    return f"remove it, or use one of: {', '.join(known)}" if known else "remove it"
 
 
 def _list_keys(annotation: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -23,7 +23,7 @@ _CURLY_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb"
 _HINTS = (  # for a line whose strings and comments are removed
     (r"^\s*```", "remove the Markdown code fence (```)"),
     (r"^\{\\rtf", "this is rich text: save it as plain text"),
-    (r"^\s*(\{|---|[\w-]+\s*:)", "write key = value: JSON and YAML are not read"),
+    (r"^\s*(\{|---|[\w-]+\s*:)", "use TOML syntax, key = value; JSON and YAML are not supported"),
     (r"=\s*(True|False|TRUE|FALSE)\s*$", "write true and false in lower case"),
     (r"=\s*-?(\d[\d.]*[, ]\d|\.\d|\d+\.\s*$)", "write numbers as 0.5 or 10000: a decimal point, no separators"),
     (r"=\s*(?!true|false)[A-Za-z/]", 'put text in quotation marks: key = "text"'),

@@ -1,4 +1,4 @@
-"""Conversion of assignments to and from protobuf, with validation of incoming fields."""
+"""Protobuf conversion and validation of assignments, the server's requests that a site train or evaluate."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def work_from_pb(message: common_pb2.Work) -> Work:
     """Decode and validate a work identifier."""
     phase = _PHASES_FROM_PB.get(message.phase)
     if phase is None:
-        raise ProtocolError(f"phase {message.phase} is unknown, expected {', '.join(Phase)}")
+        raise ProtocolError(f"the assignment's phase {message.phase} is unknown, expected {', '.join(Phase)}")
     return Work(require_identifier(message.run, "run"), require_round(message.round), phase)
 
 
@@ -78,9 +78,9 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
     """Decode an assignment. Raise ``ProtocolError`` if a field is missing or out of bounds."""
     work = work_from_pb(message.work)
     if work.phase is Phase.QUERY:
-        raise ProtocolError("an assignment has the phase query, which requires a Question message")
+        raise ProtocolError("the server sent an analytics query as an Assignment message, expected a Question message")
     if work.phase in (Phase.MIX, Phase.UNITE) and not message.HasField("peers"):
-        raise ProtocolError(f"an assignment of phase {work.phase} lists no peers")
+        raise ProtocolError(f"the server's gossip assignment of phase {work.phase} lists no peers")
     return Assignment(
         work=work,
         run_name=printable(message.run_name),
@@ -104,7 +104,7 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
 
 
 def _parse_evaluation(text: str) -> Evaluation:
-    what = "the assignment's table evaluation"
+    what = "the [evaluation] table sent by the server"
     require_size(text.encode(), MAX_QUERY_BYTES, what)
     try:
         return validate_json(Evaluation, text, what)
@@ -130,15 +130,15 @@ def _peers_from_pb(message: session_pb2.Peers) -> Peers:
     if length > MAX_GOSSIP_BYTES:
         raise ProtocolError(f"the gossip settings have {length} characters, expected at most {MAX_GOSSIP_BYTES}")
     try:
-        settings = validate_json(Gossip, message.settings_json, "the assignment's table gossip")
+        settings = validate_json(Gossip, message.settings_json, "the [gossip] table sent by the server")
         rule = message.aggregator_json
-        aggregator = validate_json(AggregatorPlan, rule, "the assignment's table aggregator") if rule else None
+        aggregator = validate_json(AggregatorPlan, rule, "the [aggregator] table sent by the server") if rule else None
     except ConfigError as error:
         raise ProtocolError(str(error)) from None
     return Peers(
         settings,
         message.attempt,
-        tuple(require_size(record, MAX_PEER_RECORD_BYTES, "a peer record") for record in message.cards),
+        tuple(require_size(record, MAX_PEER_RECORD_BYTES, "a gossip peer record") for record in message.cards),
         frozenset(require_identifier(site, "a member") for site in message.ready),
         message.evaluates,
         frozenset(
@@ -158,7 +158,9 @@ def _parse_staleness(weights: Sequence[int]) -> tuple[int, ...]:
 
 def _parse_protection(name: str) -> Protection:
     if name and name not in PROTECTIONS:
-        raise ProtocolError(f"the protection {name[:80]!r} is unknown here, expected {', '.join(PROTECTIONS)}")
+        raise ProtocolError(
+            f"the protection {name[:80]!r} is unknown to this version of foedus, expected {', '.join(PROTECTIONS)}"
+        )
     return name or "none"
 
 
@@ -196,7 +198,7 @@ def _training_from_pb(message: session_pb2.LocalTraining) -> LocalTraining:
             warmup_steps=message.warmup_steps,
         )
     except ValueError as error:
-        raise ProtocolError(f"the assignment's training cannot be read: {error}") from None
+        raise ProtocolError(f"the server sent invalid training settings: {error}") from None
 
 
 def _privacy_to_pb(privacy: ExamplePrivacy) -> session_pb2.ExamplePrivacy:
@@ -225,4 +227,4 @@ def _privacy_from_pb(message: session_pb2.ExamplePrivacy) -> ExamplePrivacy:
             clipper=message.clipper,  # type: ignore[arg-type]  # pydantic checks it
         )
     except ValueError as error:
-        raise ProtocolError(f"the assignment's privacy cannot be read: {error}") from None
+        raise ProtocolError(f"the server sent invalid privacy settings: {error}") from None

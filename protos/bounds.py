@@ -67,7 +67,7 @@ def require_metrics(values: Mapping[str, float]) -> dict[str, float]:
 def require_round(number: int) -> int:
     """Validate a round number."""
     if not 1 <= number <= MAX_ROUND:
-        raise ProtocolError(f"round is {number}, expected 1 to {MAX_ROUND}")
+        raise ProtocolError(f"the message's round is {number}, expected 1 to {MAX_ROUND}")
     return number
 
 

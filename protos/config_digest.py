@@ -1,4 +1,4 @@
-"""Digests of assignments. All participants in secure aggregation must have received the same assignment."""
+"""Hashes of a round's settings, by which sites in secure aggregation check that all received the same ones."""
 
 from __future__ import annotations
 

@@ -54,11 +54,11 @@ class IncomingFile:
             StoreError: The chunk cannot be stored. Earlier chunks are kept.
         """
         if not data:
-            raise ProtocolError("a chunk is empty")
+            raise ProtocolError("file transfer: a chunk is empty")
         if offset != self.received:
-            raise ProtocolError(f"a chunk starts at byte {offset}, expected {self.received}")
+            raise ProtocolError(f"file transfer: a chunk starts at byte {offset}, expected {self.received}")
         if offset + len(data) > self.num_bytes:
-            raise ProtocolError(f"received more bytes than the {self.num_bytes} announced")
+            raise ProtocolError(f"file transfer: received more bytes than the {self.num_bytes} announced")
         with storage_errors("receiving a file"):
             self.file.write(data)
         self.digest.update(data)
@@ -78,7 +78,10 @@ class IncomingFile:
             raise CorruptTransfer(f"the transfer ended after {self.received} of {self.num_bytes} bytes")
         if self.digest.hexdigest() != sha256:
             path.unlink(missing_ok=True)
-            raise CorruptTransfer("the bytes received do not have the digest announced", hint="send them again")
+            raise CorruptTransfer(
+                "the received file does not match the SHA-256 digest announced by its sender",
+                hint="send the file again",
+            )
 
 
 @dataclass(slots=True)
@@ -133,7 +136,7 @@ class IncomingFiles:
 
     def _require_newest(self, partial: Path, token: object) -> None:
         if self._newest.get(partial) is not token:
-            raise StaleRound("the transfer continues in another stream of the same site")
+            raise StaleRound("this transfer was replaced by a newer attempt from the same site")
 
 
 async def receive_chunks(messages: AsyncIterator[ChunkView | M], num_bytes: int) -> AsyncIterator[ChunkView]:
@@ -147,7 +150,7 @@ async def receive_chunks(messages: AsyncIterator[ChunkView | M], num_bytes: int)
         if message is None:
             return
         if not isinstance(message, ChunkView):
-            raise ProtocolError("expected only chunks after the header")
+            raise ProtocolError("file transfer: expected only chunks after the header")
         yield message
         num_bytes -= len(message.data)
 
@@ -158,12 +161,14 @@ async def receive_next(messages: AsyncIterator[M]) -> M | None:
         async with asyncio.timeout(STALL_SECONDS):
             return await anext(messages, None)
     except TimeoutError:
-        raise ProtocolError(f"no data received for {STALL_SECONDS:g} s", hint="retry the transfer") from None
+        raise ProtocolError(
+            f"file transfer: no data received for {STALL_SECONDS:g} s", hint="retry the transfer"
+        ) from None
 
 
 async def read_label(messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage]) -> bytes:
     """Read the header of a peer message. Raise ``ProtocolError`` if it is missing or too long."""
     first = await receive_next(messages)
     if first is None or isinstance(first, ChunkView) or not first.label:
-        raise ProtocolError("a peer message must begin with its header")
-    return require_size(first.label, MAX_LABEL_BYTES, "a peer message's header")
+        raise ProtocolError("a gossip message must begin with its header")
+    return require_size(first.label, MAX_LABEL_BYTES, "a gossip message's header")

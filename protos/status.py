@@ -78,14 +78,17 @@ def from_rpc_error(error: grpc.RpcError) -> FoedusError:
     if status is grpc.StatusCode.UNAVAILABLE and _CERTIFICATE_FAILURE.search(details):
         return PeerUntrusted(
             f"the secure connection was refused: {details}",
-            hint="check that this certificate and the server belong to the same federation, and both clocks",
+            hint=(
+                "check that this certificate and the server belong to the same federation, and that both "
+                "clocks are correct"
+            ),
         )
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in details:
         return MessageTooLarge(details)
     kind = _ERROR_BY_STATUS.get(status, FoedusError)
     if kind is ServerUnreachable:
         return kind(f"the server did not answer: {details}", hint=hint or _unreachable_hint(details))
-    return kind(details or f"the call ended with {status.name}", hint=hint)
+    return kind(details or f"the gRPC call ended with {status.name}", hint=hint)
 
 
 def _unreachable_hint(details: str) -> str:
@@ -97,7 +100,7 @@ def _unreachable_hint(details: str) -> str:
         # Under TLS 1.3, a client whose certificate is rejected only sees the connection close.
         hint = "the connection was closed at once: check whether this certificate is expired or revoked, and any proxy"
     else:
-        hint = "check its address, the network and any proxy"
+        hint = "check the server's address, the network and any proxy"
     return "; ".join(filter(None, (hint, describe_ignored_proxy())))
 
 

@@ -135,7 +135,11 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
                 require_examples(evaluation.num_examples),
                 require_metrics(evaluation.metrics),
                 evaluation.attempt,
-                require_size(evaluation.seal.encode(), MAX_SEAL_BYTES, "a signed ledger head").decode(),
+                require_size(
+                    evaluation.seal.encode(),
+                    MAX_SEAL_BYTES,
+                    "the signed entry count and hash of the site's privacy ledger",
+                ).decode(),
                 evaluation.leaves,
             )
         case "secure":
@@ -209,14 +213,14 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
             release = message.release
             outcome = _OUTCOMES_FROM_PB.get(release.outcome)
             if outcome is None:
-                raise ProtocolError(f"outcome {release.outcome} is unknown")
+                raise ProtocolError(f"the server ended an assignment with the unknown outcome {release.outcome}")
             return Release(work_from_pb(release.work), outcome, printable(release.reason))
         case "secure":
             return _secure_from_pb(message.secure)
         case "question":
             return _question_from_pb(message.question)
         case "parcel_waits":
-            return ParcelWaits(require_size(message.parcel_waits.label, MAX_LABEL_BYTES, "a peer message's header"))
+            return ParcelWaits(require_size(message.parcel_waits.label, MAX_LABEL_BYTES, "a gossip message's header"))
         case "roster":
             return PublishedRoster(require_size(message.roster, SECURE_BYTES, "the roster"))
         case "lost":
@@ -280,7 +284,7 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
         for t in message.tasks
     )
     seconds = message.unix_seconds if math.isfinite(message.unix_seconds) else 0.0
-    record = require_size(message.peer_card, MAX_PEER_RECORD_BYTES, "the site's peer record")
+    record = require_size(message.peer_card, MAX_PEER_RECORD_BYTES, "the site's gossip peer record")
     return Hello(require_identifier(message.version, "version"), offers, seconds, record, message.secagg_version)
 
 

@@ -27,7 +27,7 @@ class LiveSession:
         try:
             self.outgoing.put_nowait(message)
         except asyncio.QueueFull:
-            self.end("the site does not read its messages")
+            self.end("the site does not read its messages, and the server's send queue is full")
 
     def end(self, reason: str) -> None:
         """Close the stream once the queued messages are sent."""

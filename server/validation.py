@@ -125,7 +125,7 @@ def validate_asynchronous_plan(plan: Plan) -> None:
     )
     for unsupported, reason in checks:
         if unsupported:
-            raise ConfigError(f"coordinator asynchronous: {reason}")
+            raise ConfigError(f"invalid plan for an asynchronous run: {reason}")
 
 
 def validate_gossip_plan(plan: Plan) -> None:
@@ -148,7 +148,8 @@ def validate_gossip_plan(plan: Plan) -> None:
         ),
         (
             aggregator_for(plan.aggregator).rule.reference in ("required", "history"),
-            f"{plan.aggregator.name} needs a reference update, which the leader lacks: choose another aggregator",
+            f"{plan.aggregator.name} needs a reference update, which the site that merges the models lacks: "
+            "choose another aggregator",
         ),
         (
             plan.aggregator.buffers == "local",
@@ -165,4 +166,4 @@ def validate_gossip_plan(plan: Plan) -> None:
     )
     for unsupported, reason in checks:
         if unsupported:
-            raise ConfigError(f"coordinator gossip: {reason}")
+            raise ConfigError(f"invalid plan for a gossip run: {reason}")

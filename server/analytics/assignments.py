@@ -1,4 +1,4 @@
-"""Query requests and releases, rebuilt from the database whenever they are sent."""
+"""Messages that ask a site to answer an analytics query, or end that request. Built from the database."""
 
 from __future__ import annotations
 

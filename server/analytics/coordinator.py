@@ -30,7 +30,8 @@ MAX_ATTEMPTS = 2
 GATHER_SECONDS = 5.0  # the wait for disconnected sites when enough others are connected
 NOT_INCLUDED = "the query was answered without this site"
 OLDER_RULES = (
-    "older foedus: matches categories and person IDs by exact spelling, and counts a cell of spaces as a value"
+    "older foedus at this site: it matches categories and person IDs by exact spelling, "
+    "and counts a cell of spaces as a value"
 )
 
 
@@ -100,7 +101,10 @@ def _list_eligible(fed: Federation, stored: StoredQuery, work: Work) -> list[str
 
 def _make_shortage_error(fed: Federation, stored: StoredQuery, number: int) -> TooFewSites:
     if fed.rosters.latest() is None:
-        return TooFewSites("there is no roster", hint="sign one with 'foedus roster sign'")
+        return TooFewSites(
+            "there is no roster (signed list of site keys), which analytics queries need",
+            hint="sign one with 'foedus roster sign'",
+        )
     refused = [asked.site for asked in fed.queries.asked(stored.id) if asked.verdict is Verdict.REFUSED]
     needed = count_required_sites(stored.query, number)
     return TooFewSites(

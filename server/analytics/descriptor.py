@@ -1,4 +1,4 @@
-"""The secure aggregation session descriptor of a query."""
+"""Secure aggregation parameters of an analytics query (its session descriptor), which every site verifies."""
 
 from __future__ import annotations
 

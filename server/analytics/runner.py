@@ -1,4 +1,4 @@
-"""The query runner, with one interruptible task per query."""
+"""Background execution of federated analytics queries, with one cancellable asyncio task per query."""
 
 from __future__ import annotations
 

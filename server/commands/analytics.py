@@ -43,7 +43,11 @@ def run(query: Path, operator: Path, as_json: bool) -> None:
     message = ask_server(operator, lambda stub: run_query(stub, requested))
     coarser = fit_quantiles(requested, (site.reason for site in message.sites))
     if message.state == "failed" and coarser.digest != requested.digest:
-        echo("warning: the sites' max_counters allows only coarser quantiles without [noise]; asking again", err=True)
+        echo(
+            "warning: without [noise], max_counters in the sites' policies allows only coarser quantiles; "
+            "retrying the query at a lower resolution",
+            err=True,
+        )
         message = ask_server(operator, lambda stub: run_query(stub, coarser))
     read_answers(message)
     _emit(message, as_json)

@@ -46,7 +46,8 @@ def roster() -> None:
 def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool) -> None:
     """Create the roster key if needed and print its public key.
 
-    Store it where the server cannot read it: anyone who controls both can add fake sites.
+    Keep the private key file where the server cannot read it: anyone who controls both that file and the server can
+    add fake sites.
     """
     from .roster_signing import make_roster_key, read_roster_key
 
@@ -55,7 +56,7 @@ def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool
     public = read_roster_key(path).public_key().public_bytes_raw().hex()
     emit({"file": str(path), "public_key": public, "made": created}, public, as_json=as_json)
     echo(f"created {path}; keep a backup elsewhere" if created else f"using the existing key {path}", err=True)
-    echo(f"sites that joined without it can run: foedus site pin-roster-key {public}", err=True)
+    echo(f"sites that joined without this public key can run: foedus site pin-roster-key {public}", err=True)
 
 
 @roster.command()
@@ -87,7 +88,9 @@ def sign(file: Path | None, yes: bool, operator: Path, as_json: bool) -> None:
         return
     echo(_format_draft(pending), err=True)
     if not yes:
-        click.confirm(f"Have you compared every new key? Sign roster {pending.version}?", abort=True, err=True)
+        click.confirm(
+            f"Have you confirmed every new key with its site? Sign roster {pending.version}?", abort=True, err=True
+        )
     ask_server(operator, lambda stub: publish(stub, pending, secret))
     text = f"roster {pending.version} of {pending.federation} is published, with {len(pending.public_keys)} keys"
     emit({**data, "signed": True}, text, as_json=as_json)

@@ -1,4 +1,4 @@
-"""Roster drafting and signing on the operator's machine. The roster key must never be stored on the server.
+"""Sign the roster (the list of site keys) on the operator's machine. Its key must never be stored on the server.
 
 The server is untrusted here: key ids are derived locally, names are validated, and the current roster counts only if
 this operator signed it. Only an out-of-band comparison of key ids shows that a key belongs to its site.

@@ -67,7 +67,7 @@ def _describe_site_level(plan: Mapping[str, Any], accounts: Sequence[str]) -> st
         account = read_account([account for account in accounts if account][-1])
         text = f"{account}; this covers the models, not {outside}" if outside else str(account)
         if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
-            text += "; it does not hold against the server, so the sites' ledgers do not count it"
+            text += "; the guarantee does not hold against the server, so the sites' ledgers do not count it"
         return text
     if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
         return "central (site-level) DP; no privacy budget has been spent yet"
@@ -199,12 +199,14 @@ def _format_excluded(round: Any, run_reason: str, printed: set[str]) -> str:
 
 def format_event(event: Any) -> str:
     """Format an event as one line."""
+    metrics = format_metrics(dict(event.metrics))
+    kind = "evaluation" if event.name in ("round_evaluated", "model_adopted") else "training"
     parts = [
         format_time(event.unix_seconds),
         event.name.replace("_", " "),
         f"round {event.round}" if event.round else "",
         event.site,
-        format_metrics(dict(event.metrics)),
+        f"{kind}: {metrics}" if metrics else "",
         event.detail,
     ]
     if event.name == "watch_began":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -87,7 +87,14 @@ def up(home: Path, log_format: Any) -> None:
     from ..app import serve
     from ..config import ServerConfig, ServerHome
 
-    config = load(ServerConfig, ServerHome(home).config)
+    path = ServerHome(home).config
+    with suppress(OSError):  # load() reports an unreadable folder
+        if not path.exists():
+            raise ConfigError(
+                f"there is no file {path}",
+                hint="create a server home with 'foedus server init', or pass the folder of an existing one",
+            )
+    config = load(ServerConfig, path)
     logs.configure(config.log_level, format=log_format)
     asyncio.run(serve(ServerHome(home), config, SystemClock()))
 
@@ -119,7 +126,7 @@ def drain(operator: Path, as_json: bool) -> None:
     from ...protos.v1 import operations_pb2
 
     ask_server(operator, lambda stub: stub.Drain(operations_pb2.DrainRequest()))
-    emit({}, "the server is draining", as_json=as_json)
+    emit({}, "the server is draining (shutting down gracefully)", as_json=as_json)
 
 
 @server.command()

@@ -120,14 +120,19 @@ async def _sample_cohort(
                 selection = SampledCohort(selection.cohort, selection.target, plan.fewest_updates)
             if selection is not None:
                 return available, selection
+        connected = set(fed.available(plan.task))
         among = f" ({reference} among them)" if reference else ""
-        text = f"waiting for {cohorts[0].sites_needed} sites{among} with task {plan.task!r}, {len(available)} connected"
+        text = f"waiting for {cohorts[0].sites_needed} sites{among} with task {plan.task!r}, {len(connected)} connected"
+        if len(available) < len(connected):
+            text += f" but {len(available)} eligible"
         if plan.protection != "none":
             text += describe_ineligible(fed, exclusions)
-        if plan.gossip is not None and (disabled := sorted({*fed.available(plan.task)} - {*available})):
+            if fed.rosters.latest() is not None and (unlisted := sorted(connected - {*list_roster_sites(fed)})):
+                text += f"; not in the roster: {', '.join(unlisted)} (see 'foedus roster sign')"
+        if plan.gossip is not None and (disabled := sorted(connected - {*available})):
             text += f"; gossip is disabled at {', '.join(disabled)} ([peers] in a site's policy.toml)"
         if rest:
-            text += f" that were in none of the last {rest} rounds"
+            text += f"; central DP excludes sites that took part in the last {rest} rounds"
         if others := fed.sessions.list_other_offers(plan.task):
             who = "1 connected site offers" if len(others) == 1 else f"{len(others)} connected sites offer"
             offered = set[str]().union(*others)

@@ -1,7 +1,7 @@
-"""Compare a securely aggregated round with those of other runs that started from the same model.
+"""Guard against differencing attacks on secure aggregation when two runs train from the same model.
 
-Sites that allow plain updates repeat a start freely. If they do so without a site of the earlier sum, the difference
-of the two sums approximates that site's update.
+Sites that allow unmasked updates accept such a "repeated start". If a site of the earlier run is missing from the later
+one, the difference of the two sums approximates that site's update.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ def warn_of_repeated_start(fed: Federation, run: Run) -> None:
         for work, sites in earlier.items():
             if strict := sites - fed.participations.find_allowing_repeats(work):
                 text = (
-                    f"Run {work.run} aggregated updates of this initial model, with strict limits at "
-                    f"{', '.join(sorted(strict))}. Plain updates of the other sites can be subtracted from that sum."
+                    f"Run {work.run} securely aggregated updates of this initial model, under the strict policy of "
+                    f"{', '.join(sorted(strict))}. The server can subtract the other sites' unmasked updates in "
+                    "this run from that sum."
                 )
                 record_notice(fed, run.id, Notice("secagg_repeated_start", text))
     elif earlier:
         text = (
             f"Run {list(earlier)[-1].run} also aggregated updates of this initial model. If the participants, weights "
             "or clipping differ, the server can subtract the sums and estimate a single site's update. Sites that "
-            "require protection refuse unless their policy has secure.repeat_starts."
+            "require secure aggregation refuse to reuse a model unless their policy sets secure.repeat_starts."
         )
         record_notice(fed, run.id, Notice("secagg_repeated_start", text))
 
@@ -42,8 +43,9 @@ def warn_of_changed_cohort(fed: Federation, round: Round, summed: Collection[str
     for work, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
         if 0 < len(changed := sites ^ set(summed)) <= 2:
             text = (
-                f"This sum and that of run {work.run} start from the same model and differ only by "
-                f"{', '.join(sorted(changed))}. Their difference lets the server estimate those updates."
+                f"This run and run {work.run} start from the same model, and their participants differ only by "
+                f"{', '.join(sorted(changed))}. The server can subtract the two aggregates to estimate those "
+                "sites' updates."
             )
             record_notice(fed, round.run, Notice("secagg_cohort_changed", text), round.number)
 
@@ -64,7 +66,7 @@ def require_no_repeat_refused(fed: Federation, round: Round) -> None:
             raise RoundFailed(
                 f"{', '.join(sorted(sites & refused))} refused to train again from a model of run {work.run} "
                 "(model-reused), and a sum of the other sites would reveal their earlier updates by subtraction: "
-                "start from another model, or ask them about secure.repeat_starts"
+                "start from another model, or ask them about secure.repeat_starts in their policy.toml"
             )
 
 
@@ -83,8 +85,10 @@ def require_no_strict_site_exposed(fed: Federation, round: Round, uploaded: froz
         missing, added = sites - uploaded - records.find_allowing_repeats(work), uploaded - sites - allowing
         if sites & allowing and (exposed := missing | added):
             reason = (
-                f"the difference between this sum and that of run {work.run}, from the same model, could reveal the "
-                f"update of {', '.join(sorted(exposed))} (strict limits, or not upgraded at the time): use the "
+                f"the difference between this aggregate and that of run {work.run}, from the same model, "
+                "could reveal the "
+                f"update of {', '.join(sorted(exposed))} (whose policy has strict secure aggregation limits, or "
+                "who ran an older foedus): use the "
                 "participants of that run, or start from another model"
             )
             fed.rounds.fail(round.run, round.number, reason)

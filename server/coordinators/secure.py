@@ -215,14 +215,12 @@ def _find_fixed_members(fed: Federation, run: Run) -> tuple[bytes, ...]:
 
 
 def describe_ineligible(fed: Federation, out: Exclusions) -> str:
-    """Explain which sites are ineligible. The text continues a message that ends in "N connected"."""
+    """Describe a missing roster or the sites excluded after an abort, as clauses that each start with "; "."""
     if fed.rosters.latest() is None:
-        return "; there is no roster: an operator signs one with 'foedus roster sign'"
+        return "; there is no roster (signed list of site keys): an operator signs one with 'foedus roster sign'"
     faulty, held_out = ", ".join(sorted(out.faulty)), ", ".join(sorted(out.held_out))
-    return (
-        " and in the roster"
-        + (f"; {faulty} sent invalid shares" if faulty else "")
-        + (f"; held out because their updates of this model were already summed: {held_out}" if held_out else "")
+    return (f"; {faulty} sent invalid shares in secure aggregation" if faulty else "") + (
+        f"; held out because their updates of this model were already summed: {held_out}" if held_out else ""
     )
 
 

@@ -1,4 +1,7 @@
-"""Recovery from a round aborted after unmasking: excluded sites, the fallback mode and the reduced plan."""
+"""Recovery when secure aggregation fails after unmasking began, so that a simple retry could reveal an update.
+
+Selects the sites to exclude from the next round, its secure aggregation mode, and settings for the smaller cohort.
+"""
 
 from __future__ import annotations
 
@@ -87,16 +90,22 @@ def select_next_mode(fed: Federation, run: Run, previous: Round | None) -> Prote
         return plan.protection
     in_a_row = len(fed.rounds.list_aborted_before(run.id, previous.number + 1))
     if in_a_row > plan.max_failed_rounds:
-        cause = f"max_failed_rounds is {plan.max_failed_rounds}, and {in_a_row} in a row were aborted after unmasking"
+        cause = (
+            f"max_failed_rounds is {plan.max_failed_rounds}, and {in_a_row} round(s) in a row were aborted "
+            "after unmasking"
+        )
         raise SecureSumFailed(f"{previous.reason}; {cause}: {RESTART_HINT}")
     if previous.protection == "sketch" and plan.buffer is not None:
         return previous.protection
     if previous.protection == "sketch":
         if plan.secure.fallback == "none":
-            raise SecureSumFailed(f"{previous.reason}; the plan has no fallback: {RESTART_HINT}")
+            raise SecureSumFailed(f"{previous.reason}; the plan has no fallback mode (secure.fallback): {RESTART_HINT}")
         return plan.secure.fallback or "shares"
     if previous.protection == "groups":
-        raise SecureSumFailed(f"{previous.reason}; every group was summed, so none can be held out: {RESTART_HINT}")
+        raise SecureSumFailed(
+            f"{previous.reason}; every group's sum was already unmasked, so no group is left for a retry: "
+            f"{RESTART_HINT}"
+        )
     if not find_faulty_sites(fed.participations.in_phase(run.id, previous.number, Phase.TRAIN)):
         raise SecureSumFailed(f"{previous.reason}; the faulty site is unknown: {RESTART_HINT}")
     return previous.protection

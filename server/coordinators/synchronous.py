@@ -46,7 +46,7 @@ async def collect_updates(fed: Federation, run: Run, round: Round) -> Round:
         raise QuorumNotMet(reason)
     pending = sorted(collection.open_sites)
     silent = f"no progress for {run.plan.cohort.deadline_seconds:g} s"
-    absent = {site: silent if site in decision.silent else "still training at round close" for site in pending}
+    absent = {site: silent if site in decision.silent else "still training when the round closed" for site in pending}
     round = fed.rounds.close(run.id, round.number, absent, new_noise_secret(run))
     for _ in pending:
         fed.metrics.count_update(Verdict.ABSENT)

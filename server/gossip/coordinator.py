@@ -67,7 +67,7 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
     departed = list_departed(fed, Work(run.id, round.number, Phase.MIX))
     for site in departed:
         fed.sessions.send(site, Release(work, Outcome.COUNTED))
-    summary = f"{len(exchange.counted)} of {len(exchange.planned)} deliveries"
+    summary = f"{len(exchange.counted)} of {len(exchange.planned)} deliveries between sites succeeded"
     summary += format_list("; absent: ", sorted(absent)) + format_list("; left: ", sorted(departed))
     fed.feed.publish("round_closed", run=run.id, round=round.number, detail=summary)
     return round
@@ -92,13 +92,22 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
     merges = gossip is not None and gossip.unites and (gossip.mixing != "masked" or fed.gossip.has_mixed(run.id))
     if merges and (reached or round.number >= run.plan.rounds):
         if not mixed:
-            raise _pause(fed, run, "no site is left for the global merge; resume the run when sites reconnect")
+            raise _pause(
+                fed,
+                run,
+                "no site is left for the global merge of the gossip models; resume the run when sites reconnect",
+            )
         return fed.gossip.open_merge(
             run.id, round.number, list_assigned(fed, run, round, Phase.MIX) - collection.open_sites
         )
     round = fed.gossip.finish(run.id, round.number, Phase.MIX, metrics)  # unanswered assignments stay open
     summary = f"{len(mixed)} sites have {len({part.sha256 for part in mixed} - {None})} different models"
-    _finish_round(fed, run, round, summary + format_list("; yet to mix: ", sorted(collection.open_sites)))
+    _finish_round(
+        fed,
+        run,
+        round,
+        summary + format_list("; still mixing their neighbours' models: ", sorted(collection.open_sites)),
+    )
     return round
 
 
@@ -139,7 +148,9 @@ async def merge_models(fed: Federation, run: Run, round: Round) -> Round:
     agreed = merge.agreed
     answers = [(report.num_examples, report.metrics) for report in agreed.values()]
     absent = dict.fromkeys(members - agreed.keys(), "no answer in time")
-    absent |= dict.fromkeys(merge.adopted.keys() - agreed.keys(), "it reported a different model")
+    absent |= dict.fromkeys(
+        merge.adopted.keys() - agreed.keys(), "the site reported a different model after the global merge"
+    )
     round = fed.gossip.finish(run.id, round.number, Phase.UNITE, _aggregate_reports(run, answers), absent, agreed)
     (sha256,) = {report.model_sha256 for report in agreed.values()}
     _finish_round(fed, run, round, f"{len(agreed)} sites have the same model {sha256[:12]}, merged by {merge.leader}")

@@ -1,4 +1,4 @@
-"""The state machine for one attempt at a global merge, in which a leader site merges all models.
+"""The state machine for one attempt at a gossip run's global merge, in which a leader site merges all models.
 
 It has no I/O and reads no clock. A leader that crashes, stalls or is caught misbehaving is replaced in the next
 attempt.

@@ -110,19 +110,21 @@ class Relay:
     def _validate(self, site: str, header: MessageHeader) -> None:
         fed, exchange, receiver = self._fed, header.exchange, header.receiver.site
         if header.sender.site != site or header.sender.signing_key != fed.registry.signing_keys().get(site):
-            raise AccessDenied(f"{site} sent a peer message that is not signed with its own name and key")
+            raise AccessDenied(f"{site} sent a gossip message that is not signed with its own name and key")
         header.require_signed()
         work = Work(exchange.run, exchange.round, Phase.TRAIN)
         # Unknown runs and other sites' runs give the same error, so that a site cannot discover runs.
         if any(fed.participations.find(work, member) is None for member in (site, receiver)):
-            raise StaleRound(f"{site} and {receiver} are not both in {work}")
+            raise StaleRound(f"{site} and {receiver} are not both participants of {work}")
         run, last = fed.runs.find(exchange.run), fed.rounds.last(exchange.run)
         if run.state not in ALIVE or last is None or last.number != exchange.round:
-            raise StaleRound(f"{work} is over")
+            raise StaleRound(f"cannot relay the gossip message: {work} is over")
         model_bytes = fed.blobs.path(run.initial_sha256).stat().st_size
         limit = MAX_MODELS_PER_MESSAGE * model_bytes + MAX_OVERHEAD_BYTES
         if header.num_bytes > limit:
-            raise MessageTooLarge(f"a peer message has {header.num_bytes} bytes, at most {limit} are allowed in {work}")
+            raise MessageTooLarge(
+                f"a gossip message has {header.num_bytes} bytes, at most {limit} are allowed in {work}"
+            )
         if header.sealed_sha256.hex() not in self._stored:
             self._require_room(site, header)
 
@@ -134,13 +136,13 @@ class Relay:
         ]
         if len(others) >= limit:
             raise RateLimited(
-                f"the relay already holds {limit} messages from {site}",
+                f"the server's gossip relay already holds {limit} messages from {site}",
                 hint="wait until some have been fetched, or raise limits.relayed_parcels",
             )
         free = shutil.disk_usage(self._fed.inbox.folder).free
         if free < header.num_sealed_bytes + DISK_RESERVE_BYTES:
             raise DiskFull(
-                f"a peer message of {header.num_sealed_bytes} bytes does not fit into the relay's {free} free bytes"
+                f"a gossip message of {header.num_sealed_bytes} bytes does not fit into the relay's {free} free bytes"
             )
 
     def _replace(self, header: MessageHeader) -> None:

@@ -55,7 +55,7 @@ class StoredRows:
         read_exactly(path, 0, memoryview(size))
         (num_bytes,) = struct.unpack("<Q", size)
         if num_bytes > MAX_HEADER_BYTES:
-            raise Corrupt(f"{path} is not the aggregator's state of this run's model")
+            raise Corrupt(f"{path} does not hold valid aggregator state for this run's model")
         text = bytearray(num_bytes)
         read_exactly(path, 8, memoryview(text))
         try:
@@ -63,7 +63,7 @@ class StoredRows:
         except (ValueError, TypeError):
             names = []
         if rows_header(names, layout) != bytes(size + text):
-            raise Corrupt(f"{path} is not the aggregator's state of this run's model")
+            raise Corrupt(f"{path} does not hold valid aggregator state for this run's model")
         row_bytes = FLOAT_BYTES * layout.num_trainable
         first = 8 + num_bytes
         return StoredRows({name: Window(path, first + index * row_bytes) for index, name in enumerate(names)})

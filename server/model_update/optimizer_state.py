@@ -71,7 +71,7 @@ class StoredState:
         seen = bytearray(len(expected))
         read_exactly(path, 0, memoryview(seen))
         if seen != expected:
-            raise Corrupt(f"{path} is not the {optimizer.name} state of this run's model")
+            raise Corrupt(f"{path} does not hold valid {optimizer.name} state for this run's model")
         return StoredState(path, len(expected), len(optimizer.initial_states))
 
     def read(self, start: int, stop: int) -> States:

@@ -1,4 +1,4 @@
-"""The update file format: float32 differences of trainable values, then float32 buffers, then int64 counters."""
+"""The update file format: float32 differences of trainable values, then float32 buffers, then int64 buffers."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def float_tensor_at(layout: Layout, position: int) -> TensorSpec:
         if position < tensor.size:
             return tensor
         position -= tensor.size
-    raise IndexError(f"the layout has no float value {position} past its last")
+    raise IndexError(f"the index is {position} past the end of the model's floating-point values")
 
 
 def _list_float_tensors(layout: Layout) -> Iterator[TensorSpec]:

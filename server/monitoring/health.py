@@ -163,7 +163,7 @@ def _seconds_left(deadline: float) -> float:
     """Return the seconds until the deadline, or raise TimeoutError if it has passed."""
     left = deadline - time.monotonic()
     if left <= 0:
-        raise TimeoutError("the exchange took too long")
+        raise TimeoutError("the HTTP request took too long")
     return left
 
 

@@ -1,4 +1,4 @@
-"""Format refusals so that a reason shared by several sites, attempts or rounds is printed once."""
+"""Format the reasons why sites refused to take part, printing a repeated reason only once."""
 
 from __future__ import annotations
 

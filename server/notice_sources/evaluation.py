@@ -37,7 +37,10 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
     text = f"The server learns {', '.join(evaluation.pooled_metrics)} and the example counts only pooled over sites."
     yield Notice("evaluation_masked", text, "info")
     if plan.aggregator.name != "mean":
-        text = "Pooled metrics are means, not medians: one Byzantine site can choose the best model or meet the target."
+        text = (
+            "Securely aggregated metrics are means, not medians: one Byzantine site can choose the best model or "
+            "meet the target."
+        )
         yield Notice("evaluation_not_robust", text)
 
 

@@ -26,7 +26,7 @@ def describe_direction(plan: Plan) -> Iterator[Notice]:
         yield Notice("metric_direction", f"{text} ({source})", "info")
     else:
         fix = 'set goal = "min" or "max" under [evaluation]'
-        yield Notice("metric_direction", f"{text} (assumed, because the name does not tell); {fix}")
+        yield Notice("metric_direction", f"{text} (assumed, because it cannot be inferred from the name); {fix}")
 
 
 def check_reported(plan: Plan, reported: Collection[str]) -> Iterator[Notice]:

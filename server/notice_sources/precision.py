@@ -1,7 +1,8 @@
-"""Run notices for every way in which an aggregate can differ from the plain weighted mean.
+"""Warnings for the operator when clipping, rounding or capped weights make an aggregate differ from plain FedAvg.
 
-They use only what the server learns anyway: the plan, the session, the unmasked sums and, under sketches and shares,
-the norms of the updates. Under central DP they do not depend on the sum, which has no noise yet.
+They use only what the server learns anyway: the plan, the secure aggregation parameters, the unmasked sums and, in the
+modes ``sketch`` and ``shares``, the norms of the updates. Under central DP they do not depend on the sum, which has no
+noise yet.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ _CLIPPED_ABOVE = {Mode.SKETCH: 0.92, Mode.SHARES: 0.99}
 
 STALENESS_CAPPED = Notice(
     "secagg_staleness_capped",
-    "the newest updates were given less weight than buffer.staleness specifies, so that none stands out of the sum; "
+    "the newest updates were given less weight than buffer.staleness specifies, so that none dominates the "
+    "securely aggregated sum; "
     "a larger buffer.size makes this rarer",
 )
 COUNTERS_KEPT = Notice(
@@ -43,7 +45,8 @@ def check_plan_precision(plan: Plan) -> Iterator[Notice]:
         cause = "secure.noise" if plan.protection == "masks" else f"protection {plan.protection!r}"
         yield Notice(
             "secagg_equal_weights",
-            f'with {cause} sites are not weighted by their examples; set aggregator.weighting = "uniform" to confirm',
+            f"with {cause}, sites are not weighted by their example counts; set aggregator.weighting = "
+            '"uniform" to confirm',
         )
     if plan.secure.noise != "none":
         yield Notice(
@@ -73,7 +76,9 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_n
     error = _bound_rounding_error(session, total) / reference
     if error > TOLERANCE:
         size = f"up to {error:.1%} of" if error < 1 else "as large as"
-        yield Notice("secagg_rounding", f"rounding error may be {size} {name}; {_suggest_precision(plan)}")
+        yield Notice(
+            "secagg_rounding", f"secure aggregation's rounding error may be {size} {name}; {_suggest_precision(plan)}"
+        )
 
 
 def check_norms(state: SharingServer) -> Iterator[Notice]:
@@ -110,7 +115,7 @@ def _suggest_precision(plan: Plan) -> str:
     if is_example_weighted(plan):
         fix += " and aggregator.max_examples to the size of the largest site"
     if plan.protection in ("sketch", "shares"):
-        return f"{fix}, or use protection 'masks' or 'groups', which have wider words"
+        return f"{fix}, or use protection 'masks' or 'groups', which use wider integers"
     return f"{fix}, or leave secure.max_word_bits out" if plan.secure.max_word_bits else fix
 
 
@@ -119,7 +124,8 @@ def _report_limit(plan: Plan, limit: Limit) -> Notice:
     if limit is Limit.RANGE:
         return Notice(
             "secagg_saturated",
-            "at least one site reduced values that were too large for the sum; unless training diverges, set "
+            "at least one site reduced values that were too large for secure aggregation's integer range; "
+            "unless training diverges, set "
             "secure.clip_norm above the norm of the updates and leave secure.scale and secure.max_word_bits out",
         )
     if limit is Limit.CLIP_NORM:
@@ -151,6 +157,7 @@ def _report_old_format(plan: Plan, session: SessionDescriptor) -> Notice:
         limits += f" and caps weights at {examples:,} examples (secure.examples_per_weight)"
     return Notice(
         "secagg_old_format",
-        f"a participant ran an older foedus, so the round used a format that {limits} without reporting it; "
+        f"a participant ran an older foedus, so the round used a secure aggregation format that {limits} "
+        "without reporting it; "
         "upgrade every site, or raise the limits",
     )

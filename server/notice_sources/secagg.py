@@ -1,4 +1,4 @@
-"""Run notices that state what secure aggregation protects and what it does not."""
+"""Notices, shown to a run's operator, that state what secure aggregation protects and what it does not."""
 
 from __future__ import annotations
 
@@ -26,32 +26,42 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
     yield Notice(
         "secagg_protected",
         f"Secure aggregation hides the sites' individual updates. The server sees "
-        f"{_VISIBLE[plan.protection].format(n=fewest)}. Up to {colluders} of a round's sites may collude with it.",
+        f"{_VISIBLE[plan.protection].format(n=fewest)}. This assumes that at most {colluders} of a round's "
+        "sites collude with the server.",
         "info",
     )
     visible = ["the aggregate and the models", "who took part", "each site's step count"]
     if is_example_weighted(plan):
-        visible.append("one site's update if all others have equal or capped example counts (see aggregator.weighting)")
+        visible.append(
+            "one site's update, if all other sites have equal or capped example counts (see aggregator.weighting)"
+        )
     if plan.privacy is not None and plan.privacy.unit == "example":
-        visible.append("each site's training set size, which the ε that it reports can reveal")
+        visible.append("each site's training set size, which can be inferred from its reported ε")
     if plan.evaluation.every and plan.evaluation.protection == "none":
         kind = "noised" if plan.evaluation.privacy else "exact"
         visible.append(f"each site's {kind} evaluation metrics (see evaluation.protection)")
     yield Notice(
         "secagg_not_protected",
         f"Secure aggregation does not hide: {'; '.join(visible)}; an update that dominates the sum; the difference "
-        "between sums over different sites. A site with the default policy trusts the server to follow the protocol: "
-        "it also accepts plain runs and repeated starts and, without a pinned roster key, does not verify the roster.",
+        "between sums over different sets of sites. A site with the default policy trusts the server to follow "
+        "the protocol. "
+        "Such a site also accepts runs without secure aggregation, and runs that reuse an earlier run's model. "
+        "It verifies the roster (the signed list of site keys) only if it has pinned the roster key.",
         "info",
     )
     if plan.protection == "shares" and plan.aggregator.name in UNEQUAL_RULES:
-        text = f"The rule {plan.aggregator.name} weights updates unequally, which can reveal one exactly to the server."
+        text = (
+            f"The aggregation rule {plan.aggregator.name} weights updates unequally, which can reveal one site's "
+            "exact update to the server."
+        )
         yield Notice("secagg_unequal_weights", text)
     if fewest < DEFAULT_MIN_SITES:
         yield Notice(
             "secagg_small_cohort",
-            f"A sum may have only {fewest} sites, and then any {fewest - 1} of them can compute the remaining site's "
-            f"update. By default, sites that require protection refuse sums of fewer than {DEFAULT_MIN_SITES}.",
+            f"Secure aggregation may run with only {fewest} sites, and then any {fewest - 1} of them can "
+            "compute the remaining site's "
+            "update. By default, sites that require secure aggregation refuse sums of fewer than "
+            f"{DEFAULT_MIN_SITES} updates.",
         )
     if plan.buffer is not None:
         yield Notice(
@@ -73,5 +83,5 @@ def describe_cohort_changes(submitted: Plan, accepted: Plan) -> Iterator[Notice]
         if value != before[table][key]
     ]
     if changes:
-        text = f"A masked sum needs at least three sites in the same round. Changed {', '.join(changes)}."
+        text = f"Secure aggregation needs at least three sites in the same round. Changed {', '.join(changes)}."
         yield Notice("secagg_plan_adjusted", text)

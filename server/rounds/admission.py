@@ -45,9 +45,11 @@ def find_sum_shares_receipt(fed: Federation, site: str, header: UploadHeader, ro
         return Receipt(True)
     state = session.state
     if not isinstance(state, SharingServer) or signed.sender not in state.waiting or not state.revealing:
-        return Receipt(False, StaleRound.__name__, "no shares of sums are awaited from this site")
+        return Receipt(
+            False, StaleRound.__name__, "secure aggregation is not waiting for aggregated secret shares from this site"
+        )
     if header.num_bytes != state.sum_bytes:
-        reason = f"the shares of sums have {header.num_bytes} bytes, expected {state.sum_bytes}"
+        reason = f"the aggregated secret shares have {header.num_bytes} bytes, expected {state.sum_bytes}"
         return Receipt(False, LayoutMismatch.__name__, reason)
     return None
 
@@ -80,14 +82,17 @@ def is_late(fed: Federation, run: Run, round: Round, site: str, header: UploadHe
         raise StaleRound(f"run {run.id} is a gossip run and accepts no uploads")
     if header.model_sha256 != round.base_sha256:
         raise StaleRound(
-            f"the update starts from model {header.model_sha256[:12]}…, round {round.number} from "
+            f"the update starts from model {header.model_sha256[:12]}…, but round {round.number} starts from "
             f"{round.base_sha256[:12]}…"
         )
     if header.layout_sha256 != layout.digest:
-        raise LayoutMismatch("the update's layout is not the run's", hint="train with the code of the initial model")
+        raise LayoutMismatch(
+            "the update's tensor names, shapes or types differ from those of the run's model",
+            hint="use the same model architecture as the run's initial model",
+        )
     expected = _expected_bytes(fed, run, site, header, layout)
     if header.num_bytes != expected:
-        raise LayoutMismatch(f"the update has {header.num_bytes} bytes, its layout needs {expected}")
+        raise LayoutMismatch(f"the update has {header.num_bytes} bytes, but the run's model needs {expected}")
     if round.state is RoundState.COLLECTING:
         return False
     newest = fed.rounds.last(run.id)
@@ -100,14 +105,14 @@ def is_late(fed: Federation, run: Run, round: Round, site: str, header: UploadHe
     open_next = newest is not None and (newest.number, newest.state) == (round.number + 1, RoundState.COLLECTING)
     if open_next or newest == round:
         return True
-    raise StaleRound(f"round {round.number} has closed, and so has the one after it")
+    raise StaleRound(f"round {round.number} has closed, and so has the one after it: the update is too late to use")
 
 
 def _expected_bytes(fed: Federation, run: Run, site: str, header: UploadHeader, layout: Layout) -> int:
     """Return the expected size of a plain, masked or secret-shared update."""
     if bool(header.masked) != (run.plan.protection != "none"):
         raise InvalidUpdate(
-            f"the update is {'' if header.masked else 'not '}masked, the run's protection is {run.plan.protection}"
+            f"the update is {'' if header.masked else 'not '}masked, but the run's protection is {run.plan.protection}"
         )
     if not header.masked:
         return layout.update_bytes

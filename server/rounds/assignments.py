@@ -1,4 +1,7 @@
-"""Assignments and releases, rebuilt from the database whenever they are sent."""
+"""Messages that ask a site to train or evaluate (assignments) or end such a request (releases).
+
+They are rebuilt from the database whenever they are sent.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Correct the best model of runs recorded under schema 9, which maximised every metric except ``loss``."""
+"""Correct the best model of old runs (database schema 9), which maximised every metric except ``loss``."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The update buffer of an asynchronous run, read from the database.
+"""The update buffer of an asynchronous (FedBuff) run: database queries for who is training and which updates wait.
 
-A round fills the buffer once. An assignment keeps its round number however many rounds pass, and a site is reassigned
-only after its update is aggregated. Each site therefore has at most one assignment or buffered update.
+A round ends when the buffered updates are aggregated. A request to train (an assignment) keeps the number of the round
+that issued it, which gives the update's staleness. A site trains again only after its update is aggregated, so it has
+at most one open assignment or buffered update.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ def check_staleness(buffer: Buffer, delay: int) -> str:
     """Return the reason for rejecting an update of staleness ``delay``, or "" if it is acceptable."""
     if delay <= buffer.max_staleness:
         return ""
-    return f"its model is {delay} versions old, buffer.max_staleness is {buffer.max_staleness}"
+    return (
+        f"the update is too stale: its model is {delay} versions old, and buffer.max_staleness is "
+        f"{buffer.max_staleness}"
+    )
 
 
 def list_training(fed: Federation, run: Run, site: str | None = None) -> list[BufferEntry]:

@@ -107,7 +107,7 @@ def handle_member_report(fed: Federation, site: str, report: Evaluation | Delive
     """
     part = fed.participations.find(report.work, site)
     if part is None or fed.runs.find(report.work.run).plan.gossip is None:
-        raise StaleRound(f"{site} was not asked for {report.work}")
+        raise StaleRound(f"{site} has no assignment for {report.work}")
     if report.work.phase is not Phase.MIX:
         if fed.collector.record_report(site, report) and isinstance(report, Evaluation):
             name = "model_trained" if report.work.phase is Phase.TRAIN else "model_adopted"

@@ -1,4 +1,4 @@
-"""Dispatch of assignments and collection of the sites' responses."""
+"""Send a round's training or evaluation requests to the sites, and collect their responses."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ async def _run_phases(
 
 
 def _exclude(fed: Federation, evaluation: Work, sites: set[str]) -> None:
-    reason = "not in the secure aggregation of the metrics"
+    reason = "not included in the secure aggregation of the metrics"
     for site in sorted(sites):
         fed.participations.settle(evaluation, site, Verdict.ABSENT, reason=reason)
         fed.sessions.send(site, Release(evaluation.pooling, Outcome.LATE, reason))
@@ -116,7 +116,7 @@ def _build_request(work: Work, session: SecAggSession) -> Question:
 def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: int) -> SecAggSession:
     plan, roster, keys = run.plan, fed.rosters.latest(), fed.registry.signing_keys()
     if roster is None:
-        raise ConfigError("there is no roster", hint="sign one with 'foedus roster sign'")
+        raise ConfigError("there is no roster (signed list of site keys)", hint="sign one with 'foedus roster sign'")
     ready = {site_id(keys[site]) for site in _find_ready(fed, round) & keys.keys()} & roster.by_id.keys()
     colluders = resolve_colluders(plan, len(ready))
     least = max(plan.secure.min_sites, colluders + plan.secure.min_honest)

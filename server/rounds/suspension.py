@@ -34,8 +34,9 @@ def suspend_distrusted(fed: Federation) -> None:
         return
     for site, reputation in fed.registry.list_distrusted(policy.suspend_above, policy.after_rounds).items():
         reason = (
-            f"its rejection rate is {reputation.rejection_rate:.3g} after {reputation.rounds_judged} rounds, "
-            f"reputation.suspend_above is {policy.suspend_above:g}"
+            f"the rejection rate of the site's updates is {reputation.rejection_rate:.3g} after "
+            f"{reputation.rounds_judged} rounds, "
+            f"and reputation.suspend_above is {policy.suspend_above:g}"
         )
         suspended = fed.registry.change("site", site, "suspend", reason)
         fed.feed.publish("site_suspended", site=site, detail=reason)

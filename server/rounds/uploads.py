@@ -102,7 +102,7 @@ class UploadReceiver:
             DiskFull: The chunk cannot be stored. Earlier chunks are kept.
         """
         if incoming.replaced:
-            raise StaleRound("the upload continues in another stream of the same site")
+            raise StaleRound("this upload was replaced by a newer attempt from the same site")
         with self._pause_on_store_error(incoming.header):
             incoming.file.write(offset, data)
         self._fed.collector.keep_alive(incoming.site)
@@ -252,7 +252,7 @@ class UploadReceiver:
                     del self._reservations[key]
             # The state may have changed during the await, so check again. There is no await below.
             if not newest:
-                raise StaleRound("the upload continues in another stream of the same site")
+                raise StaleRound("this upload was replaced by a newer attempt from the same site")
             admitted = self._admit(site, header)
             if isinstance(admitted, Receipt):
                 return admitted

@@ -1,4 +1,4 @@
-"""Byzantine-robust selection from pairwise distances, for the modes ``sketch`` and ``shares``.
+"""Byzantine-robust selection from pairwise distances, for the secure aggregation modes ``sketch`` and ``shares``.
 
 Bulyan's first stage selects sites. Its second stage runs on the means of groups of the selected sites.
 

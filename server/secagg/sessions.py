@@ -63,7 +63,10 @@ class SecAggSession:
     def require_own(self, site: str, signed: SignedMessage) -> None:
         """Raise AccessDenied for a message in another site's name."""
         if signed.sender != self.id_of(site):
-            raise AccessDenied(f"{site} sent a message of site {signed.sender.hex()[:12]}, expected its own")
+            raise AccessDenied(
+                f"{site} sent a secure aggregation message with the sender id {signed.sender.hex()[:12]}, "
+                "expected its own"
+            )
 
     @property
     def waiting(self) -> frozenset[str]:

@@ -1,4 +1,8 @@
-"""Files uploaded in mode ``shares``: each dealer's encrypted shares, and each holder's shares of the sums."""
+"""Files that sites upload in the secure aggregation mode ``shares``.
+
+As a dealer, a site uploads encrypted secret shares of its update for the other sites. As a holder of the others'
+shares, it later uploads their weighted sums, from which the server reconstructs the aggregate.
+"""
 
 from __future__ import annotations
 
@@ -68,4 +72,6 @@ def require_elements(path: Path) -> None:
     with storage_errors(f"reading {path}"), path.open("rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
             if len(chunk) % ELEMENT_BYTES or (np.frombuffer(chunk, "<u8") >= P).any():
-                raise abort(AbortCode.BAD_MESSAGE, "a field element is not below 2^61 - 1")
+                raise abort(
+                    AbortCode.BAD_MESSAGE, "an uploaded secret share is out of range: a value is not below 2^61 - 1"
+                )

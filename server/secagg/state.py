@@ -90,7 +90,7 @@ def compute_upload_size(state: SecAggState, site: bytes) -> int:
     """
     if isinstance(state, SharingServer) and uses_shares(state):
         if site not in state.survivors:
-            raise StaleRound("the updates are shared without this site")
+            raise StaleRound("secure aggregation has moved on to secret-sharing the updates without this site")
         return state.deal_bytes(site)
     return state.descriptor.num_words * state.descriptor.ring.word_bytes
 

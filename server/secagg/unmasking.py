@@ -1,4 +1,4 @@
-"""Unmasking of a finished session into one mean update, or one per group.
+"""The last step of secure aggregation: remove the masks to obtain one mean update, or one per group of sites.
 
 Shape suffixes: D trainable values, N means.
 """

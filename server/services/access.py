@@ -128,7 +128,8 @@ class AccessControl:
             )
         if who.expires <= self.now():
             raise CertificateExpired(
-                f"the certificate of {who.identity.role} {who.name!r} has expired", hint="check the clock; join again"
+                f"the certificate of {who.identity.role} {who.name!r} has expired",
+                hint="check the clock; if it is correct, join again with a new invitation",
             )
         if who.identity.role != "anonymous":
             self.registry.authorise(who.identity, who.key_sha256)
@@ -145,14 +146,19 @@ class AccessControl:
                 self.limits.calls_per_second, self.limits.burst, self.limits.burst, now
             )
         if not bucket.take(now):
-            raise RateLimited(f"more than {self.limits.calls_per_second:g} calls per second", hint="slow down")
+            raise RateLimited(
+                f"rate limit exceeded: more than {self.limits.calls_per_second:g} calls per second", hint="slow down"
+            )
 
     @contextmanager
     def open_call(self, who: Caller) -> Iterator[None]:
         """Count a call against ``limits.open_calls`` for the duration of the block, or raise RateLimited."""
         key = _rate_limit_key(who)
         if self._open[key] >= self.limits.open_calls:
-            raise RateLimited(f"{self.limits.open_calls} calls are open already", hint="close some of them")
+            raise RateLimited(
+                f"too many concurrent requests: {self.limits.open_calls} calls are open already",
+                hint="close some of them",
+            )
         self._open[key] += 1
         try:
             yield

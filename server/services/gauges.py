@@ -1,4 +1,4 @@
-"""Site gauges, refreshed from the registry and the open sessions on each Prometheus scrape."""
+"""Prometheus gauges about the enrolled and connected sites, refreshed on each scrape."""
 
 from __future__ import annotations
 

@@ -50,7 +50,9 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     ) -> operations_pb2.Run:
         """Receive a plan and its initial model, and start the run."""
         if self.draining:
-            raise Draining("the server is draining and accepts no new runs", hint="submit again after the restart")
+            raise Draining(
+                "the server is draining (shutting down) and accepts no new runs", hint="submit again after the restart"
+            )
         run = await receive_submission(self._fed, request_iterator)
         self._fed.feed.publish("run_queued", run=run.id, detail=run.name)
         self._runs.start(run)
@@ -116,7 +118,7 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
                 changed = await self._runs.pause(run.id)
             case "resume":
                 if self.draining:
-                    raise Draining("the server is draining and cannot resume runs")
+                    raise Draining("the server is draining (shutting down) and cannot resume runs")
                 changed = self._runs.resume(run.id)
             case "stop":
                 changed = await self._runs.stop(run.id)
@@ -150,7 +152,10 @@ class OperationsService(operations_pb2_grpc.OperationsServicer):
     async def SubmitQuery(self, request: operations_pb2.SubmitQueryRequest, context: Context) -> operations_pb2.Query:
         """Validate and start a federated analytics query."""
         if self.draining:
-            raise Draining("the server is draining and accepts no new queries", hint="submit again after the restart")
+            raise Draining(
+                "the server is draining (shutting down) and accepts no new queries",
+                hint="submit again after the restart",
+            )
         return views.query_summary_to_pb(self._queries.submit(request.query_json))
 
     async def ShowQuery(

@@ -61,7 +61,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
                 self._access.throttle(who)
                 self._handler.handle(session, site_message_from_pb(message))
         except TimeoutError:
-            session.closing = f"no message received for {silence:g} s"
+            session.closing = f"the site sent no message for {silence:g} s"
         finally:
             session.end(session.closing)
 
@@ -73,10 +73,10 @@ async def _receive_hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> He
     except TimeoutError:
         first = None
     if first is None:
-        raise ProtocolError("the session ended before Hello")
+        raise ProtocolError("the site disconnected before sending its Hello message")
     hello = site_message_from_pb(first)
     if not isinstance(hello, Hello):
-        raise ProtocolError("a session must begin with Hello")
+        raise ProtocolError("a site's first message must be Hello")
     if not is_compatible(__version__, hello.version):
         raise VersionMismatch(
             f"this server runs foedus {__version__} and the site {hello.version}, more than one minor version apart",

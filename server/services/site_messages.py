@@ -118,19 +118,19 @@ class SessionHandler:
             case ParcelTaken():
                 self.relay.acknowledge(site, message)
             case Hello():
-                raise ProtocolError("Hello was sent twice on one session")
+                raise ProtocolError("the site sent its Hello message twice on one connection")
 
     def _check_peer_record(self, site: str, record: PeerRecord) -> None:
         """Check a peer record against the authenticated site. Peers cannot, as they do not see this certificate."""
         record.require_signed(self.fed.config.federation)
         if (record.site, record.signing_key) != (site, self.fed.registry.signing_keys().get(site)):
-            raise AccessDenied(f"{site!r} sent a peer record that does not match its own name and signing key")
+            raise AccessDenied(f"{site!r} sent a gossip peer record that does not match its own name and signing key")
 
     def _handle_ready(self, site: str, message: Ready) -> None:
         fed, work = self.fed, message.work
         part, round = fed.participations.find(work, site), fed.rounds.find(work.run, work.round)
         if work.phase is not Phase.PREPARE or part is None or round is None:
-            raise StaleRound(f"{site} was not asked for {work}")
+            raise StaleRound(f"{site} has no assignment for {work}")
         if part.verdict is not Verdict.ASKED or message.model_sha256 != round.base_sha256:
             return  # a duplicate, or the assignment was cancelled and the site already notified
         fed.participations.settle(work, site, Verdict.ACCEPTED)
@@ -141,7 +141,7 @@ class SessionHandler:
         fed, work = self.fed, message.work
         part = fed.participations.find(work, site)
         if part is None:
-            raise StaleRound(f"{site} was not asked for {work}")
+            raise StaleRound(f"{site} has no assignment for {work}")
         if part.verdict is Verdict.ASKED:
             fed.participations.settle(work, site, Verdict.REFUSED, code=message.code, reason=message.reason)
             fed.metrics.count_update(Verdict.REFUSED, message.code)
@@ -161,7 +161,7 @@ class SessionHandler:
         part = fed.participations.find(work, site)
         round = fed.rounds.find(work.run, work.round)
         if work.phase is not Phase.EVALUATE or part is None or round is None:
-            raise StaleRound(f"{site} was not asked for {work}")
+            raise StaleRound(f"{site} has no assignment for {work}")
         if part.verdict is not Verdict.ASKED:
             return
         if message.model_sha256 != round.model_sha256:
@@ -196,4 +196,4 @@ class SessionHandler:
         fed = self.fed
         asked = fed.queries.asked_site(work.run, site) if work.phase is Phase.QUERY else None
         if asked is None and fed.participations.find(work.pooled_evaluation or work, site) is None:
-            raise StaleRound(f"{site} was not asked for {work}")
+            raise StaleRound(f"{site} has no assignment for {work}")

@@ -40,7 +40,7 @@ async def receive_submission(fed: Federation, requests: AsyncIterator[operations
     """
     first = await receive_next(requests)
     if first is None or first.WhichOneof("body") != "header":
-        raise ProtocolError("a submission must begin with its header")
+        raise ProtocolError("a run submission must begin with its header")
     header = first.header
     if len(header.plan_json) > MAX_PLAN_BYTES:
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
@@ -79,7 +79,7 @@ async def _receive(
         while received < size:
             message = await receive_next(requests)
             if message is None or message.WhichOneof("body") != "chunk":
-                raise CorruptTransfer(f"the model ended after {received} of {size} bytes")
+                raise CorruptTransfer(f"the upload of the initial model ended after {received} of {size} bytes")
             data = message.chunk.data
             if not data or message.chunk.offset != received or received + len(data) > size:
                 raise CorruptTransfer(f"the model's chunk at byte {message.chunk.offset} has the wrong offset or size")

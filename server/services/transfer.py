@@ -54,7 +54,7 @@ class TransferService:
         )
         if source is None:
             if not may_fetch(self._fed, site, sha256):
-                raise AccessDenied(f"no open assignment of {site!r} uses model {sha256[:12]}…")
+                raise AccessDenied(f"download refused: no open assignment of {site!r} uses model {sha256[:12]}…")
             source = self._fed.blobs.path(sha256)
         for offset, data in read_chunks(source, request.offset):
             self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
@@ -90,7 +90,7 @@ def read_chunks(source: Path | FileSlice, offset: int = 0) -> Iterator[tuple[int
     with path.open("rb") as file:
         size = source.num_bytes if isinstance(source, FileSlice) else file.seek(0, 2)
         if offset > size:
-            raise ProtocolError(f"offset {offset} is beyond the end of the file ({size} bytes)")
+            raise ProtocolError(f"the download offset {offset} is beyond the end of the file ({size} bytes)")
         file.seek(first + offset)
         pace = ChunkSizer()
         while data := file.read(min(pace.next_bytes(), size - offset)):

@@ -40,7 +40,9 @@ def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:
     for row in store.query("SELECT * FROM events ORDER BY seq"):
         head = _digest(head, row["unix_seconds"], row["name"], row["fields"])
         if head != row["digest"]:
-            raise Corrupt(f"audit log entry {row['seq']} ({row['name']}) breaks the hash chain")
+            raise Corrupt(
+                f"audit log entry {row['seq']} ({row['name']}) breaks the hash chain: the log was altered or damaged"
+            )
         count += 1
         found = found or head == noted
     if not found:

@@ -1,4 +1,4 @@
-"""Per-run privacy reports from the sites' ledgers. The server stores them and cannot verify them."""
+"""Storage of the privacy loss (ε, δ) that each site reports for a run. The server cannot verify it."""
 
 from __future__ import annotations
 

@@ -185,7 +185,7 @@ class Registry:
             raise NotApproved(f"{role} {name!r} is {member.state}", hint="ask the operator")
         if member.certificate_expires is not None and invitation["expires"] <= self._clock.now():
             raise TokenRefused(
-                f"the invitation of {name!r} has expired, and its certificate was issued",
+                f"the invitation of {name!r} has expired, and its certificate was issued already",
                 hint="the certificate is in the home folder that joined; if it is lost, ask for a new invitation",
             )
         return self._with_signing_key(member, signing_key)

@@ -1,4 +1,4 @@
-"""Storage of published rosters. The server distributes them but does not hold the key that signs them."""
+"""Storage of rosters, the operator-signed lists of site keys. The server distributes them but cannot sign them."""
 
 from __future__ import annotations
 

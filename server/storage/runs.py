@@ -68,7 +68,8 @@ class RunRecords:
         run = self.find(id)
         if not changed:
             raise RunStateError(
-                f"run {id} is {run.state} and cannot become {to}", hint=f"it must be {' or '.join(states)}"
+                f"run {id} is {run.state} and its state cannot be changed to {to}",
+                hint=f"this action needs a run that is {' or '.join(states)}",
             )
         return run
 

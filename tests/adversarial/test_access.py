@@ -293,7 +293,7 @@ async def test_site_cannot_access_another_sites_work(tmp_path):
         ):
             await b.connect()
             b.say(message)
-            with pytest.raises(StaleRound, match="b was not asked"):
+            with pytest.raises(StaleRound, match="b has no assignment"):
                 await b.hear("assignment")
         for path in ("FetchModel", "ShowRun", "ListRounds", "ListSites", "Invite", "ChangeSite"):
             method = METHODS[f"/foedus.v1.Operations/{path}"]

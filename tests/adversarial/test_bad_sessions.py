@@ -47,7 +47,7 @@ def evaluation(work, sha256="ab" * 32, num_examples=1, **metrics):
 
 
 FIRST = {
-    "heartbeat": (beat(), ProtocolError, "must begin with Hello"),
+    "heartbeat": (beat(), ProtocolError, "first message must be Hello"),
     "empty": (session_pb2.SiteMessage(), ProtocolError, "empty message"),
     "too old": (hello(version="9.0.0"), VersionMismatch, "more than one minor version apart"),
     "no version": (hello(version=""), ProtocolError, "version is ''"),
@@ -84,15 +84,15 @@ async def test_hanging_up_before_hello(tmp_path):
         site = local.site("a")
         site.dial()
         site.say(None)
-        with pytest.raises(ProtocolError, match="ended before Hello"):
+        with pytest.raises(ProtocolError, match="disconnected before sending its Hello"):
             await site.hear()
 
 
 LATER = {
-    "hello again": (HELLO, ProtocolError, "Hello was sent twice"),
+    "hello again": (HELLO, ProtocolError, "sent its Hello message twice"),
     "empty": (session_pb2.SiteMessage(), ProtocolError, "empty message"),
-    "refusing what was not asked": (refusal(), StaleRound, "was not asked for run abc"),
-    "evaluating what was not asked": (evaluation(WORK), StaleRound, "was not asked for run abc"),
+    "refusing what was not asked": (refusal(), StaleRound, "has no assignment for run abc"),
+    "evaluating what was not asked": (evaluation(WORK), StaleRound, "has no assignment for run abc"),
     "no phase": (refusal(common_pb2.Work(run="a", round=1)), ProtocolError, "phase 0 is unknown"),
     "unknown phase": (beat(common_pb2.Work(run="a", round=1, phase=77)), ProtocolError, "phase 77 is unknown"),
     "no round": (beat(common_pb2.Work(run="a", phase=1)), ProtocolError, "round is 0"),
@@ -296,8 +296,8 @@ async def test_no_evaluation_can_make_a_metric_infinite_or_outweigh_the_cap(tmp_
     ("wrong", "reason"),
     [
         (lambda order: evaluation(order.work, "cd" * 32), "evaluated the wrong model"),
-        (lambda order: evaluation(common_pb2.Work(run=order.work.run, round=1, phase=1)), "was not asked for"),
-        (lambda order: evaluation(common_pb2.Work(run=order.work.run, round=9, phase=2)), "was not asked for"),
+        (lambda order: evaluation(common_pb2.Work(run=order.work.run, round=1, phase=1)), "has no assignment for"),
+        (lambda order: evaluation(common_pb2.Work(run=order.work.run, round=9, phase=2)), "has no assignment for"),
     ],
     ids=["another model", "the wrong phase", "another round"],
 )

@@ -62,11 +62,11 @@ def poisoned(value, where):
         (poisoned(np.nan, 0), {}, "InvalidUpdate", "nan in trainable tensor 'w'"),
         (poisoned(np.inf, 3), {}, "InvalidUpdate", "inf in trainable tensor 'w'"),
         (poisoned(-np.inf, 5), {}, "InvalidUpdate", "-inf in buffer tensor 'running'"),
-        (GOOD[:-1], {}, "LayoutMismatch", "has 31 bytes, its layout needs 32"),
-        (GOOD + b"x", {}, "LayoutMismatch", "has 33 bytes, its layout needs 32"),
-        (GOOD, {"num_bytes": 2**64 - 1}, "LayoutMismatch", "its layout needs 32"),
+        (GOOD[:-1], {}, "LayoutMismatch", "has 31 bytes, but the run's model needs 32"),
+        (GOOD + b"x", {}, "LayoutMismatch", "has 33 bytes, but the run's model needs 32"),
+        (GOOD, {"num_bytes": 2**64 - 1}, "LayoutMismatch", "but the run's model needs 32"),
         (GOOD, {"num_bytes": 0}, "LayoutMismatch", "has 0 bytes"),
-        (GOOD, {"layout_sha256": "cd" * 32}, "LayoutMismatch", "layout is not the run's"),
+        (GOOD, {"layout_sha256": "cd" * 32}, "LayoutMismatch", "differ from those of the run's model"),
         (GOOD, {"model_sha256": "cd" * 32}, "StaleRound", "starts from model cdcdcdcdcdcd"),
     ],
 )
@@ -152,7 +152,7 @@ BROKEN = {
     "a flipped bit": (
         lambda r: [header(r), chunk(0, bytes([GOOD[0] ^ 1]) + GOOD[1:])],
         CorruptTransfer,
-        "do not have the digest",
+        "does not match the SHA-256 digest",
     ),
     "chunk before header": (lambda r: [chunk(0, GOOD)], ProtocolError, "must begin with its header"),
     "nothing at all": (lambda r: [], ProtocolError, "must begin with its header"),
@@ -257,7 +257,7 @@ async def test_newer_upload_stream_replaces_the_older(tmp_path):
         replies = await round.hostile.send([header(round), chunk(await resume_offset(round), GOOD[8:])])
         assert replies[-1].receipt.accepted
         queue.put_nowait(chunk(8, b"\xff" * 24))
-        with pytest.raises(StaleRound, match="continues in another stream"):
+        with pytest.raises(StaleRound, match="replaced by a newer attempt"):
             await typed(older.read())
         shown, _ = await round.finish()
         np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.full(4, 2.0))

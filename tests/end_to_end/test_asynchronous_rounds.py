@@ -181,7 +181,10 @@ async def test_update_of_stale_or_wrong_model_is_rejected(tmp_path):
         for round in (1, 2):
             await trained(a, round, 1.0)
         release = await slow.hear("release")
-        assert (release.work.round, release.reason) == (1, "its model is 2 versions old, buffer.max_staleness is 1")
+        assert (release.work.round, release.reason) == (
+            1,
+            "the update is too stale: its model is 2 versions old, and buffer.max_staleness is 1",
+        )
         receipt = await slow.upload(late, update_bytes(8.0))
         assert (receipt.accepted, receipt.code, receipt.reason) == (False, "StaleRound", release.reason)
         anew = await ordered(slow, 3)
@@ -211,7 +214,9 @@ async def test_late_update_is_dropped_with_zero_max_staleness(tmp_path):
         await local.submit(buffered(rounds=2, size=1, max_staleness=0))
         late = await ordered(slow, 1)
         await trained(a, 1, 2.0)
-        assert (await slow.hear("release")).reason == "its model is 1 versions old, buffer.max_staleness is 0"
+        assert (
+            await slow.hear("release")
+        ).reason == "the update is too stale: its model is 1 versions old, and buffer.max_staleness is 0"
         assert not (await slow.upload(late, update_bytes(8.0))).accepted
         await ordered(slow, 2)
 

@@ -69,7 +69,7 @@ async def test_of_two_streams_the_newer_goes_on(tmp_path, monkeypatch):
     async with uploading(tmp_path, monkeypatch) as (local, site, order, held, upload):
         assert (await site.upload(order, UPDATE, [(10, UPDATE[10:])])).accepted
         held.go.set()
-        with pytest.raises(StaleRound, match="in another stream"):
+        with pytest.raises(StaleRound, match="replaced by a newer attempt"):
             await upload
         assert (await local.ended(order.work.run)).state == "finished"
 

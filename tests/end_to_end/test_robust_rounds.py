@@ -456,7 +456,8 @@ async def test_a_site_that_is_rejected_too_often_is_suspended_by_the_server(tmp_
         (fields,) = journalled(local, "site_suspended")
         assert fields == {
             "name": "e",
-            "reason": "its rejection rate is 0.875 after 3 rounds, reputation.suspend_above is 0.8",
+            "reason": "the rejection rate of the site's updates is 0.875 after 3 rounds, "
+            "and reputation.suspend_above is 0.8",
         }
         # The operator lets it in again: it begins anew.
         change = operations_pb2.ChangeSiteRequest(name="e", action="approve")

@@ -187,7 +187,7 @@ TRAINING = common_pb2.Work(run="r", round=1, phase=common_pb2.PHASE_TRAIN)
         ),
         (
             session_pb2.ServerMessage(assignment=session_pb2.Assignment(work=QUESTION)),
-            "an assignment has the phase query",
+            "analytics query as an Assignment message",
         ),
         (
             session_pb2.ServerMessage(

@@ -83,13 +83,33 @@ def test_impossible(change, key, reason):
         ({"cohort": {"qorum": 1}}, "cohort.qorum", "did you mean quorum?"),
         ({"training": {"epochs": 1, "learnin_rate": 1}}, "training.learnin_rate", "did you mean learning_rate?"),
         ({"server_optimizer": {"name": "fedadam", "taw": 1}}, "taw", "did you mean tau?"),
-        ({"zzzzzz": 3}, "zzzzzz", "remove it"),
+        ({"zzzzzz": 3}, "zzzzzz", f"remove it, or use one of: {', '.join(sorted(Plan.model_fields))}"),
     ],
 )
 def test_unknown_keys(change, key, hint):
     with pytest.raises(ConfigError, match=f"{key} is not a known key") as caught:
         validate(Plan, {**BASE, **change}, "plan.toml")
     assert caught.value.hint == hint
+
+
+def test_unknown_key_without_a_near_match_lists_the_keys_of_its_table():
+    with pytest.raises(ConfigError) as caught:
+        validate(Plan, {**BASE, "training": {"epochs": 1, "lr": 0.05}}, "plan.toml")
+    assert caught.value.hint.startswith("remove it, or use one of: batch_size, epochs, learning_rate, ")
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "entry"),
+    [
+        ("aggregator", "krum", 'name = "krum"'),
+        ("server_optimizer", "fedadam", 'name = "fedadam"'),
+        ("cohort", "all", "key = value"),
+    ],
+)
+def test_value_in_place_of_a_table_shows_the_table_form(key, value, entry):
+    with pytest.raises(ConfigError, match="expected a table") as caught:
+        validate(Plan, {**BASE, key: value}, "plan.toml")
+    assert caught.value.hint == f"write [{key}] on a line of its own, with {entry} below it"
 
 
 def test_a_missing_key():

@@ -244,9 +244,9 @@ async def test_relay_accepts_members_and_serves_only_the_receiver(tmp_path):
             async with connected(trial.homes["eve"]) as eve:
                 address, name = trial.local.address, SERVER_NAME
                 for site, messages, refusal, told in (
-                    (eve, parcel(exchange, eve, berlin), StaleRound, "eve and berlin are not both in"),
-                    (anna, parcel(exchange, anna, eve), StaleRound, "anna and eve are not both in"),
-                    (anna, parcel(outside, anna, berlin), StaleRound, "anna and berlin are not both in"),
+                    (eve, parcel(exchange, eve, berlin), StaleRound, "eve and berlin are not both participants of"),
+                    (anna, parcel(exchange, anna, eve), StaleRound, "anna and eve are not both participants of"),
+                    (anna, parcel(outside, anna, berlin), StaleRound, "anna and berlin are not both participants of"),
                     (eve, parcel(exchange, anna, berlin), AccessDenied, "with its own name and key"),
                     (
                         anna,

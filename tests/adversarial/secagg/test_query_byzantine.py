@@ -155,7 +155,7 @@ async def test_what_a_site_was_not_asked_ends_its_session(trial):
         stranger = trial.local.site(f"stranger-{message.__class__.__name__.lower()}-{message.work.phase}")
         await stranger.connect()
         stranger.say(site_message_to_pb(message))
-        with pytest.raises(StaleRound, match="was not asked"):
+        with pytest.raises(StaleRound, match="has no assignment"):
             await stranger.hear("question")
     (trial.homes[0].path / "hold").unlink()
     shown = await trial.ended(id)

@@ -121,7 +121,7 @@ async def test_a_plain_update_in_a_masked_run_is_rejected(trial):
     await trial.eve.hear(Kind.DELIVER)
     receipt = await trial.eve.upload(np.ones(3, np.float32).tobytes(), num_examples=1)
     assert (receipt.accepted, receipt.code) == (False, "InvalidUpdate")
-    assert "not masked, the run's protection is masks" in receipt.reason
+    assert "not masked, but the run's protection is masks" in receipt.reason
     await trial.is_the_mean_of(*VALUES)
 
 
@@ -148,5 +148,5 @@ async def test_a_masked_update_in_a_plain_run_is_rejected(tmp_path):
         masked = sign(home.signer(), Kind.MASKED, bytes(32), bytes(32)).to_bytes()
         receipt = await eve.raw.upload(order, WORDS.tobytes(), masked=masked)
         assert (receipt.accepted, receipt.code) == (False, "InvalidUpdate")
-        assert "masked, the run's protection is none" in receipt.reason
+        assert "masked, but the run's protection is none" in receipt.reason
         await made.local.ended(run)

@@ -28,8 +28,8 @@ def another_kind(dealt: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("change", "code", "reason"),
     [
-        (lambda dealt: dealt[:-1], "LayoutMismatch", "its layout needs"),
-        (lambda dealt: dealt + b"\0", "LayoutMismatch", "its layout needs"),
+        (lambda dealt: dealt[:-1], "LayoutMismatch", "the run's model needs"),
+        (lambda dealt: dealt + b"\0", "LayoutMismatch", "the run's model needs"),
         (lambda dealt: bytes(len(dealt)), "SecureSumFailed", "there is no message of kind 0"),
         (spoilt_box, "SecureSumFailed", "the encrypted shares are not those that were signed"),
         (another_kind, "SecureSumFailed", "the signature on the agree message"),

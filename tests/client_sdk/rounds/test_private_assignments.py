@@ -62,7 +62,7 @@ def test_it_arrives_as_it_was_given(privacy):
 def test_a_broken_one_is_refused():
     message = wire.server_message_to_pb(order(PRIVACY))
     message.assignment.privacy.noise_multiplier = 1.0
-    with pytest.raises(ProtocolError, match=r"(?s)privacy cannot be read.*exactly one of"):
+    with pytest.raises(ProtocolError, match=r"(?s)invalid privacy settings.*exactly one of"):
         wire.server_message_from_pb(message)
 
 

@@ -139,7 +139,7 @@ async def test_who_refuses_is_not_told_of_as_absent(tmp_path):
         policy = homes["c"].policy
         policy.write_text('protections = ["masks"]\n' + policy.read_text())
         run = await local.submit(gossip(cohort={"minimum": 3}))
-        assert (await local.happened(run, "round_closed")).detail == "2 of 6 deliveries"
+        assert (await local.happened(run, "round_closed")).detail == "2 of 6 deliveries between sites succeeded"
 
 
 async def test_nobody_waits_for_a_model_that_its_receiver_refuses(tmp_path):
@@ -147,4 +147,4 @@ async def test_nobody_waits_for_a_model_that_its_receiver_refuses(tmp_path):
         policy = homes["b"].policy
         policy.write_text(policy.read_text().replace('"*" =', "c ="))
         run = await local.submit(gossip(cohort={"minimum": 3, "deadline_seconds": 3600}))
-        assert (await local.happened(run, "round_closed")).detail == "4 of 6 deliveries"
+        assert (await local.happened(run, "round_closed")).detail == "4 of 6 deliveries between sites succeeded"

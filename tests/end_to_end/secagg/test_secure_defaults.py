@@ -56,7 +56,7 @@ async def test_default_sites_without_roster_key_run_twice_from_one_model(trial, 
     assert f"only {num_sites} sites" in notices["secagg_small_cohort"]
     report = render(describe_run(await trial.local.ended(run)))
     assert f"their sum over at least {num_sites} sites" in report
-    assert "does not verify the roster" in report
+    assert "verifies the roster (the signed list of site keys) only if it has pinned" in report
     assert "equal or capped example counts" in report
     assert not any(home.roster_key.exists() for home in homes)
 
@@ -164,7 +164,7 @@ async def test_repeat_that_omits_or_adds_a_strict_site_is_not_unmasked(trial, st
     assert shown.round == 0
     await assert_mean(trial, (await run_with(first)).id, values)  # the refused attempt does not count as a sum
     notices = await assert_mean(trial, (await run_with(5, "none")).id, VALUES)
-    assert ("strict limits at strict." in notices.get("secagg_repeated_start", "")) == strict_first
+    assert ("strict policy of strict." in notices.get("secagg_repeated_start", "")) == strict_first
 
 
 async def test_default_sites_repeat_without_one_of_them(trial):

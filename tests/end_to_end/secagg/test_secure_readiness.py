@@ -202,7 +202,10 @@ async def test_stale_update_is_cancelled_and_site_trains_again(tmp_path):
             shown = await trial.local.ended(run)
         assert (shown.state, shown.reason) == ("finished", "")
         part = trial.local.fed.participations.find(Work(run, 1, Phase.PREPARE), "site-5")
-        assert (part.verdict, part.reason) == ("absent", "its model is 2 versions old, buffer.max_staleness is 1")
+        assert (part.verdict, part.reason) == (
+            "absent",
+            "the update is too stale: its model is 2 versions old, and buffer.max_staleness is 1",
+        )
         assert trial.local.fed.participations.find(Work(run, 3, Phase.PREPARE), "site-5") is not None
 
 

@@ -85,9 +85,9 @@ async def test_run_waits_for_a_roster(trial):
     await trial.enrol(*VALUES)
     async with serving(trial.local, *trial.homes):
         run = await trial.submit()
-        await trial.until(lambda: trial.local.fed.runs.find(run).reason, "the run says for what it waits")
+        await trial.until(lambda: "5 connected" in trial.local.fed.runs.find(run).reason, "all sites are counted")
         reason = trial.local.fed.runs.find(run).reason
-        assert reason.startswith("waiting for 5 sites with task 'toy', 0 connected; there is no roster")
+        assert reason.startswith("waiting for 5 sites with task 'toy', 5 connected but 0 eligible; there is no roster")
         assert "foedus roster sign" in reason
         await publish(trial)
         await trial.is_the_mean_of(run, *VALUES)
@@ -99,7 +99,10 @@ async def test_site_outside_the_roster_gets_no_assignment(trial):
     await trial.enrol(VALUES[4], 8.0)
     async with serving(trial.local, *trial.homes):
         run = await trial.submit()
-        told = "waiting for 5 sites with task 'toy', 4 connected and in the roster"
+        told = (
+            "waiting for 5 sites with task 'toy', 6 connected but 4 eligible; not in the roster: site-4, site-5 "
+            "(see 'foedus roster sign')"
+        )
         await trial.until(lambda: trial.local.fed.runs.find(run).reason == told, told)
         await change_site(trial, "site-5", "suspend")
         await publish(trial)

@@ -36,7 +36,7 @@ def after(run: Plan, protection: Protection, *, named: bool = False, state: Roun
 
 def test_aborted_groups_fallback_ends_the_run() -> None:
     assert after(SKETCHED, "sketch") == "groups"
-    with pytest.raises(SecureSumFailed, match="of no use; every group was summed, so none can be held out"):
+    with pytest.raises(SecureSumFailed, match="of no use; every group's sum was already unmasked, so no group is left"):
         after(SKETCHED, "groups", named=True)
 
 

@@ -49,7 +49,7 @@ def test_histories_add_up_by_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_a_state_of_another_model_or_no_state_is_corrupt(tmp_path: Path) -> None:
     written = add_to_histories(None, _updates(tmp_path, 1, "ab"), LAYOUT, tmp_path / "state")
     other = Layout((TensorSpec("w", (D + 1,), "float32", Role.TRAINABLE),))
-    with pytest.raises(Corrupt, match="is not the aggregator's state"):
+    with pytest.raises(Corrupt, match="does not hold valid aggregator state"):
         StoredRows.open(written.path, other)
     for content in (
         b"",

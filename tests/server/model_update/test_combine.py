@@ -216,7 +216,7 @@ def test_an_update_cut_short_is_corrupt_and_writes_nothing(tmp_path: Path, kept:
 def test_the_state_of_another_optimizer_or_cut_short_is_corrupt(tmp_path: Path) -> None:
     step = _step(tmp_path, FedAdam())
     assert step.state is not None
-    with pytest.raises(Corrupt, match="is not the fedyogi state"):
+    with pytest.raises(Corrupt, match="does not hold valid fedyogi state"):
         _step(tmp_path, FedYogi(), "other", state=step.state.path)
     step.state.path.write_bytes(step.state.path.read_bytes()[:-1])
     with pytest.raises(Corrupt, match=r"next\.state ends after"):

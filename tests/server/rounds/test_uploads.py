@@ -95,7 +95,7 @@ async def test_shares_of_sums_that_were_taken_are_not_replaced_in_another_sites_
     before, bad = taken.read_bytes(), bytes(run.collection.sum_bytes)
     own = SignedMessage.from_bytes(run.sites[eve].sent[-1])
     forged = SignedMessage(Kind.SUM, own.sid, silent, own.body, own.signature)
-    with pytest.raises(AccessDenied, match=f"s0 sent a message of site {silent.hex()[:12]}"):
+    with pytest.raises(AccessDenied, match=f"s0 sent .* with the sender id {silent.hex()[:12]}"):
         await server.upload("s0", bad, forged.to_bytes())
     assert (await server.upload("s0", bad, own.to_bytes())).accepted  # it was before; what it is now, nobody looks at
     assert taken.read_bytes() == before
