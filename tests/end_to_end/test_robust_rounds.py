@@ -256,7 +256,7 @@ def journalled(local, name):
         (
             {"name": "krum", "f": 1, "pre": ["bucketing"]},
             5,
-            "needs 5 sites .* got 3 after bucketing",
+            "needs 5 sites .* got 3: bucketing reduced .* to 3 buckets",
             "raise cohort.quorum",
         ),
     ],

@@ -112,7 +112,7 @@ async def test_words_that_are_not_those_signed_are_in_no_answer(trial):
     eve.answer(await eve.hear(Kind.DELIVER))
     message, words = eve.masked(7)
     for wrong in (b"", words[:-1], words + b"\0", bytes(8), words * 2):
-        await refused(trial, eve, "not the 8 bytes that were signed", message, wrong)
+        await refused(trial, eve, "signed digest or the expected size of 8 bytes", message, wrong)
     assert honest(await trial.ended(id)) == ("absent", "")
 
 

@@ -113,7 +113,7 @@ async def test_words_that_are_not_those_signed_are_rejected(trial):
     trial.eve.masked(1.0)
     receipt = await trial.eve.upload(WORDS.tobytes(), trial.eve.site.sent[-1])
     assert (receipt.accepted, receipt.code) == (False, "SecureSumFailed")
-    assert "not the 12 bytes that were signed" in receipt.reason
+    assert "signed digest or the expected size of 12 bytes" in receipt.reason
     await trial.is_the_mean_of(*VALUES)
 
 

@@ -30,8 +30,8 @@ def another_kind(dealt: bytes) -> bytes:
     [
         (lambda dealt: dealt[:-1], "LayoutMismatch", "the run's model needs"),
         (lambda dealt: dealt + b"\0", "LayoutMismatch", "the run's model needs"),
-        (lambda dealt: bytes(len(dealt)), "SecureSumFailed", "there is no message of kind 0"),
-        (spoilt_box, "SecureSumFailed", "the encrypted shares are not those that were signed"),
+        (lambda dealt: bytes(len(dealt)), "SecureSumFailed", "unknown secure aggregation message kind 0"),
+        (spoilt_box, "SecureSumFailed", "the encrypted shares do not match their signed digests"),
         (another_kind, "SecureSumFailed", "the signature on the agree message"),
     ],
 )

@@ -41,7 +41,10 @@ async def change_run(trial, run, action):
     [
         ('protections = ["none"]\n', "SiteVeto: the run's protection is masks, but the site's policy allows none"),
         ("[secure]\nmin_sites = 7\n", "PolicyRefused: policy: min_sites is 5, this site expects 7"),
-        ("[secure]\nlargest_clip_norm = 5.0\n", "PolicyRefused: policy: the clip norm 10 is outside 1e-06 to 5"),
+        (
+            "[secure]\nlargest_clip_norm = 5.0\n",
+            "PolicyRefused: policy: the clip norm 10 is outside this site's allowed range, 1e-06 to 5",
+        ),
         ("[secure]\ncolluding_percent = 40\n", "tolerates 2 colluding sites, this site expects 3 of 6"),
     ],
 )
