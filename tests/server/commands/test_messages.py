@@ -1,7 +1,6 @@
 """Hints and labels in the output of the operator's commands."""
 
 import pytest
-
 from foedus.errors import ConfigError
 from foedus.protos.v1 import operations_pb2
 from foedus.server.commands.run_format import format_event
