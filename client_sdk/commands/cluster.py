@@ -64,7 +64,7 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
         explain_choice(chosen.plan, chosen.hardware),
         f"Best: {describe(best)}, at most {accumulation} micro-batches per replica and step. In site.toml, "
         f"under [tasks.{task}]:",
-        f"    layout = {_format_layout(chosen.layout.model_dump())}",
+        f"    layout = {format_layout(chosen.layout.model_dump())}",
         "and under [cluster]:",
         f"    micro_batch_size = {chosen.settings.micro_batch_size}",
         *(["    recompute = true"] if chosen.settings.recompute else []),
@@ -124,7 +124,7 @@ def _load_site_task(home: Path, name: str, processes: int | None) -> SiteTask:
     )
 
 
-def _format_layout(layout: dict[str, int | bool]) -> str:
+def format_layout(layout: dict[str, int | bool]) -> str:
     axes = [f"{name} = {str(value).lower()}" for name, value in layout.items() if value is True or value > 1]
     return f"{{ {', '.join(axes) or 'dp = 1'} }}"
 

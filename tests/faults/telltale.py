@@ -17,9 +17,8 @@ from typing import Any
 from eager_sites import hurry, serve
 from foedus.cli import main
 from foedus.core import logs
-from foedus.privacy.secagg.client import masking, sketching
-from foedus.privacy.secagg.client import share_update as sharing_updates
-from foedus.privacy.secagg.server import share_verification as judging
+from foedus.privacy.secagg.client import masking, share_update, sketching
+from foedus.privacy.secagg.server import share_verification
 from foedus.privacy.secrets import Secret
 
 SHORTEST_BYTES, LONGEST_TEXT = 16, 100  # what is longer as text is a whole state, of what is noted by itself
@@ -57,7 +56,7 @@ def note_updates(module: Any) -> None:
 
 
 def note_products() -> None:
-    real = judging.squared_distances
+    real = share_verification.squared_distances
 
     def noted(gram_NN: Any, *args: Any) -> Any:
         squared_PP = real(gram_NN, *args)
@@ -65,7 +64,7 @@ def note_products() -> None:
             note(f"{NUMBER}{number}")
         return squared_PP
 
-    judging.squared_distances = noted
+    share_verification.squared_distances = noted
 
 
 async def with_threads_for_all() -> None:
@@ -76,7 +75,7 @@ async def with_threads_for_all() -> None:
 
 if __name__ == "__main__":
     note_secrets()
-    for module in (masking, sketching, sharing_updates):
+    for module in (masking, sketching, share_update):
         note_updates(module)
     note_products()
     if sys.argv[2] == "sites":

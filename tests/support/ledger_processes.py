@@ -11,12 +11,11 @@ from pathlib import Path
 
 import foedus.client_sdk.ledger.chain as chain_module
 import foedus.client_sdk.ledger.ledger as ledger_module
-from foedus.client_sdk.ledger import chain as counter
 from foedus.client_sdk.ledger.chain import Chain
 from foedus.client_sdk.ledger.entries import Charge, Released, Use
 from foedus.client_sdk.ledger.ledger import Ledger
 from foedus.client_sdk.ledger.settings import DatasetSettings
-from foedus.client_sdk.storage import hash_chain as chained_file
+from foedus.client_sdk.storage import hash_chain
 from foedus.core import files
 from foedus.core.clock import ManualClock
 from foedus.errors import BudgetExhausted
@@ -25,7 +24,7 @@ from killed_at_a_line import killed_at
 
 ROUND = DiscreteGaussianSum(l2_sensitivity=1.0, site_variance=25.0, num_sites=1, num_coordinates=1)  # quickly priced
 LIMITS = DatasetSettings(max_epsilon=1.6)  # of three such rounds
-WATCHED = {module.__file__ for module in (chained_file, chain_module, ledger_module, counter, files)}
+WATCHED = {module.__file__ for module in (hash_chain, chain_module, ledger_module, files)}
 
 
 def ledger_in(folder: Path) -> Ledger:

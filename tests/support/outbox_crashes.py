@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import foedus.client_sdk.storage.outbox as outbox_module
-from foedus.client_sdk.storage import database as outbox_rows
+from foedus.client_sdk.storage import database
 from foedus.client_sdk.storage.outbox import Outbox, UpdateMetadata
 from foedus.core import files
 from foedus.core.clock import ManualClock
@@ -17,7 +17,7 @@ from killed_at_a_line import killed_at
 
 MODEL, LAYOUT = "a" * 64, "b" * 64
 BLOCKS = [b"one" * 1000, b"two" * 1000]
-WATCHED = {module.__file__ for module in (outbox_module, files, outbox_rows)}
+WATCHED = {module.__file__ for module in (outbox_module, files, database)}
 STEPS = ("opened", "begun", "put", "delivered", "released")
 
 

@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.errors import ConfigError, PolicyRefused
-from foedus.privacy.secagg.client import masking
-from foedus.privacy.secagg.client import share_update as sharing_updates
+from foedus.privacy.secagg.client import masking, share_update
 from foedus.privacy.secagg.crypto.padding import PADDING_VALUES
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.protocol import share_sizes as share_terms
@@ -159,7 +158,7 @@ def test_in_the_shares_is_this_update(home, monkeypatch):
         shared.append(update_D.tolist())
         return masking.encode_input(session, update_D, seed)
 
-    monkeypatch.setattr(sharing_updates, "encode_input", noted)
+    monkeypatch.setattr(share_update, "encode_input", noted)
     previewed(home, SHARED)
     assert shared == [[1.0] * 9] + [[0.0] * 9] * 9
 

@@ -17,7 +17,7 @@ from foedus.client_sdk.cluster.jobs.probe_result import ProbedBlock, ProbedSite,
 from foedus.client_sdk.cluster.jobs.site_task import SiteTask
 from foedus.client_sdk.cluster.jobs.timeline import merge_traces
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
-from foedus.client_sdk.commands.cluster import _format_layout
+from foedus.client_sdk.commands.cluster import format_layout
 from foedus.client_sdk.commands.site import site
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.task_source import code_sha256
@@ -162,7 +162,7 @@ def test_the_commands_measure_choose_and_record(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("layout", [ParallelLayout(), ParallelLayout(tp=2, pp=2), ParallelLayout(dp=4, shard=True)])
 def test_printed_layout_parses_to_the_chosen_one(layout):
-    printed = tomllib.loads(f"layout = {_format_layout(layout.model_dump())}")
+    printed = tomllib.loads(f"layout = {format_layout(layout.model_dump())}")
     assert ParallelLayout(**printed["layout"]) == layout
 
 

@@ -13,7 +13,7 @@ from foedus.privacy.secagg.parameters.sketch import update_norm_bound
 from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_norm_proof, deal_shares
 from foedus.privacy.secagg.protocol.messages import Unmask
 from foedus.privacy.secagg.protocol.share_messages import Products, SumShares
-from foedus.privacy.secagg.server import share_verification as judging
+from foedus.privacy.secagg.server import share_verification
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.dealer_checks import DealerCheck
@@ -248,7 +248,7 @@ def test_two_colluders_that_wrap_around_are_refused_by_the_proof_and_by_nothing_
     for update_D in run.updates.values():
         update_D[-6:] = 0
     if not proof:
-        monkeypatch.setattr(judging, "check_norms", lambda *_: DealerCheck((), ()))
+        monkeypatch.setattr(share_verification, "check_norms", lambda *_: DealerCheck((), ()))
     run.offer()
     run.send()
     one, two = LIAR, OTHER
@@ -317,7 +317,7 @@ def test_what_is_dealt_behind_the_end_of_an_update_counts_as_its_length(monkeypa
         return rows
 
     monkeypatch.setattr(sketching, "deal_shares", deals)
-    monkeypatch.setattr(judging, "check_norms", lambda *_: DealerCheck((), ()))
+    monkeypatch.setattr(share_verification, "check_norms", lambda *_: DealerCheck((), ()))
     run.deal()
     run.to(MaskingPhase.ACKS)
     assert refused(run) == {LIAR}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from foedus.privacy.secagg.client import share_phases as sharing_site
+from foedus.privacy.secagg.client import share_phases
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
@@ -176,7 +176,7 @@ def test_two_attempts_that_differ_by_one_site_are_not_both_opened_unless_sites_f
 ) -> None:
     """Two honest sites stay in the first, with the colluders T + K; the six others go on to the second."""
     if forgetful:
-        monkeypatch.setattr(sharing_site, "require_single_unmasking", lambda *_: None)
+        monkeypatch.setattr(share_phases, "require_single_unmasking", lambda *_: None)
     staying, victim = HONEST[:2], HONEST[5]
     others = tuple(site for site in TEN.ids if site not in staying)
     first = share_server(TEN, shared(TEN), choose=lambda _: [site for site in others if site != victim])

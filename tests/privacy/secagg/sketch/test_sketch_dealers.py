@@ -11,7 +11,7 @@ from foedus.privacy.secagg.crypto.signing import Kind, sign
 from foedus.privacy.secagg.parameters.sketch import sketch_shift
 from foedus.privacy.secagg.protocol.dealing import SharingScheme
 from foedus.privacy.secagg.protocol.share_messages import Deal, EncryptedShare, attach_shares, detach_shares
-from foedus.privacy.secagg.server import share_verification as judging
+from foedus.privacy.secagg.server import share_verification
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.dealer_checks import DealerCheck
 from foedus.privacy.sharing.field import Elements, P, add
@@ -74,7 +74,7 @@ def test_without_the_test_of_masks_a_liar_brings_together_whom_it_likes(monkeypa
         rows[:, ROWS + 1 + 5] = add(rows[:, ROWS + 1 + 5], np.uint64(offset))  # the mask of the sites 0 and 5
 
     dealing_badly(monkeypatch, [liar], tamper)
-    monkeypatch.setattr(judging, "check_masks", lambda *_: DealerCheck((), ()))
+    monkeypatch.setattr(share_verification, "check_masks", lambda *_: DealerCheck((), ()))
     run.deal()
     run.to(MaskingPhase.ACKS)
     judged = run.collection.candidates

@@ -13,7 +13,7 @@ from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.privacy.secagg.protocol.dealing import SharingScheme, deal_norm_proof
 from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame
 from foedus.privacy.secagg.protocol.share_messages import EncryptedShare, ShareDelivery, detach_shares, hash_proofs
-from foedus.privacy.secagg.server import share_verification as judging
+from foedus.privacy.secagg.server import share_verification
 from foedus.privacy.secagg.server.share_reconstruction import recover_selected_masks
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.privacy.sharing.field import Elements, Integers, P, Stream, add
@@ -107,8 +107,8 @@ def test_were_it_plausible_the_sum_of_sketches_would_still_be_none_of_short_ones
 ) -> None:
     run, liar = start(strict=False)
     dealing_badly(monkeypatch, [liar], wrap_around)
-    monkeypatch.setattr(judging, "find_implausible", lambda *_: ())
-    monkeypatch.setattr(judging, "find_over_norm", lambda *_: ())
+    monkeypatch.setattr(share_verification, "find_implausible", lambda *_: ())
+    monkeypatch.setattr(share_verification, "find_over_norm", lambda *_: ())
     run.collection.choose = lambda judged: judged.sites
     run.deal()
     run.to(MaskingPhase.SUMS)
