@@ -235,7 +235,7 @@ class AggregatorPlan(Settings):
         clip_norm: L2 norm to which updates are clipped before the rule runs.
         reject_norm: L2 norm above which an update is excluded, before clipping.
         pre: Steps after clipping: nearest-neighbour mixing ("nnm"), bucketing, or both.
-        buckets: Updates per bucket.
+        buckets: Bucket size: the number of updates averaged into each bucket.
         reference: For "fltrust": name of the trusted site.
         buffers: "average" aggregates floating-point buffers such as BatchNorm statistics, robustly if the rule is
             robust. "local" does not aggregate them.

@@ -56,6 +56,11 @@ API = {
     "foedus.simulations.local": "LocalFederation",
     "foedus.simulations.flower": "",
 }
+# Keys whose value is derived when a file omits them, whatever default the model declares.
+DERIVED = {
+    "Scenario": ("name", "command"),
+    **dict.fromkeys(("Sum", "Mean", "Variance"), ("scale",)),
+}
 SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):+\n((?:(?:    .*)?(?:\n|\Z))*)", re.MULTILINE)
 BOUNDS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
 
@@ -131,11 +136,15 @@ def render_settings(model: type[BaseModel], path: str = "") -> Iterator[str]:
         key = field.alias or name
         value = None if field.is_required() else to_jsonable_python(field.get_default(call_default_factory=True))
         default = "unset" if value is None else f"`{json.dumps(value)}`"
-        if isinstance(value, dict) and any(find_tables(field.annotation, key)):
+        if name in DERIVED.get(model.__name__, ()):
+            default = "automatic"
+        elif field.is_required():
+            default = "required"
+        elif isinstance(value, dict) and any(find_tables(field.annotation, key)):
             default = ""
         text = require_description(descriptions.get(key) or descriptions.get(name), f"{model.__name__}.{name}")
         kind = describe_type(schema["properties"][key], schema.get("$defs", {}))
-        rows.append((f"`{key}`", kind, "required" if field.is_required() else default, render_docstring(text)))
+        rows.append((f"`{key}`", kind, default, render_docstring(text)))
     yield render_docstring(SECTION.sub("", require_description(schema.get("description"), model.__name__)))
     yield render_table(("Key", "Type", "Default", "Description"), rows)
     for name, field in model.model_fields.items():

@@ -67,7 +67,7 @@ class _Numbers(Settings):
         column: Name of the column.
         low: Lower clipping bound.
         high: Upper clipping bound.
-        scale: Values are rounded to steps of 1/scale. Omitting it does not mean 1: the finest scale that fits is then
+        scale: Values are rounded to steps of 1/scale. If omitted, the finest scale that fits is then
             derived from the range, the record limit and the noise. The query's JSON always holds the scale in use.
     """
 
