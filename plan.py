@@ -608,8 +608,8 @@ class Evaluation(Settings):
             raise ValueError("a target needs evaluation: set every to 1 or more")
         if self.metrics and (self.protection == "none" or self.privacy is not None):
             raise ValueError(
-                'metrics is only for protection = "masks" without [evaluation.privacy]; with that table, list '
-                "the metrics in its bounds"
+                'evaluation.metrics requires evaluation.protection = "masks" and no [evaluation.privacy]; for '
+                "private evaluation, list the metrics in evaluation.privacy.bounds instead"
             )
         if self.privacy is not None and self.metric not in self.privacy.bounds:
             raise ValueError(

@@ -32,7 +32,9 @@ def decide_by_distances(aggregator: Aggregator, geometry: Geometry, *, num_refus
     rule, n, limit = aggregator.rule, geometry.num_updates, aggregator.reject_norm
     if aggregator.pre or aggregator.clip_norm is not None or not isinstance(rule, DistanceRule | PlainRule):
         raise ConfigError(
-            f"{aggregator.name} needs more than the distances between updates, so it cannot run on hidden updates"
+            f"{aggregator.name} as configured needs more than the distances between updates, which are all that "
+            "this secure aggregation mode gives it",
+            hint="use a distance-based rule, without aggregator.pre or aggregator.clip_norm",
         )
     norms_N = geometry.norms_N
     refused = {} if limit is None else find_over_norm(norms_N, limit)

@@ -149,8 +149,8 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
         missing = [name for name, entry in tasks.items() if configured.tasks.get(name) != entry]
         if missing:
             raise ConfigError(
-                f"{home.config} exists and does not have the task {missing[0]} as given by --task and --with",
-                hint="add the task there and allow it in policy.toml; joining again does not change either",
+                f"task {missing[0]} is missing from {home.config}, or differs there from --task and --with",
+                hint="add or update the task there and allow it in policy.toml; joining again changes neither file",
             )
 
 

@@ -43,7 +43,9 @@ class Packing:
     def __post_init__(self) -> None:
         for name, minimum in (("holders", 1), ("blocks", 1), ("colluders", 1), ("dropouts", 0), ("max_faulty", 0)):
             if getattr(self, name) < minimum:
-                raise ConfigError(f"{name} is {getattr(self, name)}, expected at least {minimum}")
+                raise ConfigError(
+                    f"secret sharing parameter {name} is {getattr(self, name)}, expected at least {minimum}"
+                )
         if self.holders < (needed := self.answers_needed + self.dropouts):
             raise ConfigError(
                 describe_shortfall(needed, self.holders, self.colluders, self.dropouts, self.max_faulty, self.blocks)

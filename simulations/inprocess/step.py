@@ -75,7 +75,7 @@ class ModelUpdater:
             except ProtocolError as error:
                 excluded[site] = str(error)
         if not updates.keys() - {self.reference_site}:
-            raise TooFewUpdates("no site has sent a valid update")
+            raise TooFewUpdates(f"{'only the reference' if updates else 'no'} site has sent a valid update")
         if self.reference_site is not None and self.reference_site not in updates:
             raise TooFewUpdates(f"reference site {self.reference_site} has sent no valid update")
         outcome = run_aggregation_step(
