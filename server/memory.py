@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 from contextlib import suppress
 
-M_ARENA_MAX = -8
+M_ARENA_MAX = -8  # mallopt() parameter number, from glibc's malloc.h
 
 
 def share_one_heap() -> None:

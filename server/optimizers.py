@@ -93,6 +93,7 @@ class FedAdam:
     """Adam on the server (Reddi et al. 2021, algorithm 2), with states (m, v) and no bias correction.
 
     m ← β₁m + (1−β₁)Δ, v ← β₂v + (1−β₂)Δ², w ← w + ηm/(√v + τ). The first version of the paper squares m instead of Δ.
+    m and v are the moment estimates, β₁ and β₂ their decay rates, and τ plays the role of Adam's ε.
     """
 
     name: ClassVar[str] = "fedadam"

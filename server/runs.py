@@ -166,7 +166,7 @@ class RunManager:
                 self._fed.metrics.record_round("failed", self._fed.clock.monotonic() - started)
                 self._require_retryable(run, error)
             else:
-                outcome = "failed" if round.state is RoundState.SPENT else "committed"
+                outcome = "failed" if round.state is RoundState.SPENT else "committed"  # SPENT: aborted after unmasking
                 self._fed.metrics.record_round(outcome, self._fed.clock.monotonic() - started)
             run = self._fed.runs.find(run.id)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from ..protos.messages import Hello, ServerMessage, Work
 
-MAX_QUEUED = 256
+MAX_QUEUED = 256  # outgoing messages per site
 
 
 @dataclass(slots=True, eq=False)
@@ -20,7 +20,7 @@ class LiveSession:
     last_seen: float
     working_on: Work | None = None
     outgoing: asyncio.Queue[ServerMessage | None] = field(default_factory=lambda: asyncio.Queue(MAX_QUEUED))
-    closing: str = ""
+    closing: str = ""  # reason for closing; empty while the session is open
 
     def send(self, message: ServerMessage) -> None:
         """Queue a message. If the queue is full, disconnect the site."""
@@ -64,7 +64,7 @@ class Sessions:
     def list_offering(self, task: str, *, peers: bool = False) -> list[str]:
         """Return the sorted names of the sites that offer a task, skipping sessions that are closing.
 
-        With ``peers``, return only sites that have sent a signed peer record.
+        With ``peers``, return only sites that have sent a signed peer record (``peer_card``), which gossip needs.
         """
         return sorted(
             session.site

@@ -15,7 +15,7 @@ from ..privacy.secagg.planning.validation import min_rule_inputs, validate_secag
 from .model_update.staleness import tabulate_staleness_weights
 from .notice_sources.evaluation import validate_evaluation
 
-MAX_COUNT = (1 << 32) - 1
+MAX_COUNT = (1 << 32) - 1  # counts are sent to the sites as uint32
 _SAMPLING_KEYS = ("fraction", "count", "over_selection", "late")
 
 

@@ -1,4 +1,4 @@
-"""Messages that ask a site to answer an analytics query, or end that request. Built from the database."""
+"""Messages that start (``Question``) or end (``Release``) an analytics query at a site, built from the database."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..rounds.assignments import make_query_work
 from ..secagg.sessions import SecAggSession
 from ..storage.queries import StoredQuery
 
-RECENT_QUERIES = 20
+RECENT_QUERIES = 20  # number of latest queries checked for missed releases and leftover sessions
 
 
 def build_query_request(stored: StoredQuery, session: SecAggSession) -> Question:

@@ -154,7 +154,7 @@ def _release_dropouts(fed: Federation, work: Work, session: SecAggSession) -> No
 
 
 def _describe_rules(fed: Federation, site: str) -> str:
-    """Return a caveat for a site that does not normalise cells. Such sites also send no ``secagg_version``."""
+    """Return a caveat for an older site, which does not normalise table values and sends no ``secagg_version``."""
     live = fed.sessions.get(site)
     return OLDER_RULES if live is not None and not live.hello.secagg_version else ""
 

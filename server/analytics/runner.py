@@ -21,7 +21,7 @@ from .coordinator import answer_query
 
 log = logging.getLogger(__name__)
 
-MAX_WAIT_SECONDS = 60.0
+MAX_WAIT_SECONDS = 60.0  # longest that one ``wait`` call blocks
 
 
 class QueryRunner:

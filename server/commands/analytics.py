@@ -12,7 +12,7 @@ from ...core.output import echo, emit, escape, format_time, json_option, table
 from ..monitoring.refusals import group_sites
 from .server import ask_server, operator_option
 
-DIGITS = 8
+DIGITS = 8  # significant digits of a printed value
 
 
 @click.group()

@@ -20,7 +20,7 @@ from ..credentials import OperatorHome
 from ..storage.database import Store
 from ..storage.registry import Registry
 
-AUTHORITY_SECONDS = 20 * 365 * DAY_SECONDS
+AUTHORITY_SECONDS = 20 * 365 * DAY_SECONDS  # lifetime of the root certificate
 OPERATOR = "operator"
 
 

@@ -16,8 +16,8 @@ from ..monitoring.refusals import group_sites
 from ..storage.records import EXCLUDED
 from .run_format import format_notice
 
-WIDTH, HEIGHT = 640, 200
-CELL, CELLS_WIDTH = 14, 460
+WIDTH, HEIGHT = 640, 200  # of a learning curve, in pixels
+CELL, CELLS_WIDTH = 14, 460  # size of a heat map cell and maximum width of a row, in pixels
 FULL_SHADE = 100.0  # multiple of the round's median score at which a cell is darkest
 FAINTEST = 0.08  # minimum shade, which keeps every cell visible
 
@@ -118,7 +118,7 @@ def render(run: Mapping[str, Any]) -> str:
 
 
 def _group_refusals(rounds: Sequence[Mapping[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
-    """Return (round numbers, row) for what was not counted, with one row for equal reasons."""
+    """Return (round numbers, row) for the responses that were not counted, grouped by sites and reason."""
     keys = ("phase", "verdict", "code", "reason", "score")
     numbers: dict[tuple[str, tuple[Any, ...]], list[str]] = {}
     for round in rounds:

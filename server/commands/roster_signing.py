@@ -28,7 +28,7 @@ from ..credentials import OperatorHome
 from ..storage.members import MemberState
 
 Change = Literal["", "new", "gone"]
-MAX_VERSION: Final = 1 << 62
+MAX_VERSION: Final = 1 << 62  # highest roster version
 
 
 @dataclass(frozen=True, slots=True)

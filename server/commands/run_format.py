@@ -11,11 +11,11 @@ from ...privacy.accounting.run_account import read_account
 from ...privacy.guarantee import Guarantee, find_weakest
 from ..monitoring.refusals import REPEATED, group_sites
 
-MAX_NAMED = 10
+MAX_NAMED = 10  # site names listed in a privacy statement
 
 
 def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
-    """Return each site's guarantee from a ``Run`` message with rounds.
+    """Return each site's differential privacy guarantee from a ``Run`` message that includes its rounds.
 
     A site maps to None if the server accepted work from it that its latest report does not cover, or if it has
     no report and the server received work that was late or rejected.
@@ -33,7 +33,7 @@ def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
         for site, report in reports.items()
     }
     parts = [(round.number, part) for round in run.rounds for part in round.participations] if reports else []
-    # A prepared update is charged in the round of its training, not in the later one that aggregates it.
+    # Asynchronous secure aggregation trains in PREPARE and uploads later. The privacy loss belongs to the former.
     training = PHASE_PREPARE if any(part.phase == PHASE_PREPARE for _, part in parts) else PHASE_TRAIN
     for number, part in parts:
         if part.verdict == "accepted" and part.phase in (training, PHASE_EVALUATE):
@@ -91,7 +91,7 @@ def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
 
 
 def _describe_targets(plan: Mapping[str, Any]) -> str:
-    """Describe the plan until a ledger reports. It claims no ε that exact evaluation could void."""
+    """Describe the planned DP until a site reports its privacy ledger. State no ε if evaluation has no noise."""
     training = plan["privacy"] if plan["privacy"] and plan["privacy"]["unit"] == "example" else None
     evaluates, held_out = plan["evaluation"]["every"], plan["evaluation"].get("privacy")
     targets = []
@@ -135,7 +135,7 @@ def format_run(found: Any) -> str:
                 (
                     r.number,
                     r.state,
-                    sum(p.phase == 1 and p.verdict == "accepted" for p in r.participations),
+                    sum(p.phase == 1 and p.verdict == "accepted" for p in r.participations),  # 1: PHASE_TRAIN
                     *((r.num_deliveries, r.num_models) if gossip else ()),
                     format_metrics(dict(r.training_metrics)),
                     format_metrics(dict(r.evaluation_metrics)),
@@ -265,7 +265,7 @@ def describe_run(found: Any) -> dict[str, Any]:
                         "metrics": dict(p.metrics),
                         "weight": p.weight if p.HasField("weight") else None,
                         "score": p.score if p.HasField("score") else None,
-                        "seal": p.seal or None,
+                        "seal": p.seal or None,  # gossip: signed head of the site's merge ledger
                     }
                     for p in r.participations
                 ],

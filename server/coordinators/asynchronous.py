@@ -2,6 +2,8 @@
 
 A round fills the buffer once. It is opened, committed and evaluated like a synchronous round, but only idle sites get
 assignments, and updates assigned in earlier rounds also count.
+
+A site's clock counts how often it has trained in the run (see ``bounded_staleness``).
 """
 
 from __future__ import annotations

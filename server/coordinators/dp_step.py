@@ -58,7 +58,7 @@ class CentralDpRound:
 
     def noise(self, longest: float, num_coordinates: int) -> MeanNoise:
         """Return the noise for a mean of updates whose norms are at most ``longest``."""
-        signs = noise_in_round(self.privacy, self.round)
+        signs = noise_in_round(self.privacy, self.round)  # several rounds under tree aggregation (DP-FTRL)
         components = tuple((self.secrets[number], sign) for number, sign in signs.items())
         return MeanNoise(deviation_of_mean(self.plan, longest, num_coordinates), components)
 
@@ -99,7 +99,7 @@ def step_with_noise(
 ) -> tuple[dict[str, UpdateScore], StepFiles, NoisedRelease]:
     """Clip and average the updates, which may be none, add noise and write the next model. Call it in a thread.
 
-    Buffers and counters are unchanged. Repeating the call with the stored parameters writes the same model.
+    Buffers and counters are unchanged. The same DP parameters (``given``) always produce the same model.
     """
     model, expected = ModelFile.open(fed.blobs.path(round.base_sha256)), expected_sites(run.plan)
     updates = [UpdateFile.open(fed.inbox.update(run.id, number, p.site), model.layout) for number, p in parts]
@@ -113,7 +113,7 @@ def step_with_noise(
         fed.blobs.path(round.base_optimizer_sha256) if round.base_optimizer_sha256 else None,
         out=fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-model"),
         state_out=fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-state"),
-        beside=WeightedSum(np.zeros(len(updates))),
+        beside=WeightedSum(np.zeros(len(updates))),  # weights for buffers and counters
         buffers="local",
         noise=given.noise(given.clip_norm, model.layout.num_trainable),
         workers=fed.workers,

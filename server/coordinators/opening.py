@@ -92,8 +92,8 @@ async def _sample_cohort(
 
     If sites are excluded after an abort and the plan's cohort cannot be filled, a reduced cohort is used.
     """
-    plan, rest = run.plan, count_rest_rounds(run.plan)
-    reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
+    plan, rest = run.plan, count_rest_rounds(run.plan)  # rest: rounds that a site must skip after taking part
+    reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)  # a site that the round needs
     patience = fed.clock.monotonic() + (plan.cohort.patience_seconds or float("inf"))
     announced = False
     while True:

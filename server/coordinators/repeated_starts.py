@@ -2,6 +2,8 @@
 
 Sites that allow unmasked updates accept such a "repeated start". If a site of the earlier run is missing from the later
 one, the difference of the two sums approximates that site's update.
+
+A "strict" site is one whose policy does not allow repeated starts.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ def warn_of_changed_cohort(fed: Federation, round: Round, summed: Collection[str
 
 
 def require_no_repeat_refused(fed: Federation, round: Round) -> None:
-    """End the run if a site refuses to repeat a start while others of its earlier sum would go on.
+    """End the run if a site refuses to reuse a model while other sites of its earlier sum would train from it.
 
     Raises:
         RoundFailed: going on would expose the update of the site that refused.

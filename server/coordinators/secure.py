@@ -256,6 +256,7 @@ def _send_assignments(fed: Federation, run: Run, round: Round) -> None:
 async def _wait_for_phase(fed: Federation, run: Run, round: Round, work: Work, session: SecAggSession) -> None:
     """Wait for the responses of one phase. Progress extends only the phases that train or transfer files."""
     cohort = run.plan.cohort
+    # Sites upload their updates in the phase DEALS (as secret shares) or MASKED (as masked vectors).
     trains = session.state.phase is (SumPhase.DEALS if uses_shares(session.state) else SumPhase.MASKED)
     extends = trains or (
         is_out_of_band(session.descriptor) and session.state.phase in (SumPhase.PRODUCTS, SumPhase.SUMS)

@@ -63,7 +63,7 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
     Secure and asynchronous rounds also use this step. A round whose unmasked sum fails verification is aborted instead.
     """
     parts = list_contributors(fed, run, round)
-    # A site that later sent a valid update is aggregated, so its invalid one must not reduce f.
+    # Each invalid update lowers f, the rule's bound on Byzantine sites, unless its site later sent a valid one.
     num_invalid = len({*fed.participations.list_invalid(run.id, round.number)} - {part.site for _, part in parts})
     notices: tuple[Notice, ...] = ()
     noised, noise = None, load_central_dp_round(fed, run, round)

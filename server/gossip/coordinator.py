@@ -2,6 +2,8 @@
 
 The server selects the members and records the deliveries. All sites mix by that record, so their mixing weights stay
 consistent when messages are lost. The server sees names, digests and metrics, but no model except the initial one.
+
+In a global merge (``Phase.UNITE``), an elected leader site combines all models into one.
 """
 
 from __future__ import annotations
@@ -139,7 +141,7 @@ async def merge_models(fed: Federation, run: Run, round: Round) -> Round:
             fed.gossip.open_merge(run.id, round.number, list_assigned(fed, run, round, Phase.TRAIN))
             raise _pause(fed, run, f"the global merge cannot finish {lost}; resume the run when more sites reconnect")
         fed.feed.publish(
-            "models_called",
+            "models_called",  # event name for a new merge attempt
             run=run.id,
             round=round.number,
             detail=f"merge led by {merge.leader} failed; retrying {lost}",

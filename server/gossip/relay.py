@@ -1,6 +1,8 @@
 """The relay, which stores encrypted site-to-site messages until their receivers fetch them.
 
 Most sites accept no inbound connections. The server cannot read the messages, but sees sender, receiver and size.
+
+The wire format calls a message a "parcel", its header a "label" and its ciphertext "sealed".
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ from ..rounds.uploads import DISK_RESERVE_BYTES
 from ..storage.records import ALIVE
 
 MAX_MODELS_PER_MESSAGE: Final = 2  # size limit in models: sparse indices or masking can double the size
-MAX_OVERHEAD_BYTES: Final = 64 << 10
+MAX_OVERHEAD_BYTES: Final = 64 << 10  # allowed per message in addition to the models
 FETCHED_SUFFIX: Final = ".taken"  # marks a fetched message, because its sender may have missed the receipt
-MAX_NOTIFICATIONS: Final = 64  # a session queues only a few hundred messages
+MAX_NOTIFICATIONS: Final = 64  # waiting messages announced to a site at once, to fit its session's send queue
 
 
 class Relay:

@@ -22,7 +22,7 @@ from .update_file import UpdateFile
 
 LAST_AGGREGATE = "aggregate"  # cannot clash with a site name: rules that store it store nothing else
 MAX_HEADER_BYTES = 1 << 24
-COPIED_VALUES = 1 << 18
+COPIED_VALUES = 1 << 18  # values per block (shape suffix C)
 
 
 def rows_header(names: Iterable[str], layout: Layout) -> bytes:

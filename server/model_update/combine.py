@@ -31,7 +31,7 @@ from .aggregator_state import LAST_AGGREGATE, rows_header
 from .optimizer_state import FreshState, StoredState, interleave_states, state_header
 from .update_file import UpdateFile, float_tensor_at
 
-COUNTER_BYTES = 8
+COUNTER_BYTES = 8  # a counter is an int64 buffer, such as num_batches_tracked
 
 
 @dataclass(frozen=True, slots=True)

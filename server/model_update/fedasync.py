@@ -16,7 +16,7 @@ from ...modelfile import ModelFile
 from .update_file import FLOAT_BYTES, UpdateFile
 
 BLOCK_VALUES = 1 << 18
-COUNTER_BYTES = 8
+COUNTER_BYTES = 8  # a counter is an int64 buffer, such as num_batches_tracked
 
 
 def write_fedasync_update(
@@ -24,7 +24,7 @@ def write_fedasync_update(
 ) -> UpdateFile:
     """Write the update that, scaled by α_t, gives w ← (1 − α_t) w + α_t w_k (Xie et al. 2019, algorithm 1).
 
-    Floating buffers bypass the optimizer, so they are mixed here. Counters are copied.
+    w_k is the site's trained model. Floating buffers bypass the optimizer, so they are mixed here. Counters are copied.
 
     Args:
         update: The site's update, relative to ``base``.

@@ -1,4 +1,7 @@
-"""Application of the aggregation rule to a round's updates, and the resulting per-site scores."""
+"""Application of the aggregation rule to a round's updates, and the resulting per-site scores.
+
+Notation: f is the number of Byzantine updates that the rule tolerates. The shape suffix N is the updates.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from ...privacy.secagg.parameters.descriptor import FRESH_WEIGHT
 
 
 def staleness_weight(buffer: Buffer, delay: int) -> float:
-    """Return s(δ) ≤ 1 for an update whose base model is δ = ``delay`` versions old; s(0) = 1."""
+    """Return the weight s(δ) ≤ 1 of an update whose base model is δ = ``delay`` versions old; s(0) = 1."""
     match buffer.staleness:
         case "constant":
             return 1.0
@@ -22,7 +22,7 @@ def discount(buffer: Buffer | None, delay: int) -> float:
 
     It is s(δ) for FedBuff (Nguyen et al. 2022, algorithm 1) and α s(δ) for FedAsync (Xie et al. 2019, algorithm 1).
     Weights are not renormalised, so stale updates give a shorter step. Late updates in synchronous runs, which have no
-    ``buffer``, use the FedBuff defaults.
+    ``buffer``, use the FedBuff defaults. α is ``buffer.mixing``.
     """
     buffer = buffer or Buffer(size=1)
     return staleness_weight(buffer, delay) * (buffer.mixing if buffer.algorithm == "fedasync" else 1.0)

@@ -81,7 +81,7 @@ def run_aggregation_step(
         state_out=scratch("state"),
         reference=inputs.reference,
         aggregate_out=scratch("aggregator") if aggregator.rule.reference == "optional" else None,
-        beside=choose_buffer_combination(aggregator, decision, len(candidates)),
+        beside=choose_buffer_combination(aggregator, decision, len(candidates)),  # for non-trainable values
         buffers=buffers,
         workers=workers,
     )

@@ -14,8 +14,8 @@ from ...errors import InvalidUpdate, LayoutMismatch
 from ...layout import Layout, Role, TensorSpec
 
 FLOAT_BYTES = 4
-SCAN_VALUES = 1 << 18
-# Its square still fits float32, so that one site cannot overflow an optimizer's second moments.
+SCAN_VALUES = 1 << 18  # values read per block
+# Limit on each value. Its square fits float32, so that one site cannot overflow an optimizer's second moments.
 MAX_MAGNITUDE = 1e18
 
 
@@ -47,7 +47,7 @@ class UpdateFile:
 
     @property
     def counters_offset(self) -> int:
-        """Byte offset of the counters."""
+        """Byte offset of the counters (the int64 buffers)."""
         return FLOAT_BYTES * (self.layout.num_trainable + self.layout.num_buffers)
 
 

@@ -19,7 +19,7 @@ from ...core.logs import log_event
 from ...errors import ConfigError
 
 NUM_THREADS = 4
-EXCHANGE_SECONDS = 3.0
+EXCHANGE_SECONDS = 3.0  # deadline for a whole connection
 MAX_REQUEST_BYTES = 8_192
 MAX_PORT = 65_535
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 SEND_TIMEOUT_SECONDS = 1.0
-MAX_STATUS = 200
+MAX_STATUS = 200  # characters in a status line
 
 
 @dataclass(frozen=True, slots=True)

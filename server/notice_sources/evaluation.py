@@ -20,7 +20,7 @@ def validate_evaluation(plan: Plan) -> None:
 
 
 def describe_evaluation(plan: Plan) -> Iterator[Notice]:
-    """Yield what evaluation reveals, if the plan protects anything."""
+    """Yield notices on what evaluation reveals, if the plan uses differential privacy or masks its metrics."""
     evaluation = plan.evaluation
     if not evaluation.every:
         return
@@ -62,7 +62,7 @@ def describe_private_metrics(plan: Plan) -> Iterator[Notice]:
 
 
 def check_bounds(plan: Plan, metrics: Mapping[str, float]) -> Iterator[Notice]:
-    """Warn of losses and errors in the upper half of their bounds, where they lie if most values are clipped."""
+    """Warn if a loss or error metric is in the upper half of its clipping range, which suggests heavy clipping."""
     bounds = plan.evaluation.privacy.bounds if plan.evaluation.privacy else {}
     suspects = [
         f"{name} is {metrics[name]:.4g} with bounds [{low:g}, {high:g}]"

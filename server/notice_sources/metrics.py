@@ -9,7 +9,7 @@ from ...core.metric_direction import infer_goal
 from ...plan import Plan
 from ..storage.records import Notice
 
-MAX_LISTED = 20
+MAX_LISTED = 20  # names listed in one message
 
 
 def describe_direction(plan: Plan) -> Iterator[Notice]:

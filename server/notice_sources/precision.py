@@ -20,7 +20,7 @@ from ...privacy.secagg.server.share_phases import SharingServer
 from ...privacy.secagg.server.unmasking import UnmaskedSum
 from ..storage.records import Notice, Participation
 
-TOLERANCE = 0.01
+TOLERANCE = 0.01  # rounding error, relative to the aggregate's norm, above which the operator is warned
 # A norm above this fraction of the clip norm counts as clipped. Sketches estimate norms to about 1.6%.
 _CLIPPED_ABOVE = {Mode.SKETCH: 0.92, Mode.SHARES: 0.99}
 
@@ -66,7 +66,7 @@ def check_plain_weights(plan: Plan, parts: Iterable[Participation]) -> Iterator[
 
 def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_norm: float) -> Iterator[Notice]:
     """Report the limits that sites hit in one sum, and rounding error above ``TOLERANCE`` of its mean's norm."""
-    if total.trailer is not None:
+    if total.trailer is not None:  # values summed along with the updates: weights, buffers and limit flags
         yield from (_report_limit(plan, limit) for limit in Limit if limit in total.trailer.limits)
     elif supports_fixed_point(plan):
         yield _report_old_format(plan, session)
@@ -82,10 +82,11 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_n
 
 
 def check_norms(state: SharingServer) -> Iterator[Notice]:
-    """Report selected updates that reach the clip norm, under sketches and shares."""
+    """Report selected updates that reach the clip norm, in the modes ``sketch`` and ``shares``."""
     session, candidates = state.descriptor, state.candidates
     if candidates is None:
         return
+    # squared_PP holds squared distances among P points. The last is the origin, so its row gives the squared norms.
     norms = [
         math.sqrt(max(0.0, squared)) / (session.scale * session.discount(site))
         for site, squared in zip(candidates.sites, candidates.squared_PP[-1, :-1], strict=True)
@@ -103,7 +104,7 @@ def _bound_rounding_error(session: SessionDescriptor, total: UnmaskedSum) -> flo
     """Bound the root mean square of the mean's L2 error: each rounding has a variance of at most 1/4 step²."""
     count = len(total.survivors)
     weight = max(total.total_weight, count)
-    # Outside the fixed-point format weights multiply the rounded values, and Σw² <= max(w) Σw.
+    # Outside the fixed-point format, the sites' weights w multiply the rounded values, and Σw² <= max(w) Σw.
     roundings = count if session.fixed_point else min(MAX_WEIGHT, weight - count + 1) * weight
     return math.sqrt(roundings * session.num_coordinates) / (2 * total.scale * weight)
 

@@ -9,7 +9,7 @@ from ...privacy.secagg.planning.session import is_example_weighted
 from ...privacy.secagg.protocol.share_sizes import UNEQUAL_RULES
 from ..storage.records import Notice
 
-_VISIBLE = {
+_VISIBLE = {  # what the server learns about the updates in each mode
     "masks": "their sum over at least {n} sites",
     "groups": "one sum for each group of at least {n} sites",
     "sketch": "their approximate norms and pairwise distances, and the sum of at least {n} selected updates",

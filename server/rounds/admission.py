@@ -1,4 +1,8 @@
-"""Admission checks for uploads: assigned site, base model, size and timeliness."""
+"""Admission checks for uploads: assigned site, base model, size and timeliness.
+
+Under secure aggregation, ``header.masked`` is the signed protocol message that accompanies the upload. In the mode
+``shares``, a site may upload a second file with its secret shares of the aggregate ("shares of sums").
+"""
 
 from __future__ import annotations
 

@@ -17,13 +17,13 @@ from ..storage.records import ALIVE, EXCLUDED, Round, RoundState, Run, RunState,
 from .buffer import list_buffered, list_training, make_training_work
 from .peers import build_peers
 
-RECENT_RUNS = 20
+RECENT_RUNS = 20  # number of latest runs checked for missed releases
 
 _PHASE_BY_STATE = {RoundState.COLLECTING: Phase.TRAIN, RoundState.COMMITTED: Phase.EVALUATE}
 _GOSSIP_PHASE_BY_STATE = {
     RoundState.COLLECTING: Phase.TRAIN,
     RoundState.CLOSED: Phase.MIX,
-    RoundState.COMMITTED: Phase.UNITE,
+    RoundState.COMMITTED: Phase.UNITE,  # the global merge
 }
 
 
@@ -93,7 +93,7 @@ def list_releases(fed: Federation, site: str) -> Iterator[Release]:
             round = fed.rounds.find(run.id, done)
             if part is not None and part.code == EXCLUDED:
                 yield Release(work, Outcome.REJECTED, part.reason)
-            elif round is not None and round.state is RoundState.SPENT:
+            elif round is not None and round.state is RoundState.SPENT:  # aborted after unmasking
                 yield Release(work, Outcome.CANCELLED, round.reason)
             else:
                 yield Release(work, Outcome.COUNTED)

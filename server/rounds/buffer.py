@@ -20,7 +20,7 @@ BufferEntry = tuple[int, Participation]  # (round assigned, participation)
 
 @dataclass(frozen=True, slots=True)
 class LastAssignment:
-    """The round and the SSP clock of a site's latest assignment."""
+    """The round of a site's latest assignment, and its logical clock then (see ``coordinators.bounded_staleness``)."""
 
     round: int
     clock: int

@@ -47,7 +47,7 @@ async def evaluate_in_background(fed: Federation, run: Run) -> AsyncIterator[Non
     # Sites work in arrival order, so send these before the next training assignments.
     first, newest = pending[0], pending[-1]
     asked = [(first, _list_evaluators(fed, run, first))]
-    if newest != first and not run.plan.evaluation.protected:  # a few idle sites are too few to pool
+    if newest != first and not run.plan.evaluation.protected:  # idle sites are too few for noised or masked metrics
         asked.append((newest, _list_evaluators(fed, run, newest) - list_busy(fed, run)))
     collections = [(round, _assign_evaluation(fed, run, round, sites)) for round, sites in asked]
     tasks = [
@@ -86,7 +86,7 @@ async def _collect_metrics(
     fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool = True
 ) -> Round:
     work = Work(run.id, round.number, Phase.EVALUATE)
-    if fed.secagg.find(work.pooling) is None:  # an open session has its participants already
+    if fed.secagg.find(work.pooling) is None:  # once secure aggregation of the metrics begins, no more sites can join
         await fed.collector.collect(work, collection)
     pooled = await pool_metrics(fed, run, round) if run.plan.evaluation.protection != "none" else None
     return _finish(fed, run, round, by_all=by_all, pooled=pooled)

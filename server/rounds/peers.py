@@ -1,4 +1,8 @@
-"""Membership of gossip rounds, and the handling of members' reports."""
+"""Membership of gossip rounds, and the handling of members' reports.
+
+Members train, then average their models with their neighbours' (``MIX``). In a global merge (``UNITE``), an elected
+leader site combines all models into one.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,7 @@ def handle_member_report(fed: Federation, site: str, report: Evaluation | Delive
             Verdict.ACCEPTED,
             num_examples=report.num_examples,
             metrics=report.metrics,
-            seal=report.seal,
+            seal=report.seal,  # signed head of the site's merge ledger
             sha256=None if round and report.model_sha256 == round.base_sha256 else report.model_sha256,
         )
         fed.collector.settle(site, report.work, accepted=True)

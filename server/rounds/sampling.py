@@ -56,7 +56,7 @@ def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, floa
     Metrics can stop a run, so Byzantine-robust plans use the median. Other plans use the weighted mean.
     """
     clipped = plan.gossip is not None and plan.gossip.mixing == "clipped"
-    robust = clipped or aggregator_for(plan.aggregator).rule.f != 0
+    robust = clipped or aggregator_for(plan.aggregator).rule.f != 0  # f: Byzantine sites tolerated
     return median_metrics(metrics) if robust else weighted_mean(metrics, plan.aggregator.max_examples)
 
 

@@ -1,4 +1,4 @@
-"""Pool evaluation metrics through the integer secure aggregation of federated analytics.
+"""Secure aggregation ("pooling") of evaluation metrics, with the masked integer sums of federated analytics.
 
 Sites first evaluate, keep the result and report that they are ready. One session among the ready sites then sums the
 results. The session is recorded message by message, so a restarted server continues it.
@@ -78,7 +78,7 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float
     assert isinstance(state, MaskingServer)  # noqa: S101  (integers are summed under masks)
     total = await asyncio.to_thread(lambda: unmask_sum(state.descriptor, recover_masks(state), rows))
     _exclude(fed, evaluation, _find_ready(fed, round) - session.masked)
-    return decode_metrics(total.sum_D, run.plan.evaluation.pooled_metrics)
+    return decode_metrics(total.sum_D, run.plan.evaluation.pooled_metrics)  # sum_D: the unmasked integer vector
 
 
 async def _run_phases(

@@ -1,4 +1,9 @@
-"""Resumable uploads of updates. Each is verified against its header, then accepted or rejected exactly once."""
+"""Resumable uploads of updates. Each is verified against its header, then accepted or rejected exactly once.
+
+In the secure aggregation mode ``shares``, the upload is a "deal": encrypted secret shares (``boxes``) of the update,
+for the other sites. A site may later upload its shares of the aggregate ("shares of sums"). Both are "out of band" if
+they are too large for a session message.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ from ..secagg.state import uses_shares
 from ..storage.records import RoundState, Verdict
 from .admission import find_receipt, find_sum_shares_receipt, is_late, is_sum_shares_upload, require_current_session
 
-DISK_RESERVE_BYTES = 64 << 20
+DISK_RESERVE_BYTES = 64 << 20  # free space to leave after an upload
 
 
 @dataclass(slots=True, eq=False)
@@ -149,7 +154,7 @@ class UploadReceiver:
         deal: DealInfo | None,
     ) -> Receipt:
         # No await here: the round must not close between the check and the write.
-        # A closed round is final, so an invalid update found afterwards is late and does not count against f.
+        # A closed round is final, so an invalid update found afterwards counts as late, not as Byzantine.
         fed, header, site = self._fed, incoming.header, incoming.site
         admitted = self._admit(site, header)
         if isinstance(admitted, Receipt):

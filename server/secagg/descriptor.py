@@ -58,7 +58,7 @@ def build_descriptor(
         config_digest=config_sha256(assignment),
         staleness=staleness,
         num_buffers=num_buffers,
-        version=STALE_VERSION if outdated else FIXED_POINT_VERSION,
+        version=STALE_VERSION if outdated else FIXED_POINT_VERSION,  # STALE_VERSION: the previous format
     )
 
 

@@ -2,7 +2,7 @@
 
 Bulyan's first stage selects sites. Its second stage runs on the means of groups of the selected sites.
 
-Shape suffixes: P points, of which the last is the origin; N candidate sites.
+f is the number of Byzantine sites tolerated. Shape suffixes: N candidate sites; P points (their updates, then zero).
 """
 
 from __future__ import annotations

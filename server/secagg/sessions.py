@@ -32,7 +32,7 @@ from ..storage.secagg import SecAggRecords, StoredSession
 from .share_files import FileSlice, open_sum_shares, read_recorded_shares
 from .state import SecAggState, apply_message, get_uploaders, new_state
 
-SECRET_BYTES = 32
+SECRET_BYTES = 32  # size of the seed for the server's private randomness in a session
 
 
 @dataclass(slots=True, eq=False)
@@ -90,7 +90,7 @@ class SecAggSessions:
     records: SecAggRecords
     rosters: Rosters
     registry: Registry
-    choose: Callable[[str, SessionDescriptor, Candidates], Collection[bytes]]
+    choose: Callable[[str, SessionDescriptor, Candidates], Collection[bytes]]  # selects the sites to aggregate
     inbox: Inbox
     _live: dict[Work, SecAggSession] = field(default_factory=dict)
 

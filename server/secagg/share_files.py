@@ -63,7 +63,7 @@ def open_sum_shares(path: Path) -> ColumnReader:
 
 
 def require_elements(path: Path) -> None:
-    """Check that a file contains only valid field elements.
+    """Check that a file contains only elements of the prime field, that is, integers below P = 2^61 - 1.
 
     Raises:
         SecureSumFailed: An element is out of range or truncated ("bad-message").

@@ -61,7 +61,11 @@ def apply_message(
     boxes: Mapping[bytes, ShareInfo] | None = None,
     sums: ColumnReader | None = None,
 ) -> Rejection | None:
-    """Pass a message and the description of its uploaded file to the state machine. Return any rejection."""
+    """Pass a message and the description of its uploaded file to the state machine. Return any rejection.
+
+    ``words_digest`` and ``num_bytes`` are the file's SHA-256 and size. In the mode ``shares``, ``boxes`` describes its
+    encrypted shares by recipient, and ``sums`` reads a site's shares of the aggregate.
+    """
     if isinstance(state, SharingServer):
         return state.receive(message, words_digest=words_digest, num_bytes=num_bytes, boxes=boxes, sums=sums)
     return state.receive(message, words_digest=words_digest, num_bytes=num_bytes)
@@ -96,7 +100,7 @@ def compute_upload_size(state: SecAggState, site: bytes) -> int:
 
 
 def matches_session(state: SecAggState, sid: bytes) -> bool:
-    """Return whether ``sid`` identifies this session or, in mode ``groups``, one of its groups."""
+    """Return whether the session id ``sid`` is that of this session or, in mode ``groups``, of one of its groups."""
     if isinstance(state, GroupServer):
         return any(group.descriptor.sid == sid for group in state.groups)
     return state.descriptor.sid == sid

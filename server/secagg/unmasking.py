@@ -1,6 +1,6 @@
 """The last step of secure aggregation: remove the masks to obtain one mean update, or one per group of sites.
 
-Shape suffixes: D trainable values, N means.
+Shape suffixes: D trainable values, C values of one block, F floating buffer values, N means.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def _aggregate_selected_groups(
     written: Callable[[str, UnmaskedSum], UpdateFile],
 ) -> UnmaskedAggregate:
     """Apply Bulyan's second stage to the group means. It is coordinate-wise, so sites have no weights."""
-    assert state.candidates is not None  # noqa: S101  (as below)
+    assert state.candidates is not None  # noqa: S101  (there is no last phase without a selection)
     decision = _decide(state, plan)
     means = tuple(written(f"group-{group_id}", total) for group_id, total in enumerate(reconstruct_sums(state)))
     combination = make_group_combination(plan, state.candidates, decision, len(means))

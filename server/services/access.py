@@ -71,7 +71,7 @@ class Caller:
     identity: Identity
     key_sha256: str
     expires: float
-    origin: str
+    origin: str  # network address
 
     @property
     def name(self) -> str:
@@ -87,8 +87,8 @@ class TokenBucket:
 
     rate: float
     burst: float
-    level: float
-    filled: float
+    level: float  # tokens available
+    filled: float  # time of the last refill
 
     def take(self, now: float) -> bool:
         """Take a token, and return whether one was available."""

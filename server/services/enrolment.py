@@ -11,7 +11,7 @@ from ..storage.members import MemberState
 from .access import Context, caller
 from .authority import Authority
 
-MAX_SECRET_LENGTH = 256
+MAX_SECRET_LENGTH = 256  # characters read from an invitation's secret
 
 
 class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):

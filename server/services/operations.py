@@ -26,7 +26,7 @@ from .authority import Authority
 from .submission import receive_submission
 from .transfer import read_chunks
 
-ENDINGS = frozenset(f"run_{state}" for state in RunState if state.terminal)
+ENDINGS = frozenset(f"run_{state}" for state in RunState if state.terminal)  # names of the events that end a run
 MAX_INVITATION_SECONDS = 30 * 86_400.0
 
 

@@ -30,6 +30,6 @@ class RelayService:
     async def Deliver(
         self, request_iterator: AsyncIterator[ChunkView | peers_pb2.ParcelMessage], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """Receive a peer message. The stream carries a label, a resume offset, chunks and a receipt, in that order."""
+        """Receive a peer message ("parcel"). The stream carries its header, a resume offset, chunks and a receipt."""
         async for reply in self._relay.receive(caller.get().name, request_iterator):
             yield reply

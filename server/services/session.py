@@ -14,7 +14,7 @@ from ..sessions import LiveSession
 from .access import AccessControl, Caller, Context, caller
 from .site_messages import SessionHandler
 
-SILENCE_SECONDS = 60.0
+SILENCE_SECONDS = 60.0  # idle timeout of a stream; after Hello, at least four heartbeat intervals
 
 
 class SessionService(session_pb2_grpc.SessionServicer):

@@ -51,7 +51,7 @@ class SessionHandler:
             AccessDenied: The site presents another site's peer record.
         """
         fed, now = self.fed, self.fed.clock.now()
-        if hello.peer_card:
+        if hello.peer_card:  # the signed peer record, sent only by sites that are set up for gossip
             self._check_peer_record(site, PeerRecord.from_bytes(hello.peer_card))
         session = LiveSession(site, hello, since=now, last_seen=now)
         if hello.peer_card and (roster := fed.rosters.latest()) is not None:
@@ -115,7 +115,7 @@ class SessionHandler:
                 self._handle_secagg(site, message)
             case Ready():
                 self._handle_ready(site, message)
-            case ParcelTaken():
+            case ParcelTaken():  # the site has fetched or refused a relayed gossip message
                 self.relay.acknowledge(site, message)
             case Hello():
                 raise ProtocolError("the site sent its Hello message twice on one connection")
@@ -150,6 +150,7 @@ class SessionHandler:
         fed.collector.settle(site, work, accepted=False)
 
     def _leave_pooling(self, site: str, evaluation: Work, message: Refusal) -> None:
+        """Record that a site refused the secure aggregation ("pooling") of its evaluation metrics."""
         fed = self.fed
         self._require_asked(site, evaluation)
         if (session := fed.secagg.find(message.work)) is not None and site not in session.masked:

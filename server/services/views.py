@@ -132,7 +132,7 @@ def _participation_to_pb(part: Participation) -> operations_pb2.Participation:
         metrics=dict(part.metrics),
         weight=part.weight,
         score=part.score,
-        seal=part.seal,
+        seal=part.seal,  # gossip: signed head of the site's merge ledger
     )
 
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from ...errors import Corrupt
 from .database import Store
 
-GENESIS = "0" * 64
+GENESIS = "0" * 64  # the previous digest of the first entry
 
 
 def append_event(db: sqlite3.Connection, unix_seconds: float, name: str, fields: Mapping[str, object]) -> None:

@@ -81,7 +81,7 @@ class Inbox:
         return self.folder / run / str(round) / site
 
     def sums(self, run: str, round: int, site: str) -> Path:
-        """Return the path of a site's shares of sums, used if they are too large for a session message."""
+        """Return the path of a site's secret shares of the aggregate, used if they exceed a session message."""
         return self.folder / run / str(round) / f"{site}~sums"
 
     def relay_folder(self, run: str, round: int) -> Path:

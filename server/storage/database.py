@@ -1,4 +1,8 @@
-"""SQLite database of the server: schema migrations and named transactions on one connection in WAL mode."""
+"""SQLite database of the server: schema migrations and named transactions on one connection in WAL mode.
+
+``storage.records`` explains the columns of runs, rounds and participations. ``events`` is the audit log, ``verdict`` a
+participation status, ``words`` a masked vector, and ``peer_card`` a site's signed peer record for gossip.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Storage of gossip rounds: deliveries between sites and the digest of each site's model."""
+"""Storage of gossip rounds: deliveries between sites and the digest of each site's model.
+
+Stored names: the phase "mix" averages neighbours' models, and "unite" is the global merge, whose start is logged as
+``models_called``. ``verdict`` is a participation status, and ``seal`` the signed head of a site's merge ledger.
+"""
 
 from __future__ import annotations
 

@@ -30,9 +30,9 @@ class Member:
     name: str
     role: Role
     state: MemberState
-    request_pem: str
+    request_pem: str  # certificate signing request
     key_sha256: str
-    origin: str
+    origin: str  # network address from which the member joined
     certificate_expires: float | None
     last_seen: float | None
     signing_key: bytes = b""

@@ -14,7 +14,7 @@ def load_noise_secrets(store: Store, run: str) -> dict[int, bytes]:
 
 
 def load_accounts(store: Store, run: str) -> list[str]:
-    """Return the privacy account after each noised release of a run, in order."""
+    """Return a run's privacy account (cumulative privacy loss, as JSON) after each noised release, in order."""
     rows = store.query("SELECT account FROM rounds WHERE run = ? AND account <> '' ORDER BY number", run)
     return [row["account"] for row in rows]
 

@@ -1,4 +1,4 @@
-"""Storage of participations: the status of each site in each phase of a round.
+"""Storage of participations: the status (``verdict``) of each site in each phase of a round.
 
 The module-level functions run inside the caller's transaction.
 """

@@ -55,7 +55,7 @@ class AskedSite:
     """A site's participation in a query. ``code`` is the name of an error class, or empty."""
 
     site: str
-    verdict: Verdict
+    verdict: Verdict  # participation status
     code: str
     reason: str
 

@@ -50,7 +50,7 @@ class RoundState(StrEnum):
 class Verdict(StrEnum):
     """Participation status of a site in one phase of a round."""
 
-    ASKED = "asked"
+    ASKED = "asked"  # assigned, and no response yet
     ACCEPTED = "accepted"
     REJECTED = "rejected"  # the server did not accept the site's response
     REFUSED = "refused"  # the site declined or failed the assignment

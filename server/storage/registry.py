@@ -52,7 +52,7 @@ class SiteReputation:
     rounds_judged: int = 0
 
 
-_CHANGES = {
+_CHANGES = {  # action -> (new state, states in which the action is allowed)
     "approve": (MemberState.ACTIVE, (MemberState.PENDING, MemberState.SUSPENDED)),
     "suspend": (MemberState.SUSPENDED, (MemberState.ACTIVE,)),
     "revoke": (MemberState.REVOKED, (MemberState.PENDING, MemberState.ACTIVE, MemberState.SUSPENDED)),
@@ -301,7 +301,7 @@ class Registry:
 
 
 def update_reputations(db: sqlite3.Connection, rejected: Mapping[str, bool], memory: float) -> None:
-    """Update the rejection rate of each scored site. Call this in the transaction that ends the round."""
+    """Update each scored site's rejection rate, with decay ``memory``. Call this in the round's final transaction."""
     db.executemany(
         "UPDATE members SET rejection_rate = ? * rejection_rate + ?, rounds_judged = rounds_judged + 1 "
         "WHERE role = 'site' AND name = ?",

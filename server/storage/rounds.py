@@ -129,7 +129,7 @@ class RoundRecords:
         return self._existing_round(run, number)
 
     def ask_prepared(self, run: str, number: int, ready: Collection[tuple[int, str]]) -> None:
-        """Request prepared updates, given as (round of assignment, site), for a round's secure aggregation."""
+        """Request updates that sites have trained and kept, as (round of assignment, site), for secure aggregation."""
         sites = sorted(site for _, site in ready)
         with self.store.transaction(f"requesting prepared updates in round {number} of run {run}") as db:
             mark_combined(db, run, number, ready, Phase.PREPARE)
@@ -155,7 +155,7 @@ class RoundRecords:
         memory: float,
         noised: NoisedRelease | None = None,
     ) -> Round:
-        """End a round without a model after its aggregate was, or may have been, unmasked.
+        """End a round without a model (state "spent") after its secure aggregate was, or may have been, unmasked.
 
         Args:
             run, number: The round.
