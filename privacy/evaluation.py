@@ -23,12 +23,12 @@ from .secagg.parameters.descriptor import INTEGER_SUM, Mode, Noise
 
 LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a session that aggregates metrics
 
-_STEPS = 1 << 30  # per unit of a normalised value; integer sums have no rounding error
-_SIGNIFICANT = 5  # standard deviations
+_STEPS = 1 << 30  # fixed-point steps per unit of a normalised value; integer sums have no rounding error
+_SIGNIFICANT = 5  # noise standard deviations above which the count of skipped examples is significant
 _MAX_SKIPPED = 0.05  # share of examples; skipping often depends on the label, and then biases every metric
 _SCALE = 1 << 40  # fixed-point steps per unit of a metric's total
 _WORD = 1 << 48  # a total takes two words of this size, and 10,000 sites' words fit 64 bits
-_COUNTERS_PER_METRIC = 3
+_COUNTERS_PER_METRIC = 3  # example count, and the high and low word of the total
 
 
 def calibrate(evaluation: Evaluation, rounds: int) -> Gaussian:

@@ -12,7 +12,7 @@ from .accountant import Accountant, epsilon
 MIN_NOISE_MULTIPLIER = 0.3  # with less, a sampled record is exposed, however rarely it is sampled
 MAX_NOISE_MULTIPLIER = 2.0**20
 PRECISION = 1e-3  # relative tolerance of the search
-MAX_PROJECTED_ROUNDS = 1_000_000
+MAX_PROJECTED_ROUNDS = 1_000_000  # rounds_left stops counting here
 
 
 def find_noise_multiplier(

@@ -3,6 +3,7 @@
 Poisson sampling follows Mironov, Talwar and Zhang 2019. Sampling without replacement follows Wang, Balle and
 Kasiviswanathan 2019, theorem 9.
 
+z is the noise multiplier, q the sampling probability, and D_α the Rényi divergence of order α.
 Shape suffixes: K terms of a sum, X integration points.
 """
 

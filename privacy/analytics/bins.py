@@ -1,5 +1,6 @@
 """Histograms and top-k categories: one counter per bin, and a last one for all other values.
 
+A ``question`` is one statistic of a federated analytics query. ``deviation`` is the DP noise's σ per counter.
 Shape suffixes: R records, K counters.
 """
 

@@ -106,7 +106,7 @@ def _decode_part(query: Query, part: Part, counters_K: Integers, deviation: floa
 
 
 def _extract_part(part: Part, counters_K: Integers) -> Integers:
-    """Return one statistic's counters, divided by its stretch factor."""
+    """Return one statistic's counters, divided by the factor ``stretch`` that scaled them up against the noise."""
     part_K = counters_K[part.start : part.stop]
     return part_K if part.stretch == 1 else (part_K + part.stretch // 2) // part.stretch
 

@@ -1,7 +1,7 @@
-"""Count, sum, mean and variance from fixed-point power sums.
+"""Federated analytics: count, sum, mean and variance from fixed-point power sums.
 
 Let x be a value's offset from the centre of its range, in steps of 1/scale, and X the largest possible |x|. A record
-contributes (X, x), or (X², Xx, x²) for a variance, so that every counter has the same sensitivity.
+adds (X, x), or (X², Xx, x²) for a variance, to the summed integers ("counters"), so that all have the same sensitivity.
 
 Shape suffixes: R records, K counters.
 """
@@ -57,7 +57,7 @@ def decode(
 
 def _estimate_moment(question: Sum | Mean | Variance, counters_K: Integers, num: float, deviation: float) -> Estimate:
     """Estimate a statistic, allowing half a step of rounding per value and propagating noise to first order."""
-    bound, half = question.largest, 0.5 / question.scale
+    bound, half = question.largest, 0.5 / question.scale  # X, and half a step
     if isinstance(question, Sum):
         value = (question.centre * num + int(counters_K[1])) / question.scale
         spread = math.hypot(question.centre / bound, 1) * deviation / question.scale

@@ -23,7 +23,7 @@ class QueryPolicy:
         kinds: Allowed kinds of statistic.
         min_sites: Minimum number of sites in a result.
         min_noise_multiplier: Minimum noise multiplier. 0 allows exact results.
-        max_counters: Maximum counters per statistic without noise, since fine histograms expose individuals.
+        max_counters: Maximum summed integers per statistic without noise, since fine histograms expose individuals.
         max_records_per_person: Maximum number of records counted per person.
     """
 

@@ -16,10 +16,10 @@ from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.planning.session import MIN_HONEST
 
 MAX_COUNTERS = 1 << 17  # 1 MiB of 64-bit counters, the limit of one message
-MAX_QUESTIONS = 1000
-MAX_ESTIMATES = 2000
-MAX_STEPS = 1 << 50  # per counter and site: exact in float64, and a sum over 2^13 sites fits in 64 bits
-MAX_NOISY_STEPS = 1 << 13  # of a sum or mean by default; finer steps enlarge the noise table for little gain
+MAX_QUESTIONS = 1000  # statistics per query
+MAX_ESTIMATES = 2000  # numbers in a query's result
+MAX_STEPS = 1 << 50  # limit on a site's counter: exact in float64, and a sum over 2^13 sites fits in 64 bits
+MAX_NOISY_STEPS = 1 << 13  # default quantisation steps per half range of a noisy sum or mean; more cost memory
 
 
 def _spell_category(value: object) -> object:

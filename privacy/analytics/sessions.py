@@ -116,5 +116,6 @@ def find_exposed_cohort(state: SiteState) -> Cohort | None:
 
 
 def _is_exact_query(session: SessionDescriptor) -> bool:
+    """Return whether the session sums a query's integers (``whole``) without noise."""
     # Pooled evaluation is exempt: each round evaluates another model, and its cohort changes with every dropout.
     return session.whole and session.noise is Noise.NONE and session.layout_digest != LAYOUT_DIGEST

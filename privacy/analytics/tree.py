@@ -2,6 +2,7 @@
 
 A prefix count then sums at most h noisy counters instead of up to 2^h.
 
+``question`` is the queried statistic, h its ``height``, and ``deviation`` the DP noise's σ per counter.
 Shape suffixes: R records, K counters, level by level from the root.
 """
 

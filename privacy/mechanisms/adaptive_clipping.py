@@ -10,7 +10,7 @@ import math
 from ...errors import ConfigError
 from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM
 
-COUNT_NOISE = 1 / 20  # σ_b as a fraction of the expected number of contributions (section 3)
+COUNT_NOISE = 1 / 20  # noise σ_b on the count of unclipped contributions, relative to all expected (section 3)
 
 
 def sum_multiplier(noise_multiplier: float, expected: float) -> float:

@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from ...errors import ConfigError
 
-MIN_DEVIATION, MAX_DEVIATION = 0.125, 2.0**16
+MIN_DEVIATION, MAX_DEVIATION = 0.125, 2.0**16  # standard deviations that a table supports
 _DIGITS = 60
 _TAIL_BITS = 160  # the truncated tail has a probability below 2^-160
 _UNIT_BITS = 128

@@ -59,7 +59,7 @@ def add_noise(steps_C: Doubles, secret: bytes, name: str, *, start: int = 0, sig
 
 
 def deviation(noise_multiplier: float, clip_norm: float, num_coordinates: int) -> float:
-    """Return the standard deviation σC of the noise, enlarged to cover rounding.
+    """Return the standard deviation σC (noise multiplier times clip norm) for d coordinates, enlarged for rounding.
 
     After rounding to the grid, neighbouring float32 sums differ by at most C (1 + ``ROUNDING``) + √d grid steps. For a
     billion coordinates, the grid term adds about 0.003% per unit of σ.

@@ -2,6 +2,7 @@
 
 A site can sign anything in its own ledger. But its peers record the same transfers and keep its signed hashes, so it
 cannot rewrite its history alone without a contradiction.
+An entry's ``deed`` is the recorded action, and its ``seal`` the signed head of the ledger up to that entry.
 """
 
 from __future__ import annotations
@@ -137,7 +138,7 @@ def check_inputs(evidence: Evidence) -> Iterator[LedgerFinding]:
     sent = defaultdict(set)
     for site, entry in evidence.entries():
         if isinstance(entry.deed, SendAction):
-            for receiver, digest in entry.deed.parcels:
+            for receiver, digest in entry.deed.parcels:  # one per message sent
                 sent[site, receiver, entry.deed.round, entry.deed.attempt].add(digest)
     inputs = dict.fromkeys(
         (merger, merged.round, merged.attempt, one) for merger, merged, known in evidence.merges() for one in known

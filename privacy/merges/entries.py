@@ -1,6 +1,6 @@
 """Signed entries of a merge ledger, a site's record of the models that it sent and merged in a gossip run.
 
-Field names and tags are hashed and signed, so they must not change.
+Field names and tags are hashed and signed, so they must not change: ``deed`` is an action, ``seal`` a signed head.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Sha256: TypeAlias = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
 Kind: TypeAlias = Literal["gossip", "leader", "cyclic"]
 
-_SIGNED: Final = b"foedus/merges/1\0"
+_SIGNED: Final = b"foedus/merges/1\0"  # domain separation prefix of signatures
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

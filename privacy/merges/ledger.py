@@ -10,9 +10,9 @@ from .entries import AdoptAction, Entry, MergeAction, hash_action, inputs_root
 Fault: TypeAlias = Literal[
     "changed",  # the hash chain is broken
     "forged",  # an entry without its site's signature
-    "rewritten",
-    "cut-off",
-    "two-histories",
+    "rewritten",  # an entry contradicts a signed head that another party holds
+    "cut-off",  # the ledger ends before such a head
+    "two-histories",  # a site signed two different ledgers
     "wrong-key",
     "swapped",  # a merge lists a different model than was sent
     "not-countersigned",
@@ -39,7 +39,7 @@ class Ledger:
     """Merge ledger of one site in one run.
 
     Attributes:
-        entries: At least one entry, in order.
+        entries: At least one entry, in order. Each has an action (``deed``) and a signed ledger head (``seal``).
         hashes: Hex hash of each entry's line.
         whole: False if the entries are followed by a line that breaks the hash chain.
     """

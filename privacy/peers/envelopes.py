@@ -29,8 +29,8 @@ from ..secagg.crypto.stream_encryption import (
 from ..secrets import Secret
 from .records import PeerRecord
 
-_SIGNED: Final = b"foedus/peers/v1/parcel\0"
-_SEALED: Final = b"foedus/peers/v1/sealed\0"
+_SIGNED: Final = b"foedus/peers/v1/parcel\0"  # domain separation prefix of header signatures
+_SEALED: Final = b"foedus/peers/v1/sealed\0"  # domain separation prefix of encryption keys
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -55,7 +55,7 @@ class MessageHeader:
 
     Attributes:
         exchange: The exchange that the message belongs to.
-        sender, receiver: Peer records, which bind the sites' names, keys and incarnations.
+        sender, receiver: Peer records, which bind the sites' names, keys and incarnations (start counters).
         sealing_key: Ephemeral X25519 public key, 32 bytes.
         num_bytes: Length of the plaintext.
         sha256: Digest of the plaintext.

@@ -15,17 +15,17 @@ class AbortCode(StrEnum):
     POLICY = "policy"
     BAD_MESSAGE = "bad-message"
     LATE = "late"
-    BAD_LIST = "bad-list"
+    BAD_LIST = "bad-list"  # a list of sites or messages is inconsistent
     BAD_GROUPING = "bad-grouping"
     BAD_KEY = "bad-key"
     BAD_SIGNATURE = "bad-signature"
     NOT_IN_ROSTER = "not-in-roster"
     TOO_FEW = "too-few"
     BAD_SHARE = "bad-share"
-    BAD_DEALER = "bad-dealer"
-    UNDECODABLE = "undecodable"
-    SELECTION_TOO_SMALL = "selection-too-small"
-    SKETCH_MISMATCH = "sketch-mismatch"
+    BAD_DEALER = "bad-dealer"  # a site distributed invalid secret shares
+    UNDECODABLE = "undecodable"  # too many wrong shares for error correction
+    SELECTION_TOO_SMALL = "selection-too-small"  # the sum would not hide each update well enough
+    SKETCH_MISMATCH = "sketch-mismatch"  # the sum contradicts the random projections that the rule scored
     ALREADY_REVEALED = "already-revealed"
 
 

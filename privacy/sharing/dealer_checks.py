@@ -4,6 +4,7 @@ In each check, every holder sends one field element per dealer: its share of a p
 values, hidden by a mask that the dealer supplied for that check. All checks raise ``QuorumNotMet`` if too few holders
 responded.
 
+A holder is a site that received shares. A polynomial carries K blocks of a vector as its values at the "data points".
 Shape suffixes: N dealers, H responding holders, K blocks, C columns, A masks per dealer.
 """
 

@@ -1,5 +1,6 @@
 """Reed-Solomon decoding of secret shares, which also identifies the sites ("holders") that sent wrong ones.
 
+E is ``packing.max_faulty``. A polynomial carries K blocks of a vector as its values at the "data points".
 Shape suffixes: H responding holders, K blocks, A polynomials decoded together.
 """
 

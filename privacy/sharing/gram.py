@@ -4,6 +4,7 @@ Products of shares lie on polynomials whose values at the data points are the pe
 masks that sum to 0 over those points, from more dealers than can collude. Given one honest mask, the decoded polynomial
 is uniform among all polynomials with the same sum, so it reveals only that sum.
 
+A dealer splits its vector into K blocks, placed at a polynomial's "data points", and sends shares to the holders.
 Shape suffixes: N dealers, H responding holders, K blocks, A = N (N + 1) / 2 pairs, Z mask dealers.
 """
 
@@ -40,7 +41,7 @@ def mask_products(gram_NN: Elements, masks_ZA: Elements) -> Elements:
 def decode_gram(
     packing: Packing, dealers: int, holders: Sequence[int], answers_HA: Elements, stream: Stream
 ) -> DecodedGram | None:
-    """Decode the Gram matrix from the holders' responses. Return None if more than E of them are wrong.
+    """Decode the Gram matrix from the holders' responses. Return None if more than ``packing.max_faulty`` are wrong.
 
     Args:
         stream: the decoder's private randomness.

@@ -7,6 +7,8 @@ which must vanish at the data points, checks that these values are bits and that
 has an entry of magnitude 2^(w + 1) or more, each projection is out of range with probability at least 1/2, so the block
 passes with probability at most 2^-128.
 
+p = 2^61 - 1, and ±2^w is the allowed range of a projection. A dealer splits its vector into K blocks, placed at a
+polynomial's "data points", and sends shares to the holders.
 Shape suffixes: V vectors, N dealers, L columns of a block, K blocks, R = 128 projections, B = R (w + 1) bits.
 """
 

@@ -1,6 +1,6 @@
 """Conversion of a Gram matrix to distances for a robust rule, and of the rule's output to integer weights.
 
-Shape suffixes: N dealers, P = N + 1 points, the last of them the origin.
+Shape suffixes: N dealers (sites that secret-shared a vector), P = N + 1 points, the last of them the origin.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from .field import Integers
 
-WEIGHT_BITS: Final = 10
+WEIGHT_BITS: Final = 10  # precision of the integer weights
 
 
 def find_implausible(gram_NN: Integers, limit: int, others: int) -> tuple[int, ...]:

@@ -5,7 +5,7 @@ with a random sign, to one bucket of each. ⟨Jx, Jy⟩ / 8 estimates ⟨x, y⟩
 about 3% (√(2 / 2048)). By linearity, the sketch of the selected updates' sum must equal the sum of their sketches up to
 rounding, which detects a sketch that does not belong to its update.
 
-Shape suffixes: D values of an update, S = 2,048 rows of J.
+Shape suffixes: D values of an update, S = 2,048 rows of J, N sites.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .field import Integers, Stream
 TABLES: Final = 8
 BUCKETS: Final = 256
 ROWS: Final = TABLES * BUCKETS
-NORM_BITS: Final = 18
+NORM_BITS: Final = 18  # a sketch is scaled down to a norm of at most about 2^18
 
 _CHUNK: Final = 1 << 16
 _SIGN_BITS: Final = BUCKETS.bit_length() - 1  # after >> b, sign bit b sits just above the bucket index
@@ -73,6 +73,6 @@ def squared_unit(shift: int) -> float:
 
 
 def find_over_norm(gram_NN: Integers, shift: int, bound: int) -> tuple[int, ...]:
-    """Return the dealers whose update has an estimated squared norm above 1.2 bound²."""
+    """Return the indices of the sites whose update has an estimated squared norm above 1.2 bound²."""
     squares_N = gram_NN.diagonal() * squared_unit(shift)
     return tuple(np.flatnonzero(squares_N > 1.2 * bound**2).tolist())

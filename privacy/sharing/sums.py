@@ -48,7 +48,7 @@ def decode_sums(
     answers: Sequence[ColumnReader],
     stream: Stream,
 ) -> WeightedSums | None:
-    """Decode the sums from the holders' responses. Return None if more than E of them are wrong.
+    """Decode the sums from the holders' responses. Return None if more than ``packing.max_faulty`` are wrong.
 
     All sums are decoded jointly, so a holder that is wrong about any of them is identified. Each response is read
     twice, in chunks of ``PART`` columns.

@@ -1,4 +1,7 @@
-"""Secure aggregation consistency checks: a site helps to unmask only if a quorum received the same messages."""
+"""Secure aggregation consistency checks: a site helps to unmask only if a quorum received the same messages.
+
+A "view" is the hash of those messages. A dealer sends Shamir shares to holders. c sites may collude with the server.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from .state import SiteState
 
 
 def accept_key_list(state: SiteState, body: bytes) -> SiteState:
-    """Validate the key list (U1) and add it to the state.
+    """Validate the list of all sites' public keys and add it to the state.
 
     Raises:
         SecureSumFailed: the list is invalid or too short, omits this site's keys, or has a duplicate key.
@@ -42,7 +45,7 @@ def require_single_unmasking(state: SiteState, members: Collection[bytes], thres
     Raises:
         SecureSumFailed: "policy".
     """
-    for exposure in state.exposures:
+    for exposure in state.exposures:  # attempts in which this site sent its update
         if not exposure.threshold:
             reason = (
                 "cannot retry secure aggregation: the server may still reconstruct the sum that this site approved "
@@ -59,7 +62,7 @@ def require_single_unmasking(state: SiteState, members: Collection[bytes], thres
 
 
 def accept_survivors(state: SiteState, body: bytes) -> SiteState:
-    """Validate the survivor list (U3), and add it and the resulting view digest to the state.
+    """Validate the list of survivors (sites whose masked update arrived), and add it and the view to the state.
 
     Raises:
         SecureSumFailed: the list is invalid or too short, or omits the masked update that this site sent.

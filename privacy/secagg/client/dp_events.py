@@ -1,6 +1,6 @@
 """Privacy accounting for distributed DP, in which sites add noise inside secure aggregation.
 
-Only the noise of n_min - c sites counts: colluders know their own, and only n_min survivors are guaranteed.
+Only the noise of n_min - c sites counts: a sum may have as few as n_min sites, and c colluders know their own noise.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def make_example_event(session: SessionDescriptor) -> Event:
 
 
 def _norm_bounds(session: SessionDescriptor) -> tuple[float, float]:
-    """Return the L2 and L1 bounds on one site's quantised update, in steps."""
-    if session.whole:
+    """Return the L2 and L1 bounds on one site's quantised update, in quantisation steps."""
+    if session.whole:  # an integer sum
         raise ConfigError("cannot derive the DP sensitivity of an analytics session: it depends on the query")
     bound = session.scale * max_update_norm(session)
     return bound, bound * min(math.sqrt(session.num_coordinates), bound)
@@ -62,7 +62,7 @@ def get_incurred_event(state: SiteState) -> Event | None:
 
 
 def make_sum_event(session: SessionDescriptor, *, l2: float, l1: float) -> Event:
-    """Return the event for one release of the session's sum, given its L2 and L1 sensitivity in steps."""
+    """Return the event for one release of the session's sum, given its L2 and L1 sensitivity in quantisation steps."""
     if session.noise is Noise.NONE:
         return NoiselessRelease()
     if session.noise is Noise.SKELLAM:

@@ -88,7 +88,7 @@ def _accept_offer(message: bytes, member: Member, local: LocalContext, previous:
         public_keys=tuple(keys[other] for other in session.participants),
         roster_version=UNVERIFIED_ROSTER if member.operator_key is None else roster.version,
         base_digest=local.base_digest,
-        seal_key=generate_secret(),
+        seal_key=generate_secret(),  # X25519 key for encrypting shares
         mask_key=generate_secret(),
         seed=generate_secret(),
         rounding=generate_secret(),
@@ -171,9 +171,9 @@ def _require_fresh(session: SessionDescriptor, previous: SiteState | None) -> No
     before = previous.descriptor
     if (before.run, before.round) != (session.run, session.round):
         raise ValueError("the previous secure aggregation state must belong to the same run and round")
-    if previous.stage is Stage.REVEALED:
+    if previous.stage is Stage.REVEALED:  # this site has sent its shares for unmasking
         raise abort(AbortCode.ALREADY_REVEALED, f"round {session.round} of run {session.run} was already unmasked")
-    if previous.exposures and session.model_digest != before.model_digest:
+    if previous.exposures and session.model_digest != before.model_digest:  # exposures: attempts that sent an update
         # Otherwise the round would be recorded under the new model, and reuse of the first would go undetected.
         raise abort(
             AbortCode.POLICY,

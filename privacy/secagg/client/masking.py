@@ -1,6 +1,6 @@
 """Masked input of a site: quantise the update, add any DP noise, then apply the self mask and pairwise masks.
 
-Shape suffixes: D words.
+Shape suffixes: D values of the update, or the integers modulo 2^w ("words") that encode them.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def encode_input(
     if session.fixed_point is not None:
         weight = 1 if weight is None else weight
         return encode_vector(session, update_D, seed, weight=weight, discount=discount, site_clip_norm=site_clip_norm)
-    if session.whole:
+    if session.whole:  # an integer sum, as in federated analytics
         words_D = encode_integers(update_D, largest=math.floor(session.clip_norm), ring=session.ring)
     else:
         words_D = quantise(
@@ -109,7 +109,7 @@ def encode_input(
             discount=discount,
         )
     add_noise(words_D, session, seed)
-    if session.num_blinds:
+    if session.num_blinds:  # number of random padding values
         words_D = append_padding(words_D, session.ring, stream(derive(session.sid, seed, "blinds")))
     return words_D
 

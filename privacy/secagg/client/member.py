@@ -30,7 +30,7 @@ class SessionFileStore(Protocol):
 
 
 class NoFiles:
-    """Empty file store, for sessions without out-of-band shares."""
+    """Empty file store, for sessions whose secret shares fit into messages."""
 
     def create(self, sid: bytes, name: str) -> AbstractContextManager[BinaryIO]:
         """Raise ``ValueError``, since nothing can be stored."""
@@ -55,7 +55,7 @@ class Member:
         operator_key: the pinned Ed25519 key that signs rosters. With None the roster is not verified, so masking
             protects against an honest-but-curious server only.
         policy: its conditions for joining a session.
-        files: storage for out-of-band shares.
+        files: storage for secret shares that are too large for a message.
     """
 
     key: Ed25519PrivateKey = field(repr=False)

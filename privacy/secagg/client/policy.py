@@ -1,4 +1,7 @@
-"""Site policy for secure aggregation. The site recomputes every threshold, so the server cannot weaken it."""
+"""Site policy for secure aggregation. The site recomputes every threshold, so the server cannot weaken it.
+
+Of n sites, c may collude and f may be Byzantine. ``session.whole`` marks a sum of integers instead of model updates.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class SumPolicy:
         repeats: when a model may be trained from again regardless of ``trainings_per_model``.
         unequal_weights: whether a rule may weight updates unequally. The sum modulo a common divisor of some weights
             then leaks the remaining updates, up to an entire update.
-        example_weights: whether masks may weight updates by example counts, which can reveal one update.
+        example_weights: whether masked aggregation may weight updates by example counts, which can reveal one update.
         mixed_models: whether summed updates may start from different models, as in asynchronous runs. A malicious
             server can then isolate one update by giving all other sites models from which they learn nothing.
         clip_norms: minimum and maximum clip norm.

@@ -2,6 +2,7 @@
 
 The state then stores each encrypted file's key instead of the data. Erasing the key makes the file unreadable, and the
 file is deleted too. At most one chunk of each share is in memory at a time.
+A dealer sends its shares (a "deal") to holders. Shape suffixes: D coordinates, N holders, C columns of a chunk.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from .member import Member
 from .sketching import derive_share_key
 from .state import SiteState, Stage
 
-# File names within a session. A share from another site is named by its hex SHA-256.
+# File names: this site's update, its outgoing shares, its own share, and its share of the sum (stored, then as sent).
+# A share from another site is named by its hex SHA-256.
 VECTOR, DEAL, OWN, SUMMED, ANSWER = "vector", "deal", "own", "summed", "answer"
 IO_BYTES = 1 << 20
 

@@ -1,5 +1,9 @@
 """Client message handlers of Byzantine-robust secure aggregation (``protection = "sketch"`` or ``"shares"``).
 
+Each remaining site (survivor) sends secret shares of its vector (a "deal") to the others (holders). They return shares
+of all inner products, from which the server selects the updates to sum. ``strict`` sessions add a norm proof.
+``boxes`` are encrypted shares and ``seal_key`` their X25519 key. Shape suffixes: L vector values, B share elements.
+
 A quorum signs every list before a site sends a response that depends on it: deals confirm the survivors, agreements
 confirm the deals, and acknowledgements confirm the selection. Otherwise the server could show holders different lists,
 gain an extra equation from each, and learn more than the inner products.
@@ -227,7 +231,7 @@ def _handle_selection(state: SiteState, body: bytes, member: Member) -> tuple[Si
     else:
         summed = Secret(b"".join(to_bytes(compute_sum_share(scheme, shares, group)) for group in groups))
     after = replace(state, stage=Stage.ACKED, view=view, sharing=SharingState(selected=selection.sites, summed=summed))
-    # T + K responses reconstruct the sum, far fewer than the quorum, so after acknowledging a site joins no retry.
+    # Far fewer responses than the quorum reconstruct the sum, so a site that has acknowledged joins no retry.
     before = state.earlier[:-1] if session.mode is Mode.SHARES else state.earlier
     after = replace(after, masked=None, earlier=(*before, Exposure(session.participants, 0)))
     return after, sign(member.key, Kind.ACK, session.sid, view).to_bytes()

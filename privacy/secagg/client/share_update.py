@@ -1,5 +1,6 @@
 """Secret sharing of a site's update (``protection = "shares"``): quantise, split, and encrypt a share for each site.
 
+Together the shares form a "deal". A deal that is too large for a message is written to a file ("out of band").
 Shape suffixes: D coordinates.
 """
 
@@ -40,7 +41,7 @@ def share_update(state: SiteState, update_D: npt.NDArray[np.float32] | npt.NDArr
         InvalidUpdate: the update is invalid, or the deal cannot be reproduced. The state remains usable.
     """
     session = state.descriptor
-    if state.stage is Stage.SETTLED:
+    if state.stage is Stage.SETTLED:  # first call; the stage is DEALT afterwards
         if len(update_D) != session.num_coordinates:
             raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_coordinates}")
         words_D = encode_input(session, update_D, state.rounding)

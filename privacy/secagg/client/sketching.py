@@ -1,5 +1,6 @@
 """Secret sharing of a site's sketch: a random projection of its update, which robust rules score in its place.
 
+A dealer sends its shares (a "deal") to holders. Each survivor, a site whose masked update arrived, has both roles.
 Shape suffixes: D coordinates, S = 2,048 values of a sketch, L values of a shared vector.
 """
 

@@ -25,16 +25,16 @@ class Stage(IntEnum):
 
     KEYS_SENT = 1
     SHARES_SENT = 2
-    DELIVERED = 3
+    DELIVERED = 3  # the other sites' shares have arrived
     MASKED = 4
     ACKED = 5
-    REVEALED = 6
-    ENDED = 7
-    SETTLED = 8  # the dealers are fixed; the sketch or update is yet to be shared
-    DEALT = 9
-    AGREED = 10
-    CONFIRMED = 11
-    ANSWERED = 12
+    REVEALED = 6  # sent its shares for unmasking
+    ENDED = 7  # aborted
+    SETTLED = 8  # the sites that send shares ("dealers") are fixed; the sketch or update is yet to be shared
+    DEALT = 9  # sent the shares of its sketch or update (its "deal")
+    AGREED = 10  # signed the list of deals
+    CONFIRMED = 11  # signed the list of norm proofs
+    ANSWERED = 12  # sent its shares of the inner products
 
 
 _DEALT = (Stage.DEALT, Stage.AGREED, Stage.CONFIRMED, Stage.ANSWERED)

@@ -2,6 +2,7 @@
 
 The caller must store the state before sending the reply. A restarted site then repeats its reply byte for byte, and
 never gives two different replies in one phase. Aborting ends the session and erases its secrets.
+A dealer Shamir-shares its self-mask seed and mask key among holders. ``seal_key`` encrypts these (``sealed``) shares.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ def agree(private: X25519PrivateKey, public: bytes) -> Secret:
 
 
 def derive(sid: bytes, ikm: Secret, label: str, *ids: bytes) -> Secret:
-    """Derive 32 bytes as HKDF-SHA256(salt = sid, info = "fl-sa/v1/" ‖ label ‖ ids)."""
+    """Derive 32 bytes as HKDF-SHA256(salt = session id, info = "fl-sa/v1/" ‖ label ‖ ids)."""
     info = PROTOCOL + label.encode() + b"".join(ids)
     return Secret(HKDF(SHA256(), KEY_BYTES, sid, info).derive(ikm.reveal_bytes()))
 

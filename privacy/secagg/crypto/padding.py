@@ -6,7 +6,7 @@ vectors among those combinations. That recovers every update up to the order and
 resolves. Padding perturbs ⟨x, y⟩ by about 5√(|x| |y|), the equivalent of several quantisation steps per coordinate,
 which hides the integer structure.
 
-Shape suffixes: D words.
+Shape suffixes: D integers ("words") of a quantised update x.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Pseudorandom generator (PRG) that expands seeds into masks, and in-place masking.
 
-Shape suffixes: D words.
+Shape suffixes: D words, the unsigned w-bit integers of a masked vector.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ...secrets import Secret
 
 SEED_BYTES = 32
 KEYSTREAM_BYTES = 256 << 10  # generated at a time, so that the keystream stays in the cache
-MAX_OPEN_STREAMS = 256
+MAX_OPEN_STREAMS = 256  # masks applied in one pass over a vector
 
 Words = npt.NDArray[np.unsignedinteger[Any]]
 

@@ -1,5 +1,6 @@
 """Quantisation of updates: clipping, scaling and stochastic rounding (Kairouz et al. 2021, section 4).
 
+An update of d coordinates is clipped to norm C, scaled to s steps per unit and stored as w-bit integers ("words").
 Shape suffixes: D coordinates, B a block of them.
 """
 
@@ -15,7 +16,7 @@ from ....errors import InvalidUpdate
 from ...secrets import Secret
 from .prg import Keystream, Ring, Words, make_keystream_buffer
 
-MAX_WEIGHT = 1024
+MAX_WEIGHT = 1024  # limit on a site's aggregation weight
 MAX_STEPS = 2**50  # limit on scale · clip norm; above it, a double loses a coordinate's fractional part
 _BLOCK = 1 << 13  # coordinates per block; two float64 blocks fit in a core's cache
 
@@ -38,7 +39,7 @@ def norm_bound(scale: float, clip_norm: float, num_coordinates: int) -> float:
 def fits_ring(
     ring: Ring, num_sites: int, scale: float, clip_norm: float, *, weighted: bool, noise_deviation: float = 0.0
 ) -> bool:
-    """Return whether the sum over all sites fits the ring: n · x_max · weight + 8σ <= 2^(w-1) - 1.
+    """Return whether the sum over all sites fits the ring: n · largest coordinate · weight + 8σ <= 2^(w-1) - 1.
 
     Args:
         noise_deviation: σ, the standard deviation of the noise of all sites together, in steps.

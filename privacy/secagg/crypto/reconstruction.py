@@ -1,4 +1,7 @@
-"""Robust reconstruction of a Shamir secret from shares of which some may be wrong."""
+"""Robust reconstruction of a Shamir secret from shares of which some may be wrong.
+
+Shares are keyed by their evaluation point x. t is the threshold, and c the number of malicious share holders.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from ...secrets import Secret
 from ...sharing.decoding import locate_errors
 from .shamir import PRIME, combine, find_outliers
 
-MAX_TRIES = 1024
+MAX_TRIES = 1024  # subsets of shares to try
 
 
 def find_consistent_shares(shares: Mapping[int, Secret], threshold: int) -> tuple[int, ...]:

@@ -16,7 +16,7 @@ SHARE_BYTES = 33
 def share(secret: Secret, threshold: int, num_holders: int) -> tuple[Secret, ...]:
     """Evaluate a random polynomial of degree t - 1, with the secret as constant term, at x = 1, ..., num_holders.
 
-    Any t shares reconstruct the secret; t - 1 shares reveal nothing about it.
+    Any t = ``threshold`` shares reconstruct the secret; t - 1 shares reveal nothing about it.
     """
     coefficients = [secrets.randbelow(PRIME) for _ in range(threshold - 1)]
     coefficients.append(int.from_bytes(secret.reveal_bytes(), "big"))

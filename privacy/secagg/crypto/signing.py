@@ -1,4 +1,4 @@
-"""Signed site messages, bound to their kind, session and sender."""
+"""Signed site messages, bound to their kind, session id (``sid``) and sender."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class Kind(IntEnum):
     ACK = 9
     ACK_LIST = 10
     UNMASK = 11
-    DEAL = 12
+    DEAL = 12  # a site's secret shares of its sketch or update
     DEALS = 13
     AGREE = 14
-    BOXES = 15
+    BOXES = 15  # the encrypted shares that the server forwards to a site
     PRODUCTS = 16
     SELECT = 17
     SUM = 18

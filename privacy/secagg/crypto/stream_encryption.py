@@ -35,7 +35,7 @@ class Envelope:
     """Encryption context of one message: its single-use key, associated data and plaintext size."""
 
     key: Secret
-    sid: bytes
+    sid: bytes  # session id
     kind: str
     sender: bytes
     receiver: bytes
@@ -99,7 +99,7 @@ class StreamDecryptor:
     def read_elements(self, count: int) -> Elements:
         """Read the next field elements, substituting zeros for any chunk that fails to decrypt or decode.
 
-        The substitution leaks nothing: the dealer signed that ciphertext, and the dealer checks detect the zeros like
+        The substitution leaks nothing: the sender signed that ciphertext, and share verification detects the zeros like
         any other wrong share.
         """
         found = np.empty(count, np.uint64)

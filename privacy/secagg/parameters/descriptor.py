@@ -38,10 +38,10 @@ NUM_DEADLINES = 5  # for Keys, Shares, Masked, Ack, Unmask
 class Mode(IntEnum):
     """Secure aggregation mode, set by a plan's ``protection``."""
 
-    MASKS = 1
-    GROUPS = 2
-    SKETCH = 3
-    SHARES = 4
+    MASKS = 1  # pairwise masking: the server learns one sum
+    GROUPS = 2  # one masked sum per group of sites, for a robust rule to compare
+    SKETCH = 3  # masking, with a robust rule that scores secret-shared random projections of the updates
+    SHARES = 4  # a robust rule scores secret-shared full updates
 
 
 class Noise(IntEnum):
@@ -267,7 +267,7 @@ class SessionDescriptor:
 
     @property
     def honest_survivors(self) -> int:
-        """Minimum number of survivors whose noise the server does not know: n_min - c."""
+        """Minimum number of survivors whose noise the server does not know."""
         return self.needed_survivors - self.colluders
 
     @property

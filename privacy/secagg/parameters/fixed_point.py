@@ -12,13 +12,13 @@ from ..crypto.prg import Ring
 from ..crypto.quantise import MAX_WEIGHT
 
 WORD_BITS = (16, 32, 64, 80, 96, 112, 128)
-TRAILER_BITS = 128
-MAX_SCALE = 2.0**40  # the finest that sites accept
+TRAILER_BITS = 128  # width of each value that follows the update; see FixedPoint
+MAX_SCALE = 2.0**40  # quantisation steps per unit; the most that sites accept
 LARGEST_WEIGHT = 2**53
 
 # Automatic settings cover updates with these norms, whatever the sites weigh.
 SMALLEST_NORM, LARGEST_NORM = 1e-3, 1024.0
-TARGET_ERROR = 0.005
+TARGET_ERROR = 0.005  # rounding error relative to the update's norm
 
 
 class Limit(Enum):
@@ -87,7 +87,8 @@ def choose_fixed_point(
     """Return the narrowest format that meets ``TARGET_ERROR``, and its scale.
 
     The ring must hold the largest weight times the largest norm in one coordinate at every site. The scale must resolve
-    the smallest norm at weight 1, where the rounding error is at most √d / 2 steps. Both depend on public values only.
+    the smallest norm at weight 1, where the rounding error is at most √num_coordinates / 2 steps.
+    Both depend on public values only.
     """
     secure = plan.secure
     cap = min(plan.aggregator.max_examples, LARGEST_WEIGHT) if secure.exact_weights else MAX_WEIGHT

@@ -11,7 +11,7 @@ from ..crypto.keys import PROTOCOL
 from ..crypto.prg import Keystream, make_keystream_buffer
 
 COMPLETE_UP_TO = 256  # larger sessions use a sparse graph
-_DRAWN_BYTES = 4096
+_DRAWN_BYTES = 4096  # random bytes that the shuffle reads at a time
 
 
 def is_complete(num_sites: int, degree: int) -> bool:

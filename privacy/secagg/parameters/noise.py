@@ -3,7 +3,8 @@
 Each site adds noise of variance (z·s·C)² / (n_min - c). A sum of n_min or more updates then has noise of variance at
 least (z·s·C)² that is unknown to the server and c colluders (Kairouz et al. 2021; Agarwal et al. 2021).
 
-Shape suffixes: D words, B a chunk of them.
+z is the noise multiplier, s the quantisation steps per unit, C the clip norm, and n_min the fewest sites in a sum.
+Shape suffixes: D w-bit integers ("words") of an update, B a chunk of them.
 """
 
 from __future__ import annotations

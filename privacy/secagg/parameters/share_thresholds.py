@@ -1,7 +1,7 @@
 """Secret-sharing thresholds of robust secure aggregation, which needs n >= 2(T + K - 1) + 1 + D + 2E sites.
 
 Each site shares a vector among all n, packing K blocks into one polynomial. Any T holders learn nothing, D may drop
-out, and E may be faulty as dealers or as holders. A Byzantine site can also send wrong shares, so f <= E is required.
+out, and E may send wrong shares. Each of the f Byzantine sites can do so too, so f <= E is required.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from ...sharing.packing import describe_shortfall
 
-MAX_HOLDERS = 64
+MAX_HOLDERS = 64  # sites that receive shares in one session
 
 
 @dataclass(frozen=True, slots=True)

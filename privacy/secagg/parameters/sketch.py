@@ -15,11 +15,11 @@ from ..crypto.quantise import norm_bound
 from .descriptor import SessionDescriptor
 from .share_thresholds import check_tolerances
 
-MAX_BOUND = 1 << 20
+MAX_BOUND = 1 << 20  # limit on the L2 norm of a quantised update
 
 
 def update_norm_bound(session: SessionDescriptor) -> int:
-    """Return B, the norm bound of a quantised and padded update, in steps."""
+    """Return B, the norm bound of a quantised and padded update, in quantisation steps."""
     bound = math.ceil(norm_bound(session.scale, session.clip_norm, session.num_coordinates))
     return padded_norm_bound(bound, session.num_coordinates)
 
@@ -77,6 +77,6 @@ def check_sketch_session(session: SessionDescriptor) -> str | None:
 
 
 def sketch_update(session: SessionDescriptor, view: bytes, words_D: Words) -> Integers:
-    """Compute Jx. J is seeded by SHA-256("fl-sa/v1/J" ‖ sid ‖ view), so it depends on every masked update."""
+    """Project an update's D integers with a random matrix seeded by ``view``, which hashes every masked update."""
     seed = Secret(hashlib.sha256(PROTOCOL + b"J" + session.sid + view).digest())
     return sketch(words_D.view(session.ring.signed), stream(seed))

@@ -11,7 +11,7 @@ from math import comb
 from .graph import is_complete
 
 TAIL_BITS = 80  # a server can try many permutations of the graph, so the bounds hold for all but 2^-80 of them
-LIVENESS_BITS = 20
+LIVENESS_BITS = 20  # the expected dropouts leave a site too few holders with probability below 2^-20
 
 
 def majority(num_sites: int, colluders: int) -> int:

@@ -28,8 +28,8 @@ def count_held_out(plan: Plan, num_sites: int) -> int:
 def shrink_plan(plan: Plan, *, spoilers: int, resting: int) -> Plan:
     """Lower the plan's cohort sizes by the number of excluded sites.
 
-    In the sketch and shares modes, at least half of the blamed sites are faulty (see ``resolve_disputes``), so f and E
-    are lowered by that number. Check the result with ``validate_secagg_plan``.
+    In the sketch and shares modes, at least half of the blamed sites are faulty (see ``resolve_disputes``), so the
+    tolerances ``f`` and ``wrong_holders`` are lowered by that number. Check the result with ``validate_secagg_plan``.
 
     Args:
         spoilers: the number of sites excluded because they were blamed for an abort.

@@ -27,7 +27,7 @@ from ..parameters.thresholds import ring_degree, share_threshold
 from ..protocol.share_sizes import GROUPED_RULES, choose_shares_scale
 
 EXPECTED_DROPOUTS = 0.1  # fraction of dropouts that a sparse graph is sized for
-MIN_HONEST = 3
+MIN_HONEST = 3  # fewest non-colluding sites in a sum
 MODES = {"masks": Mode.MASKS, "groups": Mode.GROUPS, "sketch": Mode.SKETCH, "shares": Mode.SHARES}
 NOISES = {"none": Noise.NONE, "skellam": Noise.SKELLAM, "discrete-gaussian": Noise.DISCRETE_GAUSSIAN}
 
@@ -156,8 +156,8 @@ def resolve_colluders(plan: Plan, num_sites: int) -> int:
 def resolve_tolerances(plan: Plan, num_sites: int) -> Tolerances:
     """Return the plan's tolerances for the sketch or shares mode, with defaults filled in.
 
-    By default, E is the rule's f, and at least 1. With sketches, D is as large as the cohort allows. With full updates
-    D is 5% of the sites, because more tolerance means less packing and so larger shares.
+    By default, ``aggregator.f`` sites, and at least 1, may be faulty. Sketches tolerate as many dropouts as the cohort
+    allows. Full updates tolerate 5% of the sites, because more tolerance means less packing and so larger shares.
     """
     secure, colluding = plan.secure, max(1, resolve_colluders(plan, num_sites))
     faulty = max(1, plan.aggregator.f or 0) if secure.wrong_holders is None else secure.wrong_holders
@@ -199,7 +199,7 @@ def _count_honest(plan: Plan, params: ModeParameters, num_sites: int) -> int:
 
 
 def _noise_deviation(plan: Plan, params: ModeParameters, num_sites: int, scale: float) -> float:
-    """Return the standard deviation of all sites' combined noise, in steps."""
+    """Return the standard deviation of all sites' combined noise, in quantisation steps."""
     per_site = (
         plan.secure.noise_multiplier * scale * plan.secure.clip_norm / math.sqrt(_count_honest(plan, params, num_sites))
     )
@@ -260,7 +260,7 @@ def _choose_parameters(plan: Plan, n: int, colluders: int, quorum: int) -> ModeP
                 wrong_holders=tolerances.wrong_holders,
             )
         case _:
-            # Up to the quorum, meeting the limits of sites that require protection costs no dropout tolerance.
+            # Meet the limits of a default SumPolicy where the quorum allows it, which costs no dropout tolerance.
             strict = min(quorum, max(DEFAULT_MIN_SITES, minimum))
             minimum = max(secure.min_sites, colluders + secure.min_honest, strict)
             survivors = max(minimum, quorum, math.ceil(n / 2))

@@ -1,4 +1,9 @@
-"""Adjust a training plan's site sampling settings so that it can use secure aggregation."""
+"""Adjust a training plan's site sampling settings so that it can use secure aggregation.
+
+``protection = "masks"`` is secure aggregation by pairwise masking. It needs three sites (``MIN_MASKED_SITES``): with
+two, each could subtract its own update from the sum. ``cohort.count`` sites are sampled per round, ``minimum`` must
+be available, and ``quorum`` must respond. Only asynchronous plans have a ``buffer``, of ``size`` updates per round.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +11,9 @@ from ....plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 
 
 def fit_cohort_to_masks(plan: Plan) -> Plan:
-    """Raise cohort and buffer sizes below three to three, and drop late updates, which belong to no masked sum.
+    """Return the plan with at least three sites per round, dropping late updates if it is synchronous.
 
-    Sizes that contradict an explicit ``secure.min_sites`` are left for validation to reject.
+    A late update cannot be unmasked. Sizes that contradict a larger ``secure.min_sites`` are left for validation.
     """
     if plan.protection != "masks" or plan.gossip is not None:
         return plan
@@ -26,7 +31,10 @@ def fit_cohort_to_masks(plan: Plan) -> Plan:
 
 
 def fit_quorum_to_federation(plan: Plan, num_sites: int) -> Plan:
-    """Set a quorum of three if asynchronous masks would by default wait for more sites than are enrolled."""
+    """Return the plan with a quorum of three if it is asynchronous and only three or four sites are enrolled.
+
+    Otherwise a buffer of five (``DEFAULT_MIN_SITES``) or more would never reach its quorum. Explicit settings are kept.
+    """
     if plan.protection != "masks" or plan.buffer is None:
         return plan
     explicit = plan.cohort.quorum is not None or "min_sites" in plan.secure.model_fields_set

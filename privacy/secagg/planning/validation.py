@@ -169,7 +169,7 @@ def _mode_conflicts(plan: Plan) -> tuple[tuple[bool, str], ...]:
                 min_sites=plan.secure.min_sites,
             )
             return ((fault is not None, f"{fault}"),)
-        case _:
+        case _:  # "sketch" or "shares": the rule scores secret-shared random projections or full updates
             shares = plan.protection == "shares"
             n = plan.cohort.sites_needed if shares else n
             tolerances = resolve_tolerances(plan, n)

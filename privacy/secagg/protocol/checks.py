@@ -89,7 +89,7 @@ def session_graph(session: SessionDescriptor, keys: Sequence[SignedMessage]) -> 
 def view_digest(
     sid: bytes, keys: Sequence[SignedMessage], dealers: Sequence[bytes], masked: Sequence[SignedMessage]
 ) -> bytes:
-    """Hash the view that sites sign in the consistency check: keys (U1), dealers (U2) and masked updates (U3).
+    """Hash the transcript ("view") that sites sign: public keys, senders of shares (dealers) and masked updates.
 
     All sites that reveal shares thus agree on all three lists, not only on the survivors.
     """

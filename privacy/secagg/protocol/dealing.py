@@ -1,6 +1,7 @@
 """Secret-sharing arithmetic of robust secure aggregation. A dealer sends shares, and a holder receives them.
 
-Every survivor is both a dealer and a holder. A dealer sends each holder a bundle with shares of, in order:
+Every survivor (remaining site) is both a dealer and a holder. T may collude, D may drop out and E may be faulty.
+A dealer sends each holder a bundle with shares of, in order:
 
 1. the dealer's vector;
 2. a mask for the degree check and, with norm proofs, one for the norm check;
@@ -11,7 +12,7 @@ Vectors are processed in chunks of ``PART`` columns, and randomness is drawn in 
 dealer's private randomness.
 
 Shape suffixes: N dealers, B elements of a bundle or proof, L of a vector, K blocks, C columns of a chunk, A pairs of
-survivors, Z mask dealers, R projections.
+survivors, Z mask dealers, R projections, T check masks, S norm checks.
 """
 
 from __future__ import annotations

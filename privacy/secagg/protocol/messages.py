@@ -1,5 +1,6 @@
 """Messages of the masking protocol and their encoding. Site messages are signed; server messages are only framed.
 
+A dealer sends encrypted (``sealed``) Shamir shares to holders. ``sid`` is the session id; field sizes are in bytes.
 Every decoder raises SecureSumFailed("bad-message") on malformed input.
 """
 
@@ -130,7 +131,7 @@ class Shares:
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """Server to site: the sorted dealers (U2), and the encrypted shares addressed to this site."""
+    """Server to site: the sorted dealers, and the encrypted shares addressed to this site."""
 
     dealers: tuple[bytes, ...]
     sealed: tuple[EncryptedPair, ...]

@@ -23,7 +23,7 @@ def assign_selected_groups(session: SessionDescriptor, selection: Selection) -> 
     and acknowledging a selection also fixes its grouping.
 
     Raises:
-        SecureSumFailed: "bad-grouping" if there would be fewer than max(3, 2f + 1) groups, or a weight is not 1.
+        SecureSumFailed: "bad-grouping" if there would be fewer than ``min_selected_groups``, or a weight is not 1.
     """
     sites, size = selection.sites, session.group_size
     if not session.in_groups:

@@ -3,6 +3,7 @@
 A dealer signs the digests of its encrypted shares, and the server forwards each share to its holder. The server
 therefore cannot substitute a share, and a holder that cannot decrypt one knows that the dealer is at fault.
 
+``sid`` is the session id. Shape suffixes: N dealers, A pairs of them, Z dealers of masks, S norm proofs, L elements.
 Every decoder raises SecureSumFailed: "bad-message" on malformed input, "bad-list" on an invalid list.
 """
 
@@ -36,7 +37,8 @@ def max_session_message_bytes(session: SessionDescriptor) -> int:
 
     The sketch mode adds n encrypted shares of 8 (2048 + n (n + 1) / 2 + 2) + 16 bytes, and n signed deals with n
     digests each, to the limit for masking. Norm proofs add 8 (128 (w + 1) + 1) + 36 bytes per site. The shares mode has
-    ⌈d/K⌉ elements instead of 2048, or none if shares travel out of band.
+    ⌈d/K⌉ elements instead of 2048, or none if shares travel as files. Here n is the number of sites, d the update's
+    length, K the packing factor and w the ``proof_width``.
     """
     longest = max_message_bytes(session.num_sites)
     if session.mode not in (Mode.SKETCH, Mode.SHARES):

@@ -25,7 +25,7 @@ from .messages import max_message_bytes
 UNEQUAL_RULES = ("geometric-median", "centered-clipping")
 # Rules whose second stage runs on group means of the updates that the first stage selected.
 GROUPED_RULES = ("bulyan",)
-MAX_COORDINATES = 10**7
+MAX_COORDINATES = 10**7  # longest update in shares mode; rounding error would dominate a longer one
 MESSAGE_BYTES = 4 << 20  # message size limit; larger sets of shares travel out of band, as files
 MAX_BOUND_BITS = 24  # with a larger norm bound, a sum of 64 updates would overflow 32 bits
 SHARE_HEADER_BYTES = SITE_ID_BYTES + 4  # precedes each ciphertext
@@ -37,7 +37,7 @@ def shared_length(session: SessionDescriptor) -> int:
 
 
 def proof_width(session: SessionDescriptor) -> int:
-    """Return w, such that a valid vector's projections are within ±2^w, or 0 without norm proofs.
+    """Return w, such that the random projections in a valid norm proof are within ±2^w, or 0 without proofs.
 
     Raises:
         ConfigError: vectors that pass the proof could wrap around.

@@ -1,7 +1,8 @@
 """Fixed-point vectors for secure aggregation: encode and mask updates, add them, and decode the sum.
 
-Shape suffixes: W machine words, D coordinates, F floating buffer values, V = D + F, T trailer values, L limbs,
-B a block of values.
+A trailer after the update holds the weight, a flag per ``Limit``, and buffers such as BatchNorm statistics.
+Shape suffixes: W machine words, D coordinates, F floating buffer values, V = D + F, T trailer values, L 16-bit limbs
+of a wide integer, B a block of values.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from ..parameters.descriptor import SessionDescriptor
 from ..parameters.fixed_point import MAX_SCALE, TRAILER_BITS, FixedPoint, Limit, compute_site_range
 
 _BLOCK = 1 << 13
-_FIRST_BUFFER = 1 + len(Limit)
+_FIRST_BUFFER = 1 + len(Limit)  # index in the trailer
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -97,7 +98,7 @@ def encode_vector(
 
 
 def decode_vector(session: SessionDescriptor, total_W: Words) -> tuple[npt.NDArray[Any], Trailer]:
-    """Return the sum of the updates in steps (float64 above 64 bits), and the sum of the trailers."""
+    """Return the sum of the updates in quantisation steps (float64 above 64 bits), and the sum of the trailers."""
     body, trailer_TL = _split(session, total_W)
     trailer_T = read_limbs(trailer_TL)
     limits = frozenset(limit for row, limit in enumerate(Limit, 1) if trailer_T[row])

@@ -1,5 +1,6 @@
 """Server side of ``protection = "groups"``: one secure aggregation per group of sites, advanced in lockstep.
 
+f is the number of Byzantine sites. A "bad dealer" is a site that sent invalid secret shares.
 Shape suffixes: D coordinates.
 """
 

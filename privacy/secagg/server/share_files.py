@@ -15,7 +15,7 @@ from ..protocol.messages import require_sorted
 from ..protocol.share_sizes import SHARE_HEADER_BYTES
 
 _CHUNK_BYTES = 1 << 20
-_MAX_BODY_BYTES = DIGEST_BYTES + 4 + MAX_HOLDERS * (SITE_ID_BYTES + DIGEST_BYTES)
+_MAX_BODY_BYTES = DIGEST_BYTES + 4 + MAX_HOLDERS * (SITE_ID_BYTES + DIGEST_BYTES)  # limit on the signed list of digests
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class DealInfo:
     """Summary of a deal file: the signed message, and the size and digest of each holder's encrypted share."""
 
     signed: bytes
-    boxes: Mapping[bytes, ShareInfo]
+    boxes: Mapping[bytes, ShareInfo]  # encrypted shares, by the id of the receiving site ("holder")
 
 
 def read_deal(file: BinaryIO) -> DealInfo:

@@ -2,6 +2,7 @@
 
 In sketch mode, a robust rule selects updates between masking and unmasking. In shares mode nothing is masked: sites
 secret-share their full updates directly after the key exchange.
+A dealer sends its shares (a "deal") to holders, as a file ("out of band") if large. ``strict`` adds norm proofs.
 
 Like ``MaskingServer``, the state can be rebuilt by replaying messages and phase ends. This requires a deterministic
 rule, and private randomness that is derived from a stored secret.

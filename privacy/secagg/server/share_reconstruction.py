@@ -1,5 +1,6 @@
 """Last step of robust secure aggregation: reconstruct and verify the sum of the updates that the rule selected.
 
+A sketch is the random projection of an update that the rule scored. A holder is a site that holds secret shares.
 Shape suffixes: G sums, L values of a shared vector, D coordinates.
 """
 

@@ -1,11 +1,14 @@
 """Robust secure aggregation: exclude sites that sent wrong shares, then decode the distances between updates.
 
-A dispute between a share's sender (dealer) and receiver (holder) is resolved without opening the share.
-Only the server reports disputes, so it
-could invent T + 1 of them and reconstruct a vector from the opened shares. Instead, both sites are excluded from the
+Each site (as "dealer") secret-shares its update, or a random projection of it ("sketch"), among all sites ("holders").
+Holders respond with shares of all pairwise inner products and of consistency checks. At most E sites may be faulty.
+
+A wrong response may be the dealer's or the holder's fault. This dispute is resolved without revealing the share, since
+the server could invent enough disputes to reconstruct a vector. Instead, both sites are excluded from the
 round. At least one of them is faulty, so each faulty site removes at most one honest site.
 
-Shape suffixes: H responding holders, N dealers, A pairs of them, P points, the last of which is the origin.
+Shape suffixes: H responding holders, N dealers, A pairs of them, P = N + 1 points (the updates and the origin),
+S norm proofs, Z dealers that also supply masks for the inner products.
 """
 
 from __future__ import annotations
@@ -119,10 +122,11 @@ def verify_products(
     """Exclude faulty sites, decode the Gram matrix of the others, and reject implausible vectors.
 
     Args:
+        dealing: the session's secret-sharing parameters.
         dealers: the sorted dealers that the responses cover.
         answers: the responses, by holder.
-        shift: r, the bits dropped from every sketch; None for full updates, which have norm proofs.
-        bound: B, the norm bound of an update in steps.
+        shift: the low bits dropped from every sketch value; None for full updates, which have norm proofs.
+        bound: the L2 norm bound of a quantised update.
         draw: the server's private randomness, which must be the same on replay.
 
     Raises:
@@ -187,11 +191,12 @@ def _find_invalid(
 def _check_dealers(
     dealing: SharingScheme, dealers: tuple[bytes, ...], answers: Mapping[bytes, Products]
 ) -> DisputeResult:
+    """Check the shares' polynomial degrees, the norm proofs and the masks, and return the sites to exclude."""
     holders, packing = sorted(answers), dealing.packing
     indices = dealing.indices(holders)
     mask_dealers = [dealer for dealer in dealing.mask_dealers if dealer in dealers]
     norms = DealerCheck((), ())
-    if dealing.width:
+    if dealing.width:  # 0 without norm proofs
         norms = check_norms(packing, indices, np.stack([answers[holder].short_S for holder in holders]))
     degrees = check_degrees(packing, indices, np.stack([answers[holder].degrees_N for holder in holders]))
     masks = check_masks(packing, indices, np.stack([answers[holder].masks_Z for holder in holders]))

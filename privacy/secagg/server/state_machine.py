@@ -2,6 +2,7 @@
 
 The state is determined by the descriptor, the roster, and the sequence of messages and phase ends. A restarted server
 replays the stored sequence and produces the same bytes.
+A dealer sends encrypted (``sealed``) Shamir shares to holders. Survivors are the sites whose masked update arrived.
 """
 
 from __future__ import annotations
@@ -286,7 +287,7 @@ class MaskingServer:
 
     @property
     def bad_dealers(self) -> tuple[bytes, ...]:
-        """Dealers with more than c complaints, at least one of which must be honest."""
+        """Dealers with more complaints than there are colluders, so that at least one complaint is honest."""
         if self.phase is not MaskingPhase.MASKED:
             return ()
         c = self.descriptor.colluders

@@ -1,5 +1,6 @@
 """Unmasking: reconstruct secrets from the revealed shares, and remove the remaining masks from the sum.
 
+Each site (dealer) has Shamir-shared its secrets among holders. Survivors are the sites whose masked update arrived.
 Shape suffixes: D coordinates.
 """
 
@@ -70,7 +71,7 @@ def recover_masks(collection: MaskingServer) -> RecoveredMasks:
 
     Raises:
         SecureSumFailed: "bad-dealer" if a dealer's shares definitively fail to match its commitment or public key. The
-            dealer is blamed only if c malicious holders cannot be the cause. "too-few" if a dealer has too few shares,
+            dealer is blamed only if colluding holders cannot be the cause. "too-few" if a dealer has too few shares,
             or if they do not match but outstanding shares could still correct them.
     """
     sid = collection.descriptor.sid
