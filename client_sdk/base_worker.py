@@ -1,4 +1,8 @@
-"""Queue and run the server's training and evaluation requests (assignments), at deployed and simulated sites."""
+"""Queue and run the server's training and evaluation requests (assignments), at deployed and simulated sites.
+
+``Work`` identifies a run, round and phase. Only gossip assignments have ``peers``. In their phase ``MIX`` a site
+averages with its neighbours; in ``UNITE`` (the global merge) one site, the leader, combines all models.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from .task import Measurement
 
 log = logging.getLogger(__name__)
 
-Turn = Callable[[], AbstractAsyncContextManager[object]]
+Turn = Callable[[], AbstractAsyncContextManager[object]]  # grants exclusive use of the site's data
 
 
 class BaseWorker(ABC):
@@ -41,7 +45,7 @@ class BaseWorker(ABC):
         self.current: Work | None = None
 
     def assign(self, assignment: Assignment) -> None:
-        """Queue an assignment, unless it repeats a live job. A leaving site accepts only gossip handovers."""
+        """Queue an assignment, unless it repeats a live job. A leaving site only hands its gossip model to peers."""
         work, peers = assignment.work, assignment.peers
         if self._leaving and (peers is None or not peers.settings.hands_on):
             return

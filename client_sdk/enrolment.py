@@ -31,8 +31,8 @@ from .loading import load_tasks
 from .policy import format_policy_toml
 from .transport.rpc import translate_rpc_errors
 
-POLL_SECONDS: Final = 5.0
-CALL_SECONDS: Final = 30.0
+POLL_SECONDS: Final = 5.0  # interval between requests while approval is pending
+CALL_SECONDS: Final = 30.0  # timeout of each RPC
 
 
 class ChannelFactory(Protocol):
@@ -155,7 +155,7 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
 
 
 def _set_up_signing(invitation: Invitation, home: SiteHome) -> bytes:
-    """Create the signing key if needed, pin the invitation's roster key, and return the public signing key."""
+    """Return the public signing key, created if needed, and pin the key that verifies the roster (list of sites)."""
     if invitation.role != "site":
         return b""
     if not home.signing_key.exists():

@@ -54,7 +54,7 @@ class SiteHome:
 
     @property
     def roster_key(self) -> Path:
-        """The key that signs rosters, in hex: pinned when joining or by the administrator, never by the server."""
+        """The operator's public key, in hex, which verifies the roster (list of sites). The server cannot change it."""
         return self.path / "roster-key.pub"
 
     @property
@@ -129,7 +129,7 @@ class SiteHome:
 
     @property
     def merges(self) -> Path:
-        """One merge ledger per gossip run."""
+        """One signed log of sent and merged models (merge ledger) per gossip run."""
         return self.path / "merges"
 
     @property

@@ -62,7 +62,7 @@ log = logging.getLogger(__name__)
 
 # Reconnecting cannot fix these errors.
 FATAL_ERRORS = (VersionMismatch, CertificateExpired, AccessDenied)
-RETIRED_CHANNEL_SECONDS = 600.0
+RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel after a certificate renewal
 RENEWAL_PAUSE_SECONDS = 1.0
 
 
@@ -215,15 +215,15 @@ class ServerConnection:
                             )
                         case Assignment() as assignment:
                             self.worker.assign(assignment)
-                        case Question() as question:
+                        case Question() as question:  # a federated analytics query
                             self.queries.ask(question)
                         case Release() as release if release.work.phase is Phase.QUERY:
                             self.queries.release(release)
-                        case Release() as release:
+                        case Release() as release:  # the server has finished with this work
                             self.worker.release(release)
                         case SecureMessage() as secure:
                             await self.secagg.receive(secure)
-                        case ParcelWaits() | PublishedRoster() as notice:
+                        case ParcelWaits() | PublishedRoster() as notice:  # a relayed message, or the list of sites
                             self.peer_transport.handle(notice)
                         case Delivery() as lost:
                             self.peer.send_again(lost)
@@ -255,7 +255,7 @@ class ServerConnection:
             await asyncio.sleep(seconds)
 
     def _read_update(self, session: SessionDescriptor) -> npt.NDArray[np.float32]:
-        if session.staleness:
+        if session.staleness:  # an asynchronous run, where the update may be from an earlier round
             payload = self.outbox.newest(session.run, session.round)
         else:
             payload = self.outbox.find(session.run, session.round, session.model_digest.hex())

@@ -29,7 +29,7 @@ from .storage.outbox import Outbox
 
 log = logging.getLogger(__name__)
 
-STATUS_SECONDS = 2.0
+STATUS_SECONDS = 2.0  # interval between writes of status.json
 
 
 @dataclass(frozen=True, slots=True)

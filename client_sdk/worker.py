@@ -1,7 +1,7 @@
 """The worker of a deployed site, which adds policy, privacy budgets, durable results and secure aggregation.
 
 Work continues while the connection is down, and finished work is not repeated: updates stay in the outbox, and
-evaluation results in a cache, until the server releases them.
+evaluation results in a cache, until the server releases them (reports that it no longer needs them).
 """
 
 from __future__ import annotations
@@ -141,10 +141,10 @@ class SiteWorker(BaseWorker):
 
     async def _execute(self, job: Job) -> None:
         secure = _uses_secagg(job.assignment)
-        if not (secure and job.assignment.staleness):  # a prepared update is already trained
+        if not (secure and job.assignment.staleness):  # staleness is set if the update was trained earlier, in PREPARE
             await super()._execute(job)
         if secure and not job.stop.is_set():
-            await self._uploader.deliver(job)  # masking waits for other sites, so it must not hold the turn
+            await self._uploader.deliver(job)  # masking waits for other sites, so it must not block other jobs
 
     async def _train(self, job: Job) -> None:
         work, model_sha256 = job.work, job.assignment.model_sha256
@@ -159,7 +159,7 @@ class SiteWorker(BaseWorker):
             result = await executor.train(use, received)
             await asyncio.to_thread(self._store_update, job.assignment, received, result)
             log_event(log, "training_finished", work=str(work), steps=result.num_steps, metrics=result.metrics)
-        if work.phase is Phase.PREPARE:
+        if work.phase is Phase.PREPARE:  # asynchronous secure aggregation: hold the update until it is requested
             self._send(Ready(work, model_sha256))
         elif job.assignment.protection == "none":
             await self._uploader.deliver(job)
@@ -187,7 +187,7 @@ class SiteWorker(BaseWorker):
             result = await self._compute_metrics(job, task)
             stored = StoredEvaluation(job.work.run, job.work.round, result.num_examples, dict(result.metrics), pooled)
             await asyncio.to_thread(store.put, key, stored)
-        if pooled:
+        if pooled:  # the metrics leave later, through secure aggregation
             return Measurement(num_examples=0, metrics={})
         return Measurement(num_examples=stored.num_examples, metrics=stored.metrics)
 

@@ -29,7 +29,7 @@ class Records:
 
     Attributes:
         columns: the values of each column, by name.
-        people_R: the person ID of each record; None if every record belongs to a different person.
+        people_R: the person ID of each of the R records; None if every record belongs to a different person.
     """
 
     columns: Mapping[str, Values] = field(repr=False)
@@ -37,7 +37,7 @@ class Records:
     person_column: str = "person ID"
 
     def compute_counters(self, query: Query) -> Integers:
-        """Return this site's contribution to a query as int64 counters.
+        """Return this site's counts and totals for a query as one int64 vector.
 
         Raises:
             ConfigError: a column is missing or has the wrong type.

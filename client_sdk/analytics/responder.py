@@ -1,6 +1,8 @@
 """Answer federated analytics queries through secure aggregation.
 
 Only masked counts and totals leave the site. Refusals reveal neither the number of records nor their content.
+``Question`` is the server's request, and ``counters_K`` holds the K counts and totals that answer it. A request with
+``pooled_evaluation`` asks for a round's evaluation metrics instead.
 """
 
 from __future__ import annotations
@@ -81,7 +83,7 @@ class QueryResponder:
         work = question.work
         try:
             step = await (mask_metrics(self.secagg, question) if work.pooled_evaluation else self._mask(question))
-            if step.reply is not None and step.words is not None:
+            if step.reply is not None and step.words is not None:  # words: the masked vector
                 self.send(SecureMessage(work, step.reply, step.words.tobytes()))
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
             self._refuse(work, error.code, str(error), error.__cause__)
@@ -117,6 +119,7 @@ class QueryResponder:
             BudgetExhausted: the query exceeds a privacy budget.
         """
         store, event = self.secagg.store, build_query_event(query, session)
+        # Compose this query with the answers of all other sessions.
         load(Policy, self.home.policy).analytics.require_budget(query, [*store.spent(beside=session.sid), event])
         self.accounts.charge_answer(session, event)
         store.spend(session.sid, event)

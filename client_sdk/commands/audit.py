@@ -75,7 +75,7 @@ def _read_key_ids(path: Path) -> Mapping[str, str]:
 
 
 def _read_heads(path: Path) -> list[Seal]:
-    """Read the signed ledger heads from the output of ``foedus run show --json``."""
+    """Read the signed ledger hashes (seals) that sites reported, from the output of ``foedus run show --json``."""
     from ...privacy.merges.entries import read_seal
 
     try:

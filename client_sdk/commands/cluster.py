@@ -70,7 +70,7 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
         *(["    recompute = true"] if chosen.settings.recompute else []),
         *([precision_advice(chosen.half_speedup)] if chosen.settings.precision == "as-built" else []),
     ]
-    more = {"accumulated": accumulation, "half_speedup": chosen.half_speedup}
+    more = {"accumulated": accumulation, "half_speedup": chosen.half_speedup}  # speed-up under bfloat16 autocast
     emit(plan_data(chosen.plan, chosen.hardware) | more, "\n".join(lines), as_json=as_json)
 
 

@@ -47,7 +47,7 @@ def show(home: Path, as_json: bool) -> None:
     for row, source in zip(data, statements, strict=True):
         row["guarantee"] = source.guarantee.to_json()
         row["runs"] = [asdict(run) | {"guarantee": run.guarantee.to_json()} for run in source.runs]
-        if math.isinf(row["price"]["epsilon"]):
+        if math.isinf(row["price"]["epsilon"]):  # "price" is the privacy loss that counts against the budget
             row["price"]["epsilon"] = None
     emit(data, "\n".join(map(str, statements)) or "the privacy ledger has recorded no data use yet", as_json=as_json)
 

@@ -292,7 +292,7 @@ def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
     from ...privacy.analytics.sessions import DELTA
     from ..secagg.store import SecAggStore
 
-    if not home.sums.exists():
+    if not home.sums.exists():  # the folder of the secure aggregation state
         return 0, 0.0
     store = SecAggStore.open(home.sums)
     spent = store.spent()

@@ -32,12 +32,12 @@ from ..transport.rpc import translate_rpc_errors
 from .doctor_peers import examine_peers
 from .findings import Finding, fail_check
 
-WAIT_SECONDS: Final = 10.0
+WAIT_SECONDS: Final = 10.0  # timeout of each network check
 DAY_SECONDS: Final = 86_400.0
 MAX_SKEW_SECONDS: Final = 60.0
 # A task keeps at most one model, one update and one checkpoint on disk at a time.
 COPIES: Final = 3
-PROXIES: Final = (*FOLLOWED, *IGNORED)
+PROXIES: Final = (*FOLLOWED, *IGNORED)  # names of the proxy environment variables
 
 _HEALTH = "/grpc.health.v1.Health/Check"
 _SERVING = b"\x08\x01"  # HealthCheckResponse { status: SERVING }
@@ -166,9 +166,9 @@ def check_key(path: Path) -> Finding:
 def check_signing(home: SiteHome, *, required: bool) -> Finding:
     """Check the signing and roster keys, which identify sites in secure aggregation and gossip runs.
 
-    A site may lack both keys unless its policy makes them ``required``.
+    The roster key verifies the operator's list of sites. Both may be missing unless the policy makes them ``required``.
     """
-    name = "secure sums"
+    name = "secure sums"  # stable name in the JSON output; displayed as "signing keys"
     rejoin = "ask the operator to run 'foedus roster key', and join again with a new invitation"
     try:
         signer, roster_key = home.signer(), home.pinned_roster_key()

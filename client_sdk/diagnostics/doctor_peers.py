@@ -17,8 +17,8 @@ from ..policy import ANY_SITE, Policy
 from ..transport.rpc import translate_rpc_errors
 from .findings import Finding, fail_check
 
-WAIT_SECONDS: Final = 10.0
-MAX_PROBED: Final = 32
+WAIT_SECONDS: Final = 10.0  # timeout for each peer
+MAX_PROBED: Final = 32  # neighbours contacted in one check
 
 
 async def examine_peers(home: SiteHome, place: PeerSettings | None, credentials: Credentials) -> list[Finding]:
@@ -91,7 +91,7 @@ async def probe_peer(credentials: Credentials, site: str, address: str) -> str:
                 async for _ in deliver(iter(()), timeout=WAIT_SECONDS):
                     pass
     except ProtocolError:
-        return ""  # the peer reports the missing label only after it has authorised the caller
+        return ""  # the peer rejects this empty message only after it has authorised the caller
     except FoedusError as error:
         return str(error)
     return ""

@@ -117,11 +117,11 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
         upload = replace(upload, allows_repeats=limits.repeats == "always")
     sent = {
         "protection": protection,
-        "hello": asdict(hello) | {"peer_card": hello.peer_card.hex()},
+        "hello": asdict(hello) | {"peer_card": hello.peer_card.hex()},  # the signed address and keys for gossip
         "heartbeat": asdict(Heartbeat(work, result.num_steps)),
         "upload": asdict(upload) | {"masked": upload.masked.hex()} if upload else None,
         "peers": peers,
-        "holds": _describe_upload(gossip, dry_run),
+        "holds": _describe_upload(gossip, dry_run),  # what the payload contains
         "epsilon": compute_session_epsilon(dry_run.session) if dry_run else None,
         "charge": _compute_charge(budgets, use) if use else None,
         "privacy_report": _build_privacy_report(use, policy, run_plan) if use and run_plan else None,
@@ -183,6 +183,7 @@ def _describe_upload(gossip: Gossip | None, dry_run: DryRun | None) -> str:
 def _write_upload(
     path: Path, received: Model, result: LocalResult, model_sha256: str, dry_run: DryRun | None
 ) -> UploadHeader:
+    # ``dry_run.words`` is the masked update or its encrypted shares.
     blocks = update_blocks(received, result.model) if dry_run is None else [dry_run.words.data.cast("B")]
     digest, num_bytes = hashlib.sha256(), 0
     with atomic_write(path, mode=0o600) as file:

@@ -35,7 +35,8 @@ def preview_exchange(
     """Write to ``path`` the file that a neighbour would decrypt in the first round of a run.
 
     Returns:
-        This site's signed peer record, and the message's label together with the reports to the server.
+        This site's peer record (its signed address and public keys), and the other outgoing data: the message's header
+        ("label") and the reports to the server, of which "parcel_taken" acknowledges a relayed message.
 
     Raises:
         ConfigError: this site has no signing key.
@@ -48,12 +49,12 @@ def preview_exchange(
         for name in NEIGHBOURS
     ]
     exchange, state = ExchangeId(run, 1), GossipState(flatten_model(trained.model))
-    if settings.topology == "leader":
+    if settings.topology == "leader":  # the full model goes to the one site that merges all models
         arrays = FullModel(state.whole, trained.model.counters_C, trained.num_examples).to_arrays()
     else:
         masks = derive_clique_masks(exchange, me, private, [me, *others]) if settings.mixing == "masked" else None
         arrays = create_gossip_method(settings, masks).outgoing(state, others[0].site).arrays()
-    write_arrays(path, arrays, {"head": ""})
+    write_arrays(path, arrays, {"head": ""})  # the latest hash of the site's merge log, which is still empty
     with path.open("rb") as file:
         size = path.stat().st_size
         label = encrypt_file(file, size, lambda _: None, exchange=exchange, sender=me, receiver=others[0])
@@ -75,7 +76,7 @@ def describe_peer_message(settings: Gossip) -> str:
     seen = "each neighbour sees it"
     if settings.topology in ("leader", "cyclic"):
         seen = "the site that merges the models sees it" if settings.topology == "leader" else "the next site sees it"
-    elif settings.unites:
+    elif settings.unites:  # the run ends with a merge of all models
         seen += ", as does the leader (the site that merges all models)"
     part = ""
     if settings.mixing == "choco":

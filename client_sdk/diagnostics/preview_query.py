@@ -56,7 +56,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     if config.records is None:
         raise SiteVeto("this site has no records configured for federated analytics", hint="add [records] to site.toml")
     records = read_records(config.records, site_home.path)
-    counters_K = records.compute_counters(query)
+    counters_K = records.compute_counters(query)  # the K counts and totals of all statistics (``query.questions``)
     qualities = [inspect_column(question, records.columns) for question in query.questions]
     for quality in qualities:
         if warn and quality.warning:
@@ -65,7 +65,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     numbers = num_records(query, counters_K)
     policy.analytics.require_records(query, numbers)
     dry_run = _dry_run(counters_K, query, limits, num_sites)
-    payload = dry_run.words.tobytes()
+    payload = dry_run.words.tobytes()  # the masked counters
     private_folder(folder)
     write_private(folder / "query.bin", payload)
     report = {
@@ -104,13 +104,13 @@ def _dry_run(counters_K: Integers, query: Query, policy: SumPolicy, num_sites: i
             attempt=1,
             roster_digest=roster.digest,
             participants=tuple(sorted(roster.by_id)),
-            degree=0,
+            degree=0,  # every site pairs its masks with every other
             threshold=share_threshold(num_sites, colluders, 0),
             dropouts=0,
             colluders=colluders,
             min_sites=num_sites,
             min_survivors=num_sites,
-            deadlines_seconds=(60,) * 5,
+            deadlines_seconds=(60,) * 5,  # one per protocol phase
             **fields,
         )
 

@@ -1,4 +1,9 @@
-"""Run secure aggregation locally against simulated sites, to show an administrator what this site would send."""
+"""Run secure aggregation locally against simulated sites, to show an administrator what this site would send.
+
+``update_D`` has D values, ``words`` is its masked form, and ``sid`` is a session ID. In the modes ``SHARES`` and
+``SKETCH``, each site (as a dealer) secret-shares its update or a random projection of it. Its deal consists of one
+encrypted share for each other site (``boxes``).
+"""
 
 from __future__ import annotations
 
@@ -72,7 +77,7 @@ def describe_message(kind: Kind, session: SessionDescriptor) -> str:
 def describe_payload(session: SessionDescriptor) -> str:
     """Describe the payload that is uploaded separately from the protocol messages."""
     noise = "" if session.noise is Noise.NONE else f" and {session.noise.name.lower().replace('_', '-')} noise"
-    content = "counts and totals" if session.whole else "update"
+    content = "counts and totals" if session.whole else "update"  # whole: the inputs are integers
     if session.fixed_point is not None:
         content += ", its weight" * session.weighted + ", its floating-point buffers" * bool(session.num_buffers)
         content += " and whether it was clipped or capped"
@@ -345,11 +350,11 @@ def _create_server(session: SessionDescriptor, roster: Roster) -> MaskingServer 
 
 def _encode_input(state: SiteState, update_D: Update, member: Member, weight: int | None) -> Step | None:
     match state.descriptor.mode, state.stage:
-        case Mode.SHARES, Stage.SETTLED:
+        case Mode.SHARES, Stage.SETTLED:  # the set of dealers is fixed
             return share_update(state, update_D, member)
         case Mode.SKETCH, Stage.SETTLED:
             return share_sketch(state, update_D, member)
-        case _, Stage.DELIVERED:
+        case _, Stage.DELIVERED:  # the other sites' mask shares have arrived
             return mask(state, update_D, member, weight=weight)
         case _:
             return None

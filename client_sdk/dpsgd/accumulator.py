@@ -38,7 +38,7 @@ def accumulate(
         for part in parts:
             clipped = clip(part, bound)
             state.restore()
-            within += int((clipped.norms_B[: part.size] <= bound.clip_norm).sum())
+            within += int((clipped.norms_B[: part.size] <= bound.clip_norm).sum())  # norms_B: one norm per example
             for name, value in clipped.sums.items():
                 sums[name] += value
         state.verify()

@@ -17,7 +17,7 @@ class Clipper(Protocol):
     """A method of per-sample gradient clipping for one model."""
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        """Clip and sum the gradients of ``size`` examples. ``losses()`` returns their losses, [B], or the sum."""
+        """Clip and sum the gradients of ``size`` examples. ``losses()`` returns one loss per example, or the sum."""
         ...
 
 
@@ -57,7 +57,7 @@ class SingleExampleClipper:
                 torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
             )
             parameter.grad = None
-        # Elementwise operations only: TF32 and autocast do not round them.
+        # Elementwise operations only: TF32 and autocast do not round them. Shapes: K parameter tensors, 1 example.
         squared_K1 = torch.stack([grad.square().sum() for grad in grads.values()])[:, None]
         squared_1 = squared_K1.sum(0)
         factors_K1, _ = clip_factors((squared_K1 if bound.per_layer else squared_1[None]).sqrt(), bound)

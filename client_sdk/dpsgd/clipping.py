@@ -1,4 +1,7 @@
-"""Flat and per-layer clipping of per-sample gradients, in full float32 precision."""
+"""Flat and per-layer clipping of per-sample gradients, in full float32 precision.
+
+Shape suffixes: B examples, K separately clipped groups (one per parameter tensor, or 1 for flat clipping).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from torch import Tensor, nn
 
 from .per_sample_gradients import PerSampleGradient, ZeroGradient
 
-_LOCK = threading.RLock()  # the settings are global to the process
+_LOCK = threading.RLock()  # guards PyTorch's precision settings, which are global to the process
 
 
 @contextmanager

@@ -1,4 +1,7 @@
-"""Per-sample gradients of convolution weights, computed from unfolded input patches."""
+"""Per-sample gradients of convolution weights, computed from unfolded input patches.
+
+Shape suffixes: B examples, G groups, T output positions and, per group, I patch values and O output channels.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _CHUNK = 1 << 18  # patch values in memory at a time
 
 @dataclass(frozen=True, slots=True)
 class ConvGradient:
-    """Per-sample kernel gradients, stored as the input [B, I, ...] and output gradient [B, O, ...] of the layer."""
+    """Per-sample kernel gradients, stored as the layer's input and output gradient, both [B, channels, ...]."""
 
     layer: Convolution
     input_B: Tensor
@@ -64,6 +67,7 @@ def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> PerS
 
 def _squared_norms(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
     inputs, positions, outputs = *patches_BGIT.shape[2:], grad_BGOT.shape[2]
+    # Norms are floored relative to this upper bound, so that rounding errors cannot escape clipping.
     bound_B = squared_norm_bound(grad_BGOT, patches_BGIT).sum(1)
     if positions * positions < inputs * outputs:
         products_B = inner(grad_BGOT.mT @ grad_BGOT, patches_BGIT.mT @ patches_BGIT)

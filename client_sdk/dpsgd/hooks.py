@@ -1,4 +1,4 @@
-"""Hooks that capture each layer's activations and backprops for ghost clipping."""
+"""Hooks that capture each layer's activations and backprops for ghost clipping. ``_B`` marks a batch of B examples."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Per-sample gradient rules for each supported layer type, like the grad samplers of Opacus."""
+"""Per-sample gradient rules for each supported layer type, like the grad samplers of Opacus.
+
+Shape suffixes: B examples, T positions (such as tokens), O output features.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def validate_norm_layers(model: nn.Module) -> None:
 
 
 def _positions(values_B: Tensor) -> Tensor:
-    """Reshape [B, ..., D] to [B, T, D]."""
+    """Reshape [B, ..., features] to [B, T, features]."""
     return values_B.reshape(len(values_B), -1, values_B.shape[-1])
 
 

@@ -21,7 +21,7 @@ class Losses:
 
     Attributes:
         loss: Scalar loss of a batch, applied to one example at a time.
-        example_losses: One loss per example, [B]. Replaces ``loss`` if given.
+        example_losses: One loss for each of the B examples of a batch. Replaces ``loss`` if given.
     """
 
     loss: Loss

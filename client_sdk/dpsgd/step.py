@@ -33,7 +33,7 @@ class DpSgd:
         module: The model. Its initial state must be known to the server, hence free of private data.
         data: The training set.
         loss: Scalar loss of a batch.
-        losses: One loss per example, [B], used instead. Without it, examples are processed one at a time.
+        losses: One loss per example, used instead of ``loss``. Without it, examples are processed one at a time.
         terms: The DP-SGD parameters that were charged to the ledger.
         clipper: Computes sums of clipped gradients.
         at_once: Largest physical batch, or None for no limit.

@@ -36,7 +36,7 @@ from .sampling import concatenate, group_by_shape
 log = logging.getLogger(__name__)
 
 
-_SAMPLED = 16  # examples, evenly spaced
+_SAMPLED = 16  # number of evenly spaced training examples that the probe uses
 _BATCH_SIZE = 8
 _UNCLIPPED = ClipBound(math.inf)
 _NORMALIZED = ClipBound(1e-3)  # clips almost every gradient, so that all examples weigh the same in a comparison
@@ -131,7 +131,7 @@ class Probe:
         for example in examples:
             for name, value in self._clip(clipper, [example], _NORMALIZED).sums.items():
                 alone[name] += value
-        leaks = bool((first.norms_B[1:] > 0).any())
+        leaks = bool((first.norms_B[1:] > 0).any())  # the first example's loss has a gradient in another example's row
         return leaks or _distance(together, alone) > self._tolerance * _NORMALIZED.clip_norm
 
     def _clip(

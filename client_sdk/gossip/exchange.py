@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ReceivedModel:
-    """A neighbour's payload, the digest of its file, and the signed head of the neighbour's merge ledger."""
+    """A neighbour's model, the digest of its file, and the latest signed hash (head) of its merge ledger."""
 
     payload: GossipMessage
     sha256: str
@@ -39,7 +39,8 @@ class ModelExchange:
     Attributes:
         folder: Keeps outgoing files until the round ends, so that a resend has identical bytes.
         num_values: Number of values in a full model.
-        report: Sends a delivery report to the server.
+        report: Sends a delivery report to the server. An empty digest in it means that the delivery failed.
+        ledger: This site's merge ledger: its signed log of the models that it has sent and merged.
     """
 
     site: str
@@ -87,7 +88,7 @@ class ModelExchange:
         inputs = [
             MergeInput(site=sender, sha256=item.sha256, weight=float(item.payload.weight))
             for sender, item in received.items()
-            if item.payload.ready
+            if item.payload.ready  # the sender had a model
         ]
         if not inputs:
             return

@@ -1,7 +1,12 @@
-"""Global merge: a leader, chosen by hash, combines all sites' models. Swarm learning does this in every round.
+"""Global merge of a gossip run: one site, the leader, combines all sites' models, as in swarm learning.
 
-Each member sends its model to the leader, and adopts and countersigns the result if that model is included. The server
-decides which attempt is current. Results of earlier attempts are ignored, and the merge ledger rejects them too.
+Each site sends its model to the leader, which is chosen by hash. The leader returns the merged model with a receipt: a
+signed proof that the site's model was an input. The site verifies the receipt and records it in its merge ledger, a
+signed, hash-chained log whose latest signed hash is its head. The server may restart a merge as a new attempt, after
+which results of earlier attempts are ignored.
+
+Shape suffixes: D, K and V all count the flat model's trainable values and float buffers; C counts its integer buffers.
+``GossipState.whole`` wraps a full model in a message. ``JOINING`` is the empty state of a site that has no model yet.
 """
 
 from __future__ import annotations
@@ -41,7 +46,8 @@ class GlobalMerge:
     """One site's side of one attempt at a global merge. The leader holds all models in memory.
 
     Attributes:
-        members: Peer records by site name, including this site's.
+        exchange: Run, round and attempt of this merge.
+        members: Address and public keys of each site by name, including this site's.
         rule: Combines the models at the leader.
         hash_model: Returns the SHA-256 that identifies a model.
         folder: Keeps outgoing files until the round ends, so that a resend has identical bytes.
@@ -70,6 +76,7 @@ class GlobalMerge:
             StaleRound: the round is over.
             FoedusError: the models cannot be merged, or a file cannot be written.
         """
+        # Limit each message to one model: float32 values, int64 buffers and the file header.
         self.transport.expect(
             self.exchange, self.members, 4 * self._num_values + 8 * self.layout.num_counters + SLACK_BYTES
         )
@@ -97,6 +104,7 @@ class GlobalMerge:
                     break
             else:
                 raise StaleRound(f"cannot merge the sites' models: {self.exchange} is over")
+        # Derive the seed for randomised rules from the digests of all models.
         seed = int.from_bytes(hashlib.sha256("/".join(digests[site] for site in sorted(digests)).encode()).digest()[:8])
         result = await asyncio.to_thread(self.rule, models, seed)
         inputs = [MergeInput(site=site, sha256=digests[site], weight=result.weights[site]) for site in models]
@@ -200,12 +208,13 @@ async def merge_all(
 
 
 def _load_inputs(view: Neighbourhood, site: str, store: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
+    """Return the run's initial model, the model that this site contributes, and the merge rule."""
     run, initial, contribution = (view.work.run, store.load_initial(view.work.run), _load_contribution(view, store))
     if initial is None or contribution is None:
         raise NotFound(f"this site's model of gossip run {run} is missing from its disk")
     if view.aggregator is None or view.leader != site:
-        return initial, contribution, ExactMean()
-    start = store.load(run, "begun", view.work.round)
+        return initial, contribution, ExactMean()  # only the leader applies the rule
+    start = store.load(run, "begun", view.work.round)  # this site's model before the round's training
     values_V, counters_C = flatten_model(initial), initial.counters_C
     if start is not None:
         values_V, counters_C = start.state.values_D, start.counters_C
@@ -214,11 +223,12 @@ def _load_inputs(view: Neighbourhood, site: str, store: GossipStore) -> tuple[Mo
 
 
 def _load_contribution(view: Neighbourhood, store: GossipStore) -> LocalModel | None:
-    """Return the model as of the first attempt. With masked mixing, return the last group mean, which is not secret."""
+    """Return the model that this site contributes, which is the same in every attempt."""
     run, local = view.work.run, store.load(view.work.run)
     if local is not None and view.settings.mixing == "masked":
+        # The leader must not see this site's own model. Send "shared", the latest mean of its group, instead.
         return store.load(run, "shared") or replace(local, state=JOINING)
-    contribution = store.load(run, "given", view.work.round)
+    contribution = store.load(run, "given", view.work.round)  # the snapshot taken in the first attempt
     if local is not None and contribution is None:
         store.snapshot(run, "given", view.work.round)
     return contribution or local

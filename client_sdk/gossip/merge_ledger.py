@@ -1,4 +1,8 @@
-"""A site's merge ledger: a signed, hash-chained file of the models that it has sent, merged and adopted."""
+"""A site's merge ledger: a signed, hash-chained file of the models that it has sent, merged and adopted.
+
+An entry has an action (``deed``) and a ``Seal``, which signs the hashes of that action and of the previous entry. The
+latest seal is the ledger's head, and ``genuine`` verifies it. ``parcels`` holds (receiver, SHA-256) for each sent file.
+"""
 
 from __future__ import annotations
 

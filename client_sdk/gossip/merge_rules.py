@@ -1,6 +1,8 @@
 """Merge rules for the leader of a global merge: the exact mean, or an aggregation rule applied to the updates.
 
-Shape suffixes: N sites, D trainable values, B floating-point buffer values, V = D + B, C counters.
+Shape suffixes: N sites, U sites that the rule uses, D trainable values, B float buffer values, K = V = D + B,
+C counters (integer buffers). A payload is ``ready`` if it holds a model, and ``whole`` if that is also neither
+compressed nor masked.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ class MergeRule(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ExactMean:
-    """Weighted mean Σ w_i x_i / Σ w_i over all sites, which ends a gossip run. Counters take the maximum."""
+    """Mean of all models, weighted by ``payload.weight``, which ends a gossip run. Counters take the maximum."""
 
     name: ClassVar[str] = "mean"
 

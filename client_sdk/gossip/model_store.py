@@ -31,7 +31,7 @@ class LocalModel:
 
     Attributes:
         state: Trainable values, buffers and the state of the mixing method.
-        counters_C: Integer counters, which neighbours do not exchange.
+        counters_C: The model's C integer buffer values, which neighbours do not exchange.
         report: The report to the server, which names the phase. Stored under the key "said".
         rounds_done: Number of rounds in which this site has trained.
     """
@@ -140,7 +140,7 @@ class GossipStore:
 
 
 def flatten_model(model: Model) -> npt.NDArray[np.float32]:
-    """Concatenate the values that are mixed: trainable values, then buffers."""
+    """Concatenate the values that neighbours average: D trainable values, then B float buffer values."""
     return np.concatenate([model.trainable_D, model.buffers_B])
 
 

@@ -27,13 +27,13 @@ class Neighbourhood:
 
     Attributes:
         exchange: Run, round and attempt, which identify the messages between sites.
-        members: Peer records by site name.
+        members: Peer records (signed address and public keys; ``cards`` on the wire) by site name.
         receivers: Sites to which this site sends.
         ready: Sites that have a model; initially all.
         joins: True if this site has no model yet, and will start from the mean of its neighbours.
         evaluates: True if the model is evaluated after mixing.
         delivered: Confirmed deliveries between all members; empty until the exchange ends.
-        leader: Site that leads a global merge.
+        leader: Site that combines all models in a global merge.
         aggregator: Rule of a global merge, or None for the mean.
     """
 

@@ -1,4 +1,8 @@
-"""Gossip protocol at a site: train the local model, exchange it with neighbours, and mix.
+"""Gossip protocol at a site: train the local model, exchange it with neighbours, and mix (average) the models.
+
+In a global merge, one site (the leader) combines all models. With push-sum or a cyclic topology (``hands_on``), a site
+must hand over its model to neighbours before it leaves. A state is ``ready`` if it holds a model; ``JOINING`` holds
+none. ``counters_C`` are the model's integer buffers, and ``values_D`` its trainable values and float buffers.
 
 Everything is saved before it is sent, so a restarted site sends the same data again. This module does not access the
 network or a clock directly, so it also runs under virtual time.
@@ -104,7 +108,7 @@ class Peer:
 
     Attributes:
         send: Sends a message to the server, or drops it while disconnected; the server then asks again.
-        ledger: Returns the merge ledger of a run.
+        ledger: Returns a run's merge ledger: this site's signed log of sent and merged models.
     """
 
     site: str
@@ -258,7 +262,7 @@ class Peer:
                 Refusal(view.work, NotFound.__name__, "this site's model of the gossip run is missing from its disk")
             )
             return
-        head = await asyncio.to_thread(self.ledger(view.work.run).head)
+        head = await asyncio.to_thread(self.ledger(view.work.run).head)  # the ledger's latest signed hash
         self.send(replace(local.report, attempt=view.exchange.attempt, seal=head.decode()))
 
     async def _train(self, view: Neighbourhood, before: LocalModel | None, trainer: LocalTrainer) -> LocalModel:
@@ -298,7 +302,7 @@ class Peer:
             evaluation = await trainer.evaluate(unflatten_model(initial, state, local.counters_C))
         evaluation = _with_distance(evaluation, local.state, state)
         changed = state is not local.state
-        record = partial(exchange.record_merge, received) if changed else str
+        record = partial(exchange.record_merge, received) if changed else str  # str serves as a no-op
         local = await asyncio.to_thread(
             self.store.save,
             view.work,

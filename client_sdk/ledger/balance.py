@@ -1,4 +1,8 @@
-"""Compute each dataset's ε and remaining budget from the privacy ledger's entries, without I/O."""
+"""Compute each dataset's ε and remaining budget from the privacy ledger's entries, without I/O.
+
+A ``Use`` is one access to a dataset, and a ``Charge`` is its ledger entry. Its purpose is "training", "evaluation",
+"sum" (secure aggregation) or "answer" (an analytics query). Its ``split`` is the digest of the held-out set.
+"""
 
 from __future__ import annotations
 

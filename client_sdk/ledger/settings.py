@@ -68,7 +68,7 @@ class DatasetSettings(Settings):
             )
 
 
-_UNNOISED = {
+_UNNOISED = {  # error text for a release without noise, by ``Use.purpose``
     "training": 'the update would have no noise: the plan needs [privacy] with unit = "example"',
     "evaluation": "metrics have no noise: the plan needs [evaluation.privacy], "
     'or policy.toml needs metrics = "non-private"',

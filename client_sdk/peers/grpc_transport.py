@@ -40,7 +40,7 @@ class GrpcPeerTransport:
 
     Attributes:
         settings: Listener settings, or None if this site only makes outbound connections.
-        store: Holds the latest roster version seen.
+        store: Holds the latest version seen of the roster, the operator's signed list of sites.
         connect: Returns the current channel to the server.
         report: Sends a message to the server.
         on_bytes: Called with the size of each chunk sent.
@@ -77,7 +77,7 @@ class GrpcPeerTransport:
         return self._identity.private_key(exchange_key)
 
     def begin_session(self) -> bytes:
-        """Reset the relay queue and return the peer record to publish, or b"" if this site cannot have peers."""
+        """Reset the relay queue and return this site's signed address and keys, or b"" if it cannot have peers."""
         self._receiver.begin_session()
         try:
             if not load(Policy, self.home.policy).peers:
@@ -122,7 +122,7 @@ class GrpcPeerTransport:
     def handle(self, message: ParcelWaits | PublishedRoster) -> None:
         """Handle a relay notification or a roster from the server; raise ProtocolError if it is malformed."""
         if isinstance(message, ParcelWaits):
-            self._receiver.enqueue(message.label)
+            self._receiver.enqueue(message.label)  # the header of a message that is waiting at the relay
             return
         try:
             self._verifier.update_roster(message.signed)

@@ -17,7 +17,7 @@ from ...privacy.secagg.crypto.keys import generate_secret, public_key
 from ...privacy.secrets import Secret
 from ..home import SiteHome
 
-KEY_SECONDS: Final = 7 * 86_400
+KEY_SECONDS: Final = 7 * 86_400  # rotation interval of the encryption key
 KEY_RETENTION_SECONDS: Final = 2 * KEY_SECONDS  # outlasts any round in which a peer still uses the previous record
 
 

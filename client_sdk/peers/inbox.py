@@ -27,9 +27,10 @@ class ExpectedSenders:
 
 @dataclass(slots=True)
 class PeerInbox:
-    """Received messages, in one folder per exchange.
+    """Received messages, in one folder per exchange (one attempt at a gossip round).
 
-    ``SENDER`` is the plaintext and ``SENDER~label`` its signed header. A ciphertext is named after its digest.
+    ``SENDER`` is the plaintext and ``SENDER~label`` its signed header. A ciphertext is named after its digest,
+    ``sealed_sha256``. A peer record holds a site's address and public keys; its version is its ``incarnation``.
     """
 
     folder: Path

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SERVICE: Final = peers_pb2.DESCRIPTOR.services_by_name["PeerExchange"].full_name
-MAX_CALLS: Final = 64
+MAX_CALLS: Final = 64  # concurrent incoming transfers from all sites
 MAX_CALLS_PER_SITE: Final = 4  # so that no site starves the others; excess calls use the relay or retry
 
 

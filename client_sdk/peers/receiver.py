@@ -1,4 +1,7 @@
-"""Receiving peer messages, directly from the sender or from the server's relay."""
+"""Receiving peer messages, directly from the sender or from the server's relay.
+
+In wire names, a parcel is a peer message, its label is its signed header, and "sealed" refers to its ciphertext.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from .inbox import PeerInbox
 
 log = logging.getLogger(__name__)
 
-MAX_WAITING: Final = 256
+MAX_WAITING: Final = 256  # relayed messages queued for download
 
 
 @dataclass(slots=True)
@@ -100,7 +103,7 @@ class PeerReceiver:
             if not inbox.has(header):
                 await fetch_share(self._begin(header).parent, self.relay, digest, header.num_sealed_bytes)
                 await self._store(header)
-            self.report(ParcelTaken(digest))
+            self.report(ParcelTaken(digest))  # the relay may now delete it
         except NotFound as error:
             if not self.inbox.knows(header.exchange):
                 return False

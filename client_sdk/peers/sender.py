@@ -1,4 +1,7 @@
-"""Sending files to peers: encrypt once, then retry directly or through the relay until delivered."""
+"""Sending files to peers: encrypt once, then retry directly or through the relay until delivered.
+
+In wire names, a parcel is a peer message, its label is its signed header, and "sealed" refers to its ciphertext.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from ...privacy.secrets import Secret
 class Arrival:
     """A file received from the site ``sender``. It stays at ``path`` until its round ends."""
 
-    exchange: ExchangeId
+    exchange: ExchangeId  # run, round and attempt
     sender: str
     sha256: str
     path: Path

@@ -72,7 +72,7 @@ class PeerVerifier:
             raise SiteVeto(refusal.reason)
 
     def verify(self, record: PeerRecord) -> None:
-        """Verify a peer record.
+        """Verify a peer record: a site's signed address and public keys.
 
         Raises:
             AccessDenied: its signature is invalid, or its key is not on the roster.
@@ -104,7 +104,7 @@ class PeerVerifier:
     def _require_current_key(self, record: PeerRecord) -> None:
         """Reject an encryption key that its owner has rotated, since it may be compromised."""
         newest = self._newest.setdefault(record.signing_key, record)
-        if record.incarnation > newest.incarnation:
+        if record.incarnation > newest.incarnation:  # incarnation: the record's version
             self._newest[record.signing_key] = record
         elif record.exchange_key != newest.exchange_key:
             raise AccessDenied(

@@ -1,4 +1,4 @@
-"""Enforce privacy budgets: check them before accepting work, and charge them before reading data."""
+"""Enforce privacy budgets: check them before accepting work, and record (charge) each ``Use`` before reading data."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class PrivacyBudgets:
     home: SiteHome
     federation: str
     ledger: Ledger
-    _splits: dict[tuple[str, str], str] = field(default_factory=dict, init=False, compare=False)
+    _splits: dict[tuple[str, str], str] = field(default_factory=dict, init=False, compare=False)  # by (run, task)
 
     def plan_use(
         self,

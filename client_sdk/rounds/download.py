@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 async def fetch_model(
     job: Job, task: InstalledTask, home: SiteHome, connect: Connect, moved: ProgressCallback
 ) -> Model:
-    """Download a job's model, check its layout, and restore the site's local buffers.
+    """Download a job's model, check its layout and restore local buffers. ``moved`` receives each chunk's size.
 
     Raises:
         Interrupted: the job was cancelled.
@@ -56,7 +56,7 @@ async def fetch_model(
 
 
 async def fetch_share(folder: Path, connect: Connect, sha256: str, num_bytes: int) -> None:
-    """Durably download an encrypted share to ``folder / sha256``.
+    """Durably download another site's encrypted secret share or peer message to ``folder / sha256``.
 
     Raises:
         FoedusError: the share cannot be stored, or the download failed permanently.

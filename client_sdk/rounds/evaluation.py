@@ -17,7 +17,7 @@ from .validation import validate_measurement
 
 log = logging.getLogger(__name__)
 
-_NOTABLE_SHARE = 0.05
+_NOTABLE_SHARE = 0.05  # warn if a larger fraction of a metric's values is clipped or missing
 
 
 @runtime_checkable

@@ -14,7 +14,7 @@ from .budget import PrivacyBudgets
 
 log = logging.getLogger(__name__)
 
-RECENT_RUNS = 5
+RECENT_RUNS = 5  # number of runs reported again after a reconnection
 
 
 @dataclass(slots=True)

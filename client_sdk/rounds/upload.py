@@ -1,4 +1,8 @@
-"""Upload trained updates from the site's on-disk queue (the outbox), plain or through secure aggregation."""
+"""Upload trained updates from the site's on-disk queue (the outbox), plain or through secure aggregation.
+
+In asynchronous secure aggregation, a site first trains and holds (prepares) an update. A later assignment requests it
+by setting ``staleness``, the weights for updates that are 0, 1, 2, ... rounds old.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +74,7 @@ class Uploader:
 
     Attributes:
         secagg: the secure aggregation client.
-        accounts: blocks updates that were not charged.
+        accounts: blocks updates whose privacy loss was not recorded (charged) in the privacy ledger.
         reporter: sends the ledger's figures after secure aggregation is charged.
     """
 
@@ -153,13 +157,13 @@ class Uploader:
         dp_sgd_task = job.assignment.task if job.assignment.privacy else None
         limits = policy.for_updates(step.state.descriptor.mode, dp_sgd_task=dp_sgd_task)
         summed = replace(payload, header=replace(header, allows_repeats=limits.repeats == "always"))
-        if step.words is None:
+        if step.words is None:  # no masked vector: the update was secret-shared into a file
             return summed.to_shared(self.secagg.attachment_path(step.state, step.reply), step.reply)
         return summed.to_masked(step.words.data.cast("B"), step.reply)
 
 
 async def upload_sum_shares(connect: Connect, payload: UploadPayload) -> None:
-    """Upload this site's shares of the sums, retrying after transient failures.
+    """Upload this site's secret shares of the aggregated updates, retrying after transient failures.
 
     Raises:
         FoedusError: the upload failed permanently.

@@ -1,4 +1,8 @@
-"""The site's secure aggregation client, which answers protocol messages concurrently with training."""
+"""The site's secure aggregation client, which answers protocol messages concurrently with training.
+
+``Work`` identifies a run, round and phase. An ``Assignment`` requests an update and a ``Question`` an analytics result.
+Each attempt at aggregating them is a session with the ID ``sid``, which starts with the server's offer.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class BackgroundTransfers:
-    """Out-of-band transfers, at most one per unit of work because the server waits for each reply."""
+    """File transfers for protocol messages, at most one per ``Work`` because the server waits for each reply."""
 
     _running: dict[Work, tuple[SecureMessage, asyncio.Task[None]]] = field(default_factory=dict)
 
@@ -85,7 +89,7 @@ async def run_to_completion(coroutine: Coroutine[None, None, None]) -> None:
         raise
 
 
-MAX_WAITING = 64  # server messages, each at most ``SECURE_BYTES`` long
+MAX_WAITING = 64  # limit on queued server messages, and on offers that await the policy check
 _SENDING_STAGES = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # stages in which the update is sent or resent
 MODEL_REUSED = (
     "; the difference of two aggregates can reveal an update: start from a model that no earlier run has used, "
@@ -140,7 +144,7 @@ class SecAggClient:
     upload: Callable[[UploadPayload], Awaitable[None]]
     _steps: SecAggSteps = field(init=False)
     _expected: dict[Work, ExpectedWork] = field(default_factory=dict)
-    _early: dict[Work, SecureMessage] = field(default_factory=dict)
+    _early: dict[Work, SecureMessage] = field(default_factory=dict)  # offers that await the policy check
     _current: dict[Work, bytes] = field(default_factory=dict)  # the session ID joined since the latest request
     _queue: asyncio.Queue[QueuedMessage] = field(default_factory=lambda: asyncio.Queue(MAX_WAITING))
     _transfers: BackgroundTransfers = field(default_factory=BackgroundTransfers)
@@ -215,7 +219,7 @@ class SecAggClient:
                         if step.refusal is not None:
                             self._leave(work, step.refusal)
                         return step
-                    if state.stage >= Stage.ACKED:
+                    if state.stage >= Stage.ACKED:  # the protocol is past the upload
                         return Step(state)
                 changed = self._changed
             await changed.wait()
@@ -245,7 +249,7 @@ class SecAggClient:
         kind, sid, _ = unframe(message.body)
         wanted = (
             await asyncio.to_thread(self._steps.list_shares_to_fetch, message.work, message.body)
-            if kind is Kind.BOXES
+            if kind is Kind.BOXES  # the message that delivers other sites' encrypted shares
             else {}
         )
         if not wanted:

@@ -22,6 +22,8 @@ async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
         NotFound: this site has no such result.
         SiteVeto: the session is not the one that the evaluation specifies.
     """
+    # Here ``query_json`` is the hex digest of the evaluation request. ``pooled`` names the metrics to aggregate,
+    # ``pooling`` identifies the query that does so, and ``counters_K`` is the result encoded as K integers.
     stored = await asyncio.to_thread(EvaluationStore(secagg.home).find, request.query_json)
     if stored is None or not stored.pooled or Work(stored.run, stored.round, Phase.EVALUATE).pooling != request.work:
         raise NotFound(f"this site has no evaluation result for {request.work}")

@@ -1,4 +1,8 @@
-"""A site's secure aggregation steps. Each saves the new protocol state before returning its reply."""
+"""A site's secure aggregation steps. Each saves the new protocol state before returning its reply.
+
+The roster is the list of the sites' signing keys, signed with the operator's roster key. A policy is ``relaxed`` if it
+allows plain updates and sets no limits. A session is ``whole`` if it sums integer counts instead of model updates.
+"""
 
 from __future__ import annotations
 
@@ -129,7 +133,7 @@ class SecAggSteps:
         return self._save(step, state)
 
     def list_shares_to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
-        """Return, by dealer, the digest and size of each encrypted share needed to answer a message."""
+        """Return, by sending site, the digest and size of each encrypted share needed to answer a message."""
         state = self.store.find(work.run, work.round)
         if state is None or not is_out_of_band(state.descriptor) or state.stage is not Stage.CONFIRMED:
             return {}
@@ -159,7 +163,7 @@ class SecAggSteps:
         return self._save(step, state)
 
     def sketch(self, step: Step) -> Step:
-        """In sketch mode, answer the list of survivors with shares of the stored update's sketch.
+        """In sketch mode, answer the list of remaining sites with secret shares of the update's random projection.
 
         Raises:
             InvalidUpdate, StoreError: the update has changed or is missing.

@@ -1,6 +1,10 @@
 """Durable secure aggregation state, so that a restarted site never answers a message in two different ways.
 
 States contain secrets: the folder is owner-only, and erased data are overwritten.
+
+Tables: ``sums`` has each round's protocol state, ``trainings`` the models that sent updates started from, ``groups``
+this site's group in each run, ``answered`` the sites in each exact query result, ``spent`` the DP events of queries,
+and ``rosters`` the versions seen of the operator's signed list of sites.
 """
 
 from __future__ import annotations
@@ -134,9 +138,9 @@ class SecAggStore:
                     f"the secure aggregation state of round {session.round} of run {session.run} changed concurrently"
                 )
             self._put(state)
-            if state.sent and not session.whole:
+            if state.sent and not session.whole:  # a model update, not integer counts
                 self._record_training(state)
-            if session.mode is Mode.GROUPS and state.exposures:
+            if session.mode is Mode.GROUPS and state.exposures:  # attempts in which the masked update was sent
                 group = b"".join(session.participants)
                 self._db.execute("INSERT OR IGNORE INTO groups VALUES (?, ?)", (session.run, group))
             if cohort := find_exposed_cohort(state):

@@ -12,6 +12,7 @@ from ...errors import Corrupt, DiskFull, SchemaTooNew, StoreError
 
 SCHEMA_VERSION: Final = 2
 
+# One row per trained round. ``order_sha256`` is the digest of the server's training request.
 # The payload columns are set from the state ``ready`` on, and the receipt columns from ``delivered`` on.
 _SCHEMA: Final = """
 CREATE TABLE schema (version INTEGER NOT NULL);

@@ -13,7 +13,7 @@ from ...protos.messages import Work
 
 
 def restore_local_buffers(model: Model, folder: Path, work: Work) -> Model:
-    """Return the model with this site's saved buffers and counters, if it has trained in this run.
+    """Return the model with this site's saved float (``buffers_B``) and integer (``counters_C``) buffers, if any.
 
     Training uses those of an earlier round, so that a retry after a crash starts from the same state. Evaluation uses
     the newest.

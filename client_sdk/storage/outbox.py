@@ -3,6 +3,8 @@
 A round moves through training → ready → delivered → released. Its file is complete before the row is ``ready`` and
 deleted only after it is ``released``, so recovery finds a whole update or none. Recovery verifies digests, so files
 need no fsync: a power cut costs at most one retraining. Released rows remain, to count the policy's ``max_rounds``.
+Released means that the server no longer needs the update. ``order_sha256`` is the digest of the assignment, the
+server's training request.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class Outbox:
     _folder: Path
     _clock: Clock
     _db: sqlite3.Connection
-    _guard: int
+    _guard: int  # file descriptor that holds the folder's lock
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
     @staticmethod

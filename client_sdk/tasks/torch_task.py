@@ -41,7 +41,7 @@ from ..training.trainer import (
 from .torch_evaluation import evaluate_separately
 from .torch_split import fingerprint_split
 
-BUILD_SEED = 0
+BUILD_SEED = 0  # seed wherever no job supplies one: building the module, evaluating and hashing examples
 
 TensorStyle = Literal["colwise", "rowwise", "sequence", "vocabulary"]
 

@@ -46,7 +46,7 @@ class Checkpoint:
     """
 
     path: Path
-    job: str
+    job: str  # digest of the job's settings and received model
 
     @staticmethod
     def for_job(job: TrainingJob, received: Model, num_examples: int) -> Checkpoint | None:

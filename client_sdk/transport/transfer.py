@@ -18,12 +18,12 @@ from ...protos.wire import receipt_from_pb, upload_header_to_pb
 from .payload import UploadPayload
 from .rpc import translate_rpc_errors
 
-MODELS_KEPT = 3
+MODELS_KEPT = 3  # downloaded models cached on disk
 DOWNLOAD = "/foedus.v1.Transfer/Download"
 UPLOAD = "/foedus.v1.Transfer/Upload"
 
 Connect = Callable[[], grpc.aio.Channel]  # returns the current channel, which changes on certificate renewal
-ProgressCallback = Callable[[int], None]
+ProgressCallback = Callable[[int], None]  # receives the size of each transferred chunk
 ChunkReader = Callable[[int, Callable[[], int]], Iterable[bytes | memoryview]]
 
 
