@@ -29,8 +29,8 @@ def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
     return modules, names
 
 
-MODULES, NAMES = _read_table()
-_OVERWRITTEN: dict[tuple[str, str], list[tuple[ModuleType, str, object]]] = {}
+MODULES, NAMES = _read_table()  # old module -> new module; old module -> old name -> "module:name"
+_OVERWRITTEN: dict[tuple[str, str], list[tuple[ModuleType, str, object]]] = {}  # values that patches replaced
 
 
 def _locate(module: str, name: str) -> tuple[ModuleType, str] | None:

@@ -28,7 +28,7 @@ def write_bug_report(error: BaseException) -> Path:
     return Path(file.name)
 
 
-COMMANDS = {
+COMMANDS = {  # name -> (import path, help summary)
     "server": ("foedus.server.commands.server:server", "Run the aggregation server and admit sites."),
     "site": ("foedus.client_sdk.commands.site:site", "Join a federation and take part in its runs."),
     "ledger": (

@@ -21,7 +21,7 @@ from .errors import ConfigError, LayoutMismatch
 
 MAX_TENSORS = 100_000
 MAX_NAME_LENGTH = 512
-MAX_VALUES = 1 << 40
+MAX_VALUES = 1 << 40  # scalar values in one model
 RESERVED_NAME = "__metadata__"  # reserved by safetensors
 
 FLOAT_DTYPES = frozenset({"float16", "bfloat16", "float32", "float64"})

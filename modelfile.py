@@ -2,6 +2,7 @@
 
 Any safetensors reader can open these files. Tensors are stored in ``Layout`` order, so trainable values, buffers and
 counters each occupy a contiguous byte range (a window) and can be streamed without loading the whole model.
+Shape suffixes: D trainable values, B floating-point buffer values, C counters (integer buffers).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from .layout import Layout, Role, TensorSpec, first_not_finite
 MAX_HEADER_BYTES = 64 << 20
 LAYOUT_KEY = "foedus.layout"
 
-_CODES = {
+_CODES = {  # safetensors dtype codes; _WIDTHS gives their bytes per value
     "float16": "F16",
     "bfloat16": "BF16",
     "float32": "F32",

@@ -17,13 +17,13 @@ Decay = Annotated[float, Field(ge=0, lt=1)]
 MIN_CLIP_NORM, MAX_CLIP_NORM = 1e-6, 1e6  # outside this range, float32 clipping can give twice the bound, or zero
 ClipNorm = Annotated[float, Field(ge=MIN_CLIP_NORM, le=MAX_CLIP_NORM)]
 
-Protection = Literal["none", "masks", "groups", "sketch", "shares"]
+Protection = Literal["none", "masks", "groups", "sketch", "shares"]  # secure aggregation modes; see Plan
 PROTECTIONS: tuple[Protection, ...] = get_args(Protection)
 
 SEED_LIMIT = 1 << 63
-DEFAULT_CLIP_NORM = 10.0  # of the secure aggregation modes that need a bound
+DEFAULT_CLIP_NORM = 10.0  # L2 bound on an update, in the secure aggregation modes that need one
 MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the sum
-DEFAULT_MIN_SITES = 5  # what a site that requires protection expects
+DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
 # Leaving one of these keys out of [secure] differs from stating its default.
 _ADAPTIVE_KEYS = ("clip_norm", "examples_per_weight", "min_sites", "min_honest")
 
@@ -147,7 +147,7 @@ class Gossip(Settings):
 
     @property
     def unites(self) -> bool:
-        """True if the run ends with a global merge. "clipped" has none, since its leader could be Byzantine."""
+        """True if the run ends with a mean of all models. "clipped" skips it: a Byzantine site could compute it."""
         return self.mixing != "clipped"
 
     @property
@@ -267,7 +267,7 @@ class AggregatorPlan(Settings):
 
 
 class SecureAggregation(Settings):
-    """Secure aggregation settings. ``protection`` selects the mode, and a site's policy may require stricter limits.
+    """Secure aggregation settings. ``Plan.protection`` selects the mode; a site's policy may require stricter limits.
 
     Attributes:
         clip_norm: L2 norm to which each site clips its update. The listed default does not apply to "masks" and

@@ -1,5 +1,6 @@
 """Aggregation pipeline: norm bounding, pre-aggregation and an aggregation rule.
 
+f is the number of Byzantine updates that the rule tolerates. "Shares" are input weights that sum to 1.
 Shape suffixes: N updates, D parameters.
 """
 

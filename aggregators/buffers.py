@@ -1,6 +1,7 @@
 """Aggregation of non-trainable state, such as BatchNorm statistics and step counters.
 
-Shape suffixes: U contributing updates, C counters.
+f is the number of Byzantine updates that the rule tolerates.
+Shape suffixes: N updates, M mixtures of updates after pre-aggregation, U contributing updates, C counters.
 """
 
 from __future__ import annotations

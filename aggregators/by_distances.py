@@ -1,5 +1,6 @@
 """Aggregation decisions from distances and norms alone, for updates hidden by secure aggregation.
 
+f is the number of Byzantine updates that the rule tolerates.
 Shape suffixes: N updates, K updates within the norm bound.
 """
 

@@ -1,6 +1,6 @@
 """Outputs of aggregation rules, such as a weight per update, from which ``compute.engine`` computes the aggregate.
 
-Shape suffixes: N updates, M mixed rows.
+Shape suffixes: N updates, M mixtures (weighted means of updates, from pre-aggregation).
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Both replace the updates X by mixtures Y = W X, which are never materialised. The rule receives their distances, and its
 weights are mapped back to the updates through W.
 
-Shape suffixes: N updates, M mixtures, P points, Q points after mixing.
+Shape suffixes: N updates, M mixtures, K neighbours, P points (updates, reference rows, origin), Q points after mixing.
 """
 
 from __future__ import annotations
@@ -99,8 +99,8 @@ def bucket_matrix(order_N: npt.NDArray[np.intp], size: int) -> npt.NDArray[np.fl
 def mix_geometry(geometry: Geometry, mix_MN: npt.NDArray[np.float64]) -> Geometry:
     """Return the geometry of the mixtures. The reference rows and the origin are unchanged.
 
-    With A = W D Wᵀ, ‖y_i - y_j‖² = A_ij - (A_ii + A_jj) / 2. An infinite distance with non-zero weight makes the result
-    infinite, except between identical mixtures. With zero weight it has no effect.
+    With squared distances D and A = W D Wᵀ, ‖y_i - y_j‖² = A_ij - (A_ii + A_jj) / 2. An infinite distance with non-zero
+    weight makes the result infinite, except between identical mixtures. With zero weight it has no effect.
     """
     num_mixed, num_fixed = len(mix_MN), geometry.num_references + 1
     mix_QP = np.zeros((num_mixed + num_fixed, len(geometry.squared_PP)))

@@ -1,6 +1,7 @@
 """Preparation of a rule's input, and mapping of its decision back to the round's updates.
 
-Shape suffixes: N updates, K valid updates, M mixed rows, S sampled columns.
+Reference rows are extra inputs, such as a trusted update. "Shares" are input weights that sum to 1.
+Shape suffixes: N updates, K valid updates, M mixtures (weighted means from pre-aggregation), S sampled columns.
 """
 
 from __future__ import annotations

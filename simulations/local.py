@@ -1,7 +1,7 @@
 """A real federation on one machine, with the server and each site in a separate process.
 
-Every process has its own home, key and certificate, and connects over loopback with mutual TLS. The demos, fault tests
-and benchmarks use it.
+Every process has its own home (state folder), key and certificate, and connects over loopback with mutual TLS. The
+demos, fault tests and benchmarks use it.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ from ..server.config import ServerHome
 from ..server.credentials import OperatorHome
 from ..server.operator import ask, ask_query, fetch, invite, show, submit
 
-START_SECONDS = 60.0
-STOP_SECONDS = 30.0
+START_SECONDS = 60.0  # longest wait for the server to respond
+STOP_SECONDS = 30.0  # longest wait for a process to exit after SIGTERM
 POLL_SECONDS = 0.05
 
 
@@ -94,7 +94,7 @@ class LocalFederation:
 
     @property
     def roster_key(self) -> Path:
-        """The operator's key that signs rosters, outside the server's home."""
+        """The operator's key that signs rosters (lists of site keys), outside the server's home."""
         return self.folder / "roster.key"
 
     def start_server(self, command: list[str] | None = None) -> None:

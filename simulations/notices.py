@@ -1,4 +1,4 @@
-"""Notices about the evaluation metric of a simulated run."""
+"""Notices about a simulated run's evaluation metric, such as whether it is minimised or never reported."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ def count_labels(tasks: Mapping[str, TorchTask]) -> Holdings | None:
 @dataclass(frozen=True, kw_only=True)
 class _SiteTask(TorchTask):
     evaluator: Callable[[Model], Measurement]
-    share: slice
+    share: slice  # this site's part of the test set in private evaluation
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         examples = self.test_data()

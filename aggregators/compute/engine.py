@@ -3,7 +3,8 @@
 Each pass holds only a few blocks of columns in memory. Results are bit-identical for every block size, kernel and
 worker pool.
 
-Shape suffixes: N rows, D columns, C columns of a block, P = N + 1 points (the last is the origin).
+Shape suffixes: N rows (updates), D columns (parameters), C columns of a block, S sampled columns, M mixtures of rows
+after pre-aggregation, P = N + 1 points (the last is the origin). A span is the range of columns of one worker task.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 The order and rounding of every operation are specified here, so the compiled and numpy kernels give bit-identical
 results on every machine.
 
+A row is an update and a column is a parameter. A line is a wire of a sorting network, with one value per column.
 Shape suffixes: N rows, C columns of a block, P = N + 1 points (the last is the origin).
 """
 

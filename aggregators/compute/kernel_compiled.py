@@ -1,5 +1,6 @@
 """Bindings for kernels.c, with a fallback to numpy if it was not compiled at installation.
 
+A row is an update and a column is a parameter. ``sorting_network`` defines the lines and runs of a ``Network``.
 Shape suffixes: N rows, C columns of a block, P = N + 1 points (the last is the origin).
 """
 
@@ -41,7 +42,7 @@ def best_kernel() -> Kernel:
 # Must equal VERSION in kernels.c. Increment both when a function's parameters or results change.
 VERSION = 2
 
-_ROWS = (c_void_p, c_int, c_ssize_t)
+_ROWS = (c_void_p, c_int, c_ssize_t)  # row pointers, number of rows, number of columns
 _SIGNATURES: dict[str, tuple[Any, tuple[Any, ...]]] = {
     "foedus_variant": (c_char_p, ()),
     "foedus_squared_distances": (c_int, (*_ROWS, c_void_p)),

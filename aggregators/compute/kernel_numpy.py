@@ -1,5 +1,7 @@
 """Numpy implementation of the aggregation kernel, for machines without a C compiler.
 
+A block has one row per update and is processed in cache-sized parts. A line is a vector with one value per column.
+Distances are summed in chunks of columns, each split into lanes, to round exactly as the C kernel's SIMD code does.
 Shape suffixes: N rows, C columns of a part, P = N + 1 points (the last is the origin), S shifts, G chunks, K steps
 through a chunk, L lanes.
 """

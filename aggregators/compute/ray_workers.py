@@ -15,7 +15,7 @@ from .workers import Span
 
 T = TypeVar("T")
 
-TASKS_PER_CPU = 2
+TASKS_PER_CPU = 2  # Ray tasks in flight
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,7 @@
-"""Gossip methods that exchange full models: D-PSGD, Epidemic Learning and push-sum."""
+"""Gossip methods that exchange full models: D-PSGD, Epidemic Learning and push-sum.
+
+x_i is site i's model of D values (shape suffix D). W_ij and P_ij are the weights that site i gives to site j.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """CHOCO-Gossip: top-k compressed gossip with error compensation.
 
-Shape suffixes: D model values, K transmitted values.
+x_i is site i's model, x̂_i a neighbour's estimate of it, and W the Metropolis-Hastings mixing matrix.
+Shape suffixes: D model values, K transmitted values. ``words_W`` is a masked model, which CHOCO rejects.
 """
 
 from __future__ import annotations

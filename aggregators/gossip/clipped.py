@@ -1,4 +1,7 @@
-"""ClippedGossip: Byzantine-robust gossip that bounds each neighbour's influence."""
+"""ClippedGossip: Byzantine-robust gossip that bounds each neighbour's influence.
+
+x_i is site i's model of D values (shape suffix D), and W is the Metropolis-Hastings mixing matrix.
+"""
 
 from __future__ import annotations
 

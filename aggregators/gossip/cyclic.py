@@ -27,4 +27,4 @@ class CyclicTransfer:
         models = extract_models(received)
         if models:
             return GossipState(models[min(models)])
-        return JOINING if receivers(delivered, me) else state
+        return JOINING if receivers(delivered, me) else state  # JOINING is the state of a site without a model

@@ -1,4 +1,7 @@
-"""Masked gossip: the sites of a clique learn their mean without seeing each other's models."""
+"""Masked gossip: the sites of a clique learn their mean without seeing each other's models.
+
+Shape suffixes: D model values, W unsigned integers ("words") of a masked model.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ class MaskedGossip:
     def outgoing(self, state: GossipState, receiver: str) -> GossipMessage:  # noqa: ARG002
         """Return the masked model."""
         if not state.ready or self.masks is None:
-            return JOINING.whole
+            return JOINING.whole  # an empty message
         return GossipMessage(np.empty(0, np.float32), words_W=self.masks.mask(state.values_D))
 
     def mix(self, state: GossipState, received: Mapping[str, GossipMessage], delivered: Graph, me: str) -> GossipState:

@@ -1,6 +1,6 @@
 """Weighted means of models that are bit-identical at every site.
 
-Shape suffixes: N models, D values of each.
+Shape suffixes: D model values, K transmitted values. In formulas, x_i is a model and w_i its weight.
 """
 
 from __future__ import annotations
@@ -45,6 +45,6 @@ def merge_models(messages: Mapping[str, GossipMessage]) -> Values:
 
 
 def initialise_from_peers(received: Mapping[str, GossipMessage]) -> GossipState:
-    """Start a joining site from the mean of the full models it received. Return JOINING if there are none."""
+    """Start a joining site from the mean of the full models it received. With none, it stays without a model."""
     models = extract_models(received)
     return GossipState(mean(models, dict.fromkeys(models, Fraction(1, len(models))))) if models else JOINING

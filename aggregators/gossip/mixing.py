@@ -78,6 +78,6 @@ def create_gossip_method(
         case "choco":
             return Choco(settings.compression, settings.step_size or settings.compression)
         case "clipped":
-            return ClippedGossip(settings.clip, settings.liars)
+            return ClippedGossip(settings.clip, settings.liars)  # radius, Byzantine neighbours to tolerate
         case "masked":
             return MaskedGossip(masks)

@@ -1,6 +1,6 @@
 """State of a site in a gossip run, and the messages that sites exchange.
 
-Shape suffixes: D model values, K transmitted values, W integers of a masked vector.
+Shape suffixes: D model values, K transmitted values, W unsigned integers ("words") of a masked vector.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Values: TypeAlias = npt.NDArray[np.floating[Any]]
 Words: TypeAlias = npt.NDArray[np.unsignedinteger[Any]]
 Arrays: TypeAlias = Mapping[str, npt.NDArray[Any]]
 
-# A push-sum site that only sends halves its weight each round. Below this, peers reject it and it keeps the rest.
+# A push-sum site that only sends halves its weight each round. Peers reject its messages below this weight.
 MIN_WEIGHT: Final = 2.0**-32
 MAX_WEIGHT: Final = 2.0**32  # weights sum to the number of sites; larger ones could overflow
 

@@ -1,6 +1,6 @@
 """Gossip mixing weights, derived from the successful deliveries, and their spectral gap.
 
-Shape suffixes: N sites.
+Shape suffixes: N sites. In formulas, d_i is the number of two-way neighbours of site i.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Bulyan: iterated Krum selection, followed by a coordinate-wise mean around the median.
 
-Shape suffixes: N updates.
+Shape suffixes: N updates. In formulas, n is the number of updates and d the number of parameters.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Centred clipping: updates are clipped around the previous aggregate and averaged.
 
-Shape suffixes: N updates, P = N + 1 points (the last is the starting point).
+Shape suffixes: N updates, P = N + 1 points (the last is the starting point). x_i is an update, v the aggregate.
 """
 
 from __future__ import annotations

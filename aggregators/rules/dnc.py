@@ -1,6 +1,6 @@
 """Divide-and-conquer (DnC): spectral filtering of outliers.
 
-Shape suffixes: N updates, S samples of coordinates.
+Shape suffixes: N updates, S samples of coordinates. In formulas, D is the matrix of squared distances.
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ class FLTrust:
 
     The result is Σ t_i (‖g_0‖ / ‖g_i‖) g_i / Σ t_i with trust scores t_i = max(0, cos(g_i, g_0)), or zero if all t_i
     are 0. The reference row g_0 is trained on a clean root dataset of about a hundred examples similar to the sites'
-    data. t_i is 0 if the norm of g_i is 0 or differs from that of g_0 by a factor above 1e5. The reported scores are 1
-    - t_i.
+    data. t_i is 0 if the norm of g_i is 0 or differs from that of g_0 by a factor above 1e5. The reported scores are
+    1 - t_i.
 
     Robustness comes from g_0, so no honest majority is needed. There is no per-round bound: a Byzantine update almost
     orthogonal to g_0 gets a small weight but the full norm of g_0.

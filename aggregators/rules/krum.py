@@ -1,6 +1,6 @@
 """Krum and Multi-Krum: selection of the updates that are closest to their neighbours.
 
-Shape suffixes: N updates.
+Shape suffixes: N updates. In formulas, n is the number of updates and d the number of parameters.
 """
 
 from __future__ import annotations

@@ -25,8 +25,8 @@ class MinimumDiameter:
     is weak if that is large.
 
     The search is exact. It bisects on the diameter t, and looks by branching for a vertex cover of at most f updates in
-    the graph of pairs farther apart than t. The worst case is exponential in f, but n = 100 with f = 45 took under 0.1
-    s on every distribution tested.
+    the graph of pairs farther apart than t. The worst case is exponential in f, but n = 100 with f = 45 took under
+    0.1 s on every distribution tested.
 
     Attributes:
         f: Number of Byzantine sites to tolerate.

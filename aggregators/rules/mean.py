@@ -1,6 +1,6 @@
 """FedAvg: the weighted mean of the updates.
 
-Shape suffixes: N updates.
+Shape suffixes: N updates. In the formula, Δ_k is site k's update and p_k its input weight (``shares_N``).
 """
 
 from __future__ import annotations

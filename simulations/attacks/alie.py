@@ -1,4 +1,7 @@
-"""The "A Little Is Enough" (ALIE) attack (Baruch, Baruch and Goldberg 2019)."""
+"""The "A Little Is Enough" (ALIE) attack (Baruch, Baruch and Goldberg 2019).
+
+μ and σ are the per-coordinate mean and standard deviation of the honest updates. Φ is the standard normal CDF.
+"""
 
 from __future__ import annotations
 

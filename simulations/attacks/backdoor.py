@@ -9,8 +9,8 @@ from .knowledge import Knowledge, Reals
 def scaled_backdoor(known: Knowledge, *, learning_rate: float = 1.0) -> Reals:
     """Scale the poisoned update by n / (ηA), so that it replaces the global model in one round.
 
-    The server applies η/n times the sum of the updates, so A attackers contribute exactly their own update, while the
-    honest updates cancel near convergence. The attack targets the mean and is defeated by norm bounds.
+    The server applies η/n times the sum of the n updates, so the A attackers contribute exactly their own update, while
+    the honest updates cancel near convergence. The attack targets the mean and is defeated by norm bounds.
 
     Args:
         known: The attackers' knowledge, with the poisoned update as ``own_D``.

@@ -1,5 +1,6 @@
 """The full-knowledge local model poisoning attack on Krum (Fang et al. 2020).
 
+A of the n updates come from attackers (``f`` in the code). x_i are the honest updates, and μ is their mean.
 Shape suffixes: H honest updates, D parameters.
 """
 

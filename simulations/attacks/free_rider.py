@@ -1,4 +1,7 @@
-"""The free-rider attack (Lin, Du and Liu 2019; Fraboni, Vidal and Lorenzi 2021)."""
+"""The free-rider attack (Lin, Du and Liu 2019; Fraboni, Vidal and Lorenzi 2021).
+
+Shape suffixes: H honest updates, D parameters.
+"""
 
 from __future__ import annotations
 

@@ -14,10 +14,10 @@ def sign_flip(known: Knowledge) -> Reals:
 
 
 def inner_product_manipulation(known: Knowledge, *, epsilon: float = 0.1) -> Reals:
-    """Return -εμ (Xie, Koyejo and Gupta 2020, "Fall of Empires").
+    """Return -ε times the honest mean (Xie, Koyejo and Gupta 2020, "Fall of Empires").
 
     The goal is a negative inner product between the aggregate and the honest mean. For small ε the update is near the
-    origin, so Krum and the medians accept it if honest updates have high variance. Reversing the mean takes ε > (n - f)
-    / f.
+    origin, so Krum and the medians accept it if honest updates have high variance. Reversing the mean takes
+    ε > (n - f) / f, with f attackers among n sites.
     """
     return -epsilon * known.mean

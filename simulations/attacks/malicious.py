@@ -2,6 +2,8 @@
 
 The SDK and the server are unaware of it: the site enrols, trains and uploads like any other. To use it, point the task
 entry in ``site.toml`` to a function that returns ``Malicious(...)``.
+
+Shape suffixes: A attackers, D parameters.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The mimic attack (Karimireddy, He and Jaggi 2022)."""
+"""The mimic attack (Karimireddy, He and Jaggi 2022).
+
+Shape suffixes: H honest updates, D parameters. μ is the honest mean, and f the number of attackers.
+"""
 
 from __future__ import annotations
 

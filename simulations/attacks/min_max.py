@@ -3,6 +3,7 @@
 Both send μ + γp for a perturbation p, with the largest γ that keeps the update as close to the honest updates as they
 are to each other. The authors find γ by bisection. Both constraints are quadratic in γ, so we use the closed form.
 
+x_i are the honest updates, μ and σ their mean and standard deviation, and D_ij their squared distances.
 Shape suffixes: H honest updates, D parameters.
 """
 

@@ -11,7 +11,7 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from .knowledge import Knowledge, Reals
 
-CLAIMED_EXAMPLES = 10**12
+CLAIMED_EXAMPLES = 10**12  # the false example count that weight inflation reports
 
 
 def non_finite(known: Knowledge, *, value: float = math.nan) -> Reals:

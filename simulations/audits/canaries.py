@@ -1,6 +1,8 @@
 """One-run audit of the site's DP-SGD implementation with gradient canaries.
 
-The canaries' gradients are orthogonal, so each can be detected independently. Shape suffixes: M canaries, B batch.
+A canary is a synthetic example that is included in training with probability 1/2. The canaries' gradients are
+orthogonal, so each can be detected independently. "Terms" are DP-SGD parameters: noise multiplier σ, sampling rate q
+and number of steps. Shape suffixes: M canaries, B batch.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from .finding import AuditFinding
 
 CANARIES = 50_000
 MAX_STEPS = 1000  # an audit need not take as long as training
-MAX_PROVABLE_EPSILON = 3.6  # by the RDP accountant; this many guesses cannot prove a much larger ε
+MAX_PROVABLE_EPSILON = 3.6  # limits the audited steps (RDP accountant): the canaries cannot prove a much larger ε
 _CANARY_NORM = 1e6  # a canary's gradient before clipping, in clip norms
 _MICRO_BATCH_SIZE = 16  # micro-batch size for clippers that store a dense gradient per canary
 

@@ -46,6 +46,7 @@ def epsilon_lower_bound(guesses: Guesses, delta: float, confidence: float = CONF
 def p_value(guesses: Guesses, epsilon: float, delta: float) -> float:
     """Bound the probability of this many correct guesses under (ε, δ)-DP (theorem 5.2 and appendix D).
 
+    There are m canaries and r guesses, of which v are correct.
     The bound is β + 2mδα, where β = P[X ≥ v], α = max_i P[v > X ≥ v - i]/i and X ~ Binomial(r, 1/(1 + e^-ε)).
     """
     right = guesses.num_right

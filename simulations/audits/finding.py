@@ -13,6 +13,7 @@ class AuditFinding:
     """Result of one attack against one defence.
 
     Attributes:
+        protection: The name of the defence.
         measure: The name of the quantity in ``measured`` and ``limit``.
         limit: The value above which the attack counts as successful.
         control: True if the defence is deliberately absent or weak. An attack that fails here proves nothing elsewhere.

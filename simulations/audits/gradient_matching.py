@@ -1,4 +1,7 @@
-"""Gradient matching attacks, which optimise an image until its gradient matches the observed one."""
+"""Gradient matching attacks, which optimise an image until its gradient matches the observed one.
+
+x is the image of P pixels (shape suffix P), L the loss, g the observed gradient (``seen``) and TV the total variation.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from torch.nn.functional import cosine_similarity, cross_entropy
 from .digits import SIDE
 from .server_view import Gradients
 
-SMOOTHNESS = 1e-3  # the weight of total variation
+SMOOTHNESS = 1e-3  # α, the weight of total variation
 
 
 def match_by_distance(module: nn.Module, seen: Gradients, steps: int = 15) -> Tensor:

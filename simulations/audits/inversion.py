@@ -21,9 +21,9 @@ from .server_view import (
     raw_gradient,
 )
 
-ANALYTIC_IMAGES = 20
+ANALYTIC_IMAGES = 20  # number of images to attack
 MATCHING_IMAGES = 2  # gradient matching is much slower
-MAX_MSE = 0.01  # of a recovered image; the mean of all images scores 0.07
+MAX_MSE = 0.01  # below this error, an image counts as recovered; the mean of all images scores 0.07
 
 PROTECTED: dict[str, ServerView] = {
     "noise multiplier 1": noisy_gradient,

@@ -14,7 +14,7 @@ from . import labels
 from .finding import AuditFinding
 from .shadow_models import NOISE_MULTIPLIER, make_records, sample_members, train_private_shadows, train_shadows
 
-SHADOWS = 8
+SHADOWS = 8  # number of shadow models
 FALSE_POSITIVE_RATE = 0.01
 
 

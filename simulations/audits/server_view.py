@@ -1,4 +1,7 @@
-"""The server's view of a single-example gradient under each defence."""
+"""The server's view of a single-example gradient under each defence.
+
+Shape suffixes: N images, P pixels, D parameters.
+"""
 
 from __future__ import annotations
 

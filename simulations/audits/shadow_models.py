@@ -1,6 +1,6 @@
 """Shadow models for membership inference, each trained on a random half of the same records.
 
-Shape suffixes: S models, N records, B batch.
+Shape suffixes: S models, N records, B batch, P pixels, C classes.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ class GossipExecutor(TaskExecutor):
         if settings.mixing == "masked":  # masks cancel when no message is lost
             settings = settings.model_copy(update={"mixing": "average"})
         self._settings, self._method = settings, create_gossip_method(settings)
+        # In cyclic weight transfer only one site starts with the model. JOINING is the state of a site without one.
         holders = [choose_cyclic_site(tuple(tasks), plan.seed, 1)] if settings.topology == "cyclic" else list(tasks)
         self._states = dict.fromkeys(tasks, JOINING) | dict.fromkeys(holders, GossipState(flatten_model(model)))
         self._counters = dict.fromkeys(tasks, model.counters_C)
@@ -50,4 +51,4 @@ class GossipExecutor(TaskExecutor):
         self._states = simulate_exchange(self._method, self._states, graph)
         mean = GossipState(merge_models({site: state.whole for site, state in self._states.items()}))
         self.model = unflatten_model(self.model, mean, np.max(list(self._counters.values()), axis=0))
-        self._merged = self._settings.unites and number == self.plan.rounds
+        self._merged = self._settings.unites and number == self.plan.rounds  # unites: the run ends with a global merge

@@ -120,5 +120,5 @@ def _write_update(path: Path, received: Model, trained: Model) -> tuple[UpdateFi
         for block in update_blocks(received, trained):
             file.write(block)
             digest.update(block)
-    scan(received.layout, path)
+    scan(received.layout, path)  # raises on an invalid update
     return UpdateFile(path, received.layout), digest.hexdigest()

@@ -1,7 +1,7 @@
 """Vectorised training of many sites' small torch models with ``torch.func.vmap``.
 
 Each site uses the same batches, gradients and optimizer as in ``client_sdk/training/trainer.py``, so results differ
-only by rounding. Shape suffix: S sites.
+only by rounding. Shape suffixes: S sites, D parameters.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from ...errors import ConfigError
 
 Indices: TypeAlias = npt.NDArray[np.int64]
 
-MAX_DRAWS = 1000
+MAX_DRAWS = 1000  # attempts at a Dirichlet split that gives every site its minimum
 
 
 def iid(num_examples: int, num_sites: int, rng: np.random.Generator) -> list[Indices]:

@@ -16,7 +16,7 @@ from ...core.output import table
 from .partitioners import Indices
 
 SHADES = " ░▒▓█"
-ROW, COLUMN, LEFT, TOP = 18, 24, 110, 24
+ROW, COLUMN, LEFT, TOP = 18, 24, 110, 24  # cell size and margins of the chart, in pixels
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
 
 WIDTH, HEIGHT = 640, 420
-LEFT, RIGHT, TOP, BOTTOM = 60, 170, 40, 50
-NAME_HEIGHT, LETTER_WIDTH = 13, 6
+LEFT, RIGHT, TOP, BOTTOM = 60, 170, 40, 50  # margins, in pixels
+NAME_HEIGHT, LETTER_WIDTH = 13, 6  # of the series labels
 COLOURS = ("#4e79a7", "#f28e2b", "#e15759", "#76b7b2", "#59a14f", "#b6992d", "#b07aa1", "#ff9da7", "#9c755f", "#79706e")
 
 Points = Sequence[tuple[float, float]]

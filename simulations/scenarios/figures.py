@@ -1,4 +1,4 @@
-"""Summary figures of a scenario, measured and published."""
+"""Measured and published results of a scenario. A figure is a number, not a plot; a case is one experiment."""
 
 from __future__ import annotations
 

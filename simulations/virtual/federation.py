@@ -81,7 +81,7 @@ class VirtualFederation:
 
     Attributes:
         server: the running server; None while it is down.
-        stints: the sites' completed activities.
+        stints: the sites' completed transfers and computations.
     """
 
     def __init__(
@@ -243,6 +243,7 @@ class VirtualFederation:
         sha256 = last.latest[0] if last else run.initial_sha256
         model = ModelFile.open(server.fed.blobs.path(sha256)).read()
         if last is not None and (holders := server.fed.gossip.list_holders(run.id, last.number + 1)):
+            # In a gossip run, the sites hold the final model. Prefer one that has the result of the global merge.
             model = self.own_models(run.id)[min(list_merged(server.fed, run, last) or holders)]
             sha256 = model_sha256(model)
         return TimedRun(

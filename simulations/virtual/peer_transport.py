@@ -1,4 +1,4 @@
-"""A site-to-site transport that copies files within one process."""
+"""A site-to-site transport that copies files within one process. An exchange is one attempt at a gossip round."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class SimulatedPeerTransport:
 
     network: PeerNetwork
     site: str
-    record: PeerRecord = field(init=False)
+    record: PeerRecord = field(init=False)  # the site's signed public keys
     signer: Ed25519PrivateKey = field(init=False)
     _private: Secret = field(init=False)
     _members: dict[ExchangeId, tuple[frozenset[str], int]] = field(default_factory=dict)

@@ -24,7 +24,7 @@ from ...server.services.site_messages import SessionHandler
 from ...server.sessions import LiveSession
 from ...server.storage.database import Store
 
-MODELS_KEPT = 32
+MODELS_KEPT = 32  # size of the in-memory model cache
 
 
 @dataclass(slots=True, eq=False)

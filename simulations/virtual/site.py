@@ -47,7 +47,7 @@ from .peer_transport import FEDERATION, PeerNetwork
 from .server import VirtualServer
 from .timed_run import Activity, ActivityKind
 
-BEATS_IN_DEADLINE = 4
+BEATS_IN_DEADLINE = 4  # heartbeats per deadline period of an assignment
 
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
@@ -280,7 +280,7 @@ class VirtualTrainer:
 
     site: VirtualSite
     job: Job
-    turn: Turn = nullcontext
+    turn: Turn = nullcontext  # the lock that lets one job compute at a time, unless the caller holds it
 
     async def initial(self) -> Model:
         """Download the assignment's model."""
