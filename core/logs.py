@@ -21,16 +21,16 @@ from typing import Any, Literal, TextIO
 from ..errors import ConfigError, FoedusError
 
 LEVELS = ("debug", "info", "warning", "error")
-MAX_TEXT = 2_000
-MAX_ITEMS = 32
-MAX_DEPTH = 4
+MAX_TEXT = 2_000  # characters logged per string
+MAX_ITEMS = 32  # items logged per collection
+MAX_DEPTH = 4  # levels of nested collections
 HIDDEN = "***"
 
 _HANDLER = "foedus"
 _SECRET_NAMES = frozenset({"secret", "token", "password", "passphrase", "private_key", "key_pem", "invitation"})
 _PEM_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL)
 _OWN_KEYS = frozenset({"time", "level", "logger", "event", "message", "trace"})
-_BARE = re.compile(r"[^\s=\"'\\]+")
+_BARE = re.compile(r"[^\s=\"'\\]+")  # values that need no quotation marks
 
 Format = Literal["auto", "text", "json"]
 
@@ -113,7 +113,7 @@ class TextLines(logging.Formatter):
 
 def render(value: Any, depth: int = 0) -> Any:
     """Return a redacted, size-limited and JSON-compatible form of ``value``."""
-    if hasattr(value, "reveal"):
+    if hasattr(value, "reveal"):  # a wrapped secret (``privacy.secrets``)
         return HIDDEN
     if hasattr(value, "shape") and hasattr(value, "dtype") and tuple(value.shape):
         return f"<{value.dtype} {'x'.join(str(length) for length in value.shape)}>"

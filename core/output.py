@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-JSON_SCHEMA = 1
+JSON_SCHEMA = 1  # version of the envelope
 _JOINERS = "\u200c\u200d"  # part of ordinary spelling in Persian and Indic scripts
 
 

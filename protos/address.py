@@ -28,8 +28,8 @@ def split_address(address: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-FOLLOWED: Final = ("grpc_proxy", "https_proxy", "http_proxy")  # the first that is set decides, even if it is empty
-IGNORED: Final = ("HTTPS_PROXY", "HTTP_PROXY")
+FOLLOWED: Final = ("grpc_proxy", "https_proxy", "http_proxy")  # gRPC uses the first that is set, even if empty
+IGNORED: Final = ("HTTPS_PROXY", "HTTP_PROXY")  # gRPC reads only the lower-case environment variables
 
 
 def is_proxy_set() -> bool:

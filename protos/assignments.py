@@ -1,4 +1,9 @@
-"""Protobuf conversion and validation of assignments, the server's requests that a site train or evaluate."""
+"""Protobuf conversion and validation of assignments, the server's requests that a site train or evaluate.
+
+The fields are documented in ``messages``. ``protection`` is the secure aggregation mode, and a protected evaluation is
+one whose metrics are noised or securely aggregated. ``MIX`` (averaging with neighbours) and ``UNITE`` (global merge)
+are phases of gossip training.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Limits on incoming message fields. Each validator returns its input or raises ``ProtocolError``."""
+"""Limits on incoming message fields. Each validator returns its input or raises ``ProtocolError``.
+
+``what`` names the field in the error message.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +11,19 @@ from collections.abc import Mapping
 
 from ..errors import ProtocolError
 
-MAX_ROUND = 1_000_000
-MAX_METRICS = 64
-MAX_TASKS = 256
-MAX_REASON_LENGTH = 500
-MAX_EXAMPLES = 1 << 53
-MAX_MASKED_BYTES = 256
-MAX_WORDS_BYTES = 1 << 20
-MAX_QUERY_BYTES = 256 << 10
-MAX_PEER_RECORD_BYTES = 512
-MAX_LABEL_BYTES = 2048
-MAX_GOSSIP_BYTES = 1 << 20
-MAX_SEAL_BYTES = 2 << 10
-MAX_STALENESS = 1001
+MAX_ROUND = 1_000_000  # highest round number
+MAX_METRICS = 64  # metrics in one evaluation or upload
+MAX_TASKS = 256  # tasks that one site offers
+MAX_REASON_LENGTH = 500  # characters of free text, such as the reason for a refusal
+MAX_EXAMPLES = 1 << 53  # reported example and step counts; float64 is exact up to this value
+MAX_MASKED_BYTES = 256  # signed message that accompanies a masked update (``UploadHeader.masked``)
+MAX_WORDS_BYTES = 1 << 20  # a site's masked answer to a federated analytics query (``SecureMessage.words``)
+MAX_QUERY_BYTES = 256 << 10  # JSON of an analytics query or of the evaluation settings
+MAX_PEER_RECORD_BYTES = 512  # signed record that introduces a site to its peers in gossip (decentralised) training
+MAX_LABEL_BYTES = 2048  # header of a site-to-site gossip message
+MAX_GOSSIP_BYTES = 1 << 20  # JSON of a gossip round's settings and aggregation rule
+MAX_SEAL_BYTES = 2 << 10  # signed head of a site's hash-chained log of gossip merges (``Evaluation.seal``)
+MAX_STALENESS = 1001  # length of the table that weights an asynchronous update by its staleness
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _IDENTIFIER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")

@@ -8,8 +8,8 @@ import grpc
 
 from .address import split_address
 
-CHUNK_BYTES: Final = 1 << 20
-SECURE_BYTES: Final = 4 << 20  # fits the encrypted sketch shares and proofs of 64 sites
+CHUNK_BYTES: Final = 1 << 20  # largest chunk of a file transfer
+SECURE_BYTES: Final = 4 << 20  # largest secure aggregation message; fits the sketch shares and proofs of 64 sites
 MAX_MESSAGE_BYTES: Final = SECURE_BYTES + 64 * 1024
 KEEPALIVE_MS: Final = 20_000
 

@@ -55,7 +55,7 @@ def decode_upload(message: bytes) -> ChunkView | transfer_pb2.UploadMessage:
 
 
 def decode_parcel(message: bytes) -> ChunkView | peers_pb2.ParcelMessage:
-    """Decode a ``ParcelMessage`` like ``decode_upload``."""
+    """Decode a ``ParcelMessage`` (part of a site-to-site transfer) like ``decode_upload``."""
     return _decode(message, peers_pb2.ParcelMessage)
 
 

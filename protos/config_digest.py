@@ -15,7 +15,10 @@ _PER_ATTEMPT_FIELDS = ("cohort_size", "deadline_seconds")
 
 
 def training_sha256(assignment: Assignment) -> str:
-    """Return the hex SHA-256 of all that an update depends on, including ``protection``. Reuse requires a match."""
+    """Return the hex SHA-256 of the settings that an update depends on, including the secure aggregation mode.
+
+    A stored update is reused only for an assignment with the same digest.
+    """
     fields = {name: value for name, value in _fields(assignment).items() if name not in _PER_ATTEMPT_FIELDS}
     return hashlib.sha256(_canonical(fields)).hexdigest()
 
@@ -26,7 +29,7 @@ def config_sha256(assignment: Assignment) -> bytes:
 
 
 def evaluation_sha256(assignment: Assignment) -> str:
-    """Return the hex SHA-256 of everything that the result of a protected evaluation depends on."""
+    """Return the hex SHA-256 of everything that the result of a noised or masked evaluation depends on."""
     settings = assignment.evaluation and assignment.evaluation.model_dump(mode="json", exclude_defaults=True)
     fields = {name: getattr(assignment, name) for name in ("task", "model_sha256", "rounds")}
     return hashlib.sha256(_canonical(fields | asdict(assignment.work) | {"evaluation": settings})).hexdigest()

@@ -23,10 +23,10 @@ from .address import split_address
 
 PREFIX: Final = "foedus1."
 MAX_TEXT_LENGTH: Final = 8 * 1024
-MAX_JSON_BYTES: Final = 32 * 1024
+MAX_JSON_BYTES: Final = 32 * 1024  # after decompression
 MAX_EXPIRY: Final = 1e11  # upper bound on the expiry time, in Unix seconds
 _ROSTER_KEY: Final = re.compile("([0-9a-f]{64})?")
-_MAX_CANDIDATES: Final = 100
+_MAX_CANDIDATES: Final = 100  # occurrences of ``PREFIX`` to try in one text
 _HINT = "copy the whole line that 'foedus server invite' printed, or ask the operator for a new one"
 
 
@@ -41,8 +41,8 @@ class Invitation:
         authority_pem: The federation's CA certificate.
         secret: The one-time token, which is never printed.
         expires: The expiry time in Unix seconds.
-        roster_key: The operator's 32-byte Ed25519 public key for rosters, or empty. The operator's machine adds it,
-            never the server.
+        roster_key: The operator's 32-byte Ed25519 public key, which verifies the list of the sites' signing keys (the
+            roster), or empty. The operator's machine adds it, never the server.
     """
 
     address: str

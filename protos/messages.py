@@ -1,4 +1,8 @@
-"""Messages between the server and the sites, as frozen dataclasses. ``wire`` converts them to and from protobuf."""
+"""Messages between the server and the sites, as frozen dataclasses. ``wire`` converts them to and from protobuf.
+
+In a gossip run, sites average ("mix") their models with neighbours instead of sending updates to the server. Each site
+records its merges in a hash-chained log, the merge ledger.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class Phase(StrEnum):
 class Outcome(StrEnum):
     """The outcome of a site's work."""
 
-    COUNTED = "counted"
+    COUNTED = "counted"  # the result was used
     REJECTED = "rejected"
     LATE = "late"
     CANCELLED = "cancelled"
@@ -79,7 +83,7 @@ class Hello:
     tasks: tuple[TaskOffer, ...]
     unix_seconds: float
     peer_card: bytes = field(default=b"", repr=False)
-    secagg_version: int = 0  # highest descriptor version supported; 0 from sites that support 2
+    secagg_version: int = 0  # highest secure aggregation format supported; 0 (unset) means version 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +172,7 @@ class PrivacyReport:
     training_epsilon: float
     held_out_epsilon: float | None
     delta: float
-    disjoint: bool
+    disjoint: bool  # no record is in both the training and the held-out data
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,15 +213,15 @@ class Assignment:
     task: str
     model_sha256: str
     model_bytes: int
-    layout_sha256: str
+    layout_sha256: str  # digest of the model's tensor names, shapes, dtypes and roles
     training: LocalTraining
     cohort_size: int
     rounds: int
     deadline_seconds: float
     seed: int
-    local_buffers: bool = False
-    protection: Protection = "none"
-    examples_per_weight: int = 0
+    local_buffers: bool = False  # buffers, such as BatchNorm statistics, stay at the site (FedBN)
+    protection: Protection = "none"  # secure aggregation mode
+    examples_per_weight: int = 0  # secure aggregation: examples per unit of weight; 0 weights all updates equally
     privacy: ExamplePrivacy | None = None
     peers: Peers | None = None
     staleness: tuple[int, ...] = ()
@@ -249,16 +253,16 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class ParcelWaits:
-    """A notice that the relay holds a message for this site. ``label`` is its header (``privacy.peers.envelopes``)."""
+    """A notice that the server's relay holds a site-to-site message ("parcel") for this site."""
 
-    label: bytes = field(repr=False)
+    label: bytes = field(repr=False)  # the message's header (``privacy.peers.envelopes``)
 
 
 @dataclass(frozen=True, slots=True)
 class ParcelTaken:
     """A notice that the relay can delete a message. ``code`` names an error class if the site refused it."""
 
-    sealed_sha256: str
+    sealed_sha256: str  # digest of the encrypted message
     code: str = ""
     reason: str = ""
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from .channel import CHUNK_BYTES
 
-FIRST_BYTES: Final = 64 << 10
+FIRST_BYTES: Final = 64 << 10  # initial and minimum chunk size
 QUICK_SECONDS: Final = 0.05
 SLOW_SECONDS: Final = 0.5
 

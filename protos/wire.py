@@ -1,6 +1,9 @@
 """Conversion of messages to and from protobuf; see ``assignments`` for assignments.
 
 Decoding raises ``ProtocolError`` if a field is missing or out of bounds, and no other exception for any input.
+
+``messages`` documents the fields. A ``Question`` is a federated analytics query, a parcel is a site-to-site message
+that the server relays, and a ``SecureMessage`` belongs to secure aggregation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Error propagation across ranks, so that no rank blocks in a collective that a failed rank never joins."""
+"""Error propagation across ranks, so that no rank blocks in a collective that a failed rank never joins.
+
+Functions marked "Collective" must be called by every rank. ``doing`` names the operation, such as "writing FILE".
+"""
 
 from __future__ import annotations
 

@@ -34,14 +34,14 @@ from .state.result_file import read_trained
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterTask:
-    """A ``PrivateTask`` that runs each round's training and each evaluation as a multi-process job.
+    """A task with DP-SGD support that runs each round's training and each evaluation as a multi-process job.
 
     Attributes:
         task: The unmodified single-process task.
         entry: The task's entry in ``site.toml``, from which ranks load it.
         code_sha256: Digest of the task code.
         base_folder: The site home, against which ``entry`` is resolved.
-        parallel: The layout, or "auto" to let the planner choose once the training settings are known.
+        parallel: Data-, tensor- and pipeline-parallel degrees, or "auto" to choose them by benchmarking the task.
         folder: Location of job folders, stack dumps and the checkpoint signing key.
     """
 

@@ -1,5 +1,7 @@
 """Per-machine agent that starts the ranks assigned to its machine and reports their exit codes.
 
+A generation is one launch of all ranks. Each restart or membership change begins a new one.
+
 torchelastic's agent is unsuitable. It would unpickle values from an unauthenticated store in the process that holds the
 site's credentials. It also passes on the whole environment, has a fixed number of ranks, cannot be stopped from another
 thread, and waits 30 seconds for each hung rank.

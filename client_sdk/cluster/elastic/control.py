@@ -1,7 +1,8 @@
 """Control protocol between the supervisor, agents and ranks, over a key-value store hosted by the site client.
 
 Values are short JSON strings or counters and are never unpickled. No code passes through the store: a job names a task,
-and each machine loads that task from its own ``site.toml``.
+and each machine loads that task from its own ``site.toml``. A generation is one launch of all ranks; each restart
+begins a new one.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from ....core.configuration import Settings, validate_json
 from .membership import Generation, Machine
 
-READY_SECONDS = 0.05
+READY_SECONDS = 0.05  # polling interval while waiting for all ranks
 
 StopMode = Literal["save", "finish"]
 STOP_MODES = get_args(StopMode)

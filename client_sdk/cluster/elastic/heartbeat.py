@@ -1,4 +1,7 @@
-"""Rank heartbeat: reports progress, receives stop requests and exits the rank if the client disappears."""
+"""Rank heartbeat: reports progress, receives stop requests and exits the rank if the client disappears.
+
+The client is the site process that launched the job. A generation is one launch of all ranks, ended by a restart.
+"""
 
 from __future__ import annotations
 

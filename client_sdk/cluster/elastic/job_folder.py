@@ -33,7 +33,7 @@ class ClusterJob(Settings):
         task: Task name.
         code_sha256: Digest of the client's task code. A machine with different code rejects the job.
         received_sha256: Digest of the input model file.
-        layout: Requested layout. ``dp`` shrinks if machines are missing.
+        layout: Requested parallel layout. Its data-parallel degree shrinks if machines are missing.
         checkpoints: Checkpoint folder or URL. None disables checkpointing.
         privacy: DP-SGD settings with a calibrated noise multiplier, or None.
         training, seed, run, round, site: See ``TrainingJob``. Evaluation jobs keep the defaults.

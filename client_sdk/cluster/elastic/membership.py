@@ -1,4 +1,7 @@
-"""Cluster membership and the placement of ranks on machines."""
+"""Cluster membership and the placement of ranks on machines.
+
+A layout gives the data-, tensor- and pipeline-parallel degrees (``dp``, ``tp``, ``pp``); ``shard`` enables FSDP.
+"""
 
 from __future__ import annotations
 

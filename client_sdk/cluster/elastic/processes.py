@@ -25,9 +25,9 @@ class RankEnv:
     rank: int
     world_size: int
     local_rank: int
-    generation: int
-    store: str
-    parent: int
+    generation: int  # launch number, incremented at each restart
+    store: str  # ``host:port`` of the TCPStore
+    parent: int  # PID of the process that started the rank
 
     def environment(self) -> dict[str, str]:
         """Convert to environment variables."""

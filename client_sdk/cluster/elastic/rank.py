@@ -18,7 +18,7 @@ class RankContext:
     """
 
     env: RankEnv
-    generation: Generation
-    local: LocalJob
+    generation: Generation  # parallel layout and rank placement since the latest restart
+    local: LocalJob  # job description and this machine's task entry
     folder: JobFolder
     heartbeat: RankHeartbeat

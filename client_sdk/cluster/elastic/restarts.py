@@ -13,7 +13,7 @@ from .membership import Generation, Machine
 
 @dataclass(frozen=True, slots=True)
 class FailureCause:
-    """Root cause of a failed generation.
+    """Root cause of a failed generation (one launch of all ranks).
 
     Attributes:
         what: Description, such as "rank 1 was killed by SIGKILL".
@@ -37,7 +37,7 @@ def find_root_cause(
     ``FoedusError`` reported by a rank is re-raised here.
     """
     for failure in failures:
-        if failure.deliberate:
+        if failure.deliberate:  # a FoedusError, which a restart would not fix
             raise error_classes().get(failure.code, TaskFailed)(failure.message, hint=failure.hint)
     for failure in failures:
         if not (failure.peer or failure.timed_out):

@@ -10,8 +10,8 @@ from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
 
 from ....errors import ConfigError
 
-STORE_SECONDS = 20.0
-OPEN_SECONDS = 2.0
+STORE_SECONDS = 20.0  # timeout of store operations
+OPEN_SECONDS = 2.0  # connection timeout of ``is_open``
 BACKLOG = 1024
 MAX_PORT = 65535
 

@@ -21,7 +21,7 @@ POLL_SECONDS = 0.1
 LOST_SECONDS = 10.0  # a machine without a heartbeat for this long is considered lost
 SETTLE_SECONDS = 15.0  # time to wait for a root cause when ranks only report a lost peer
 JOIN_SECONDS = 60.0  # time to wait for all machines before starting with min_machines
-DUMP_SECONDS = 2.0
+DUMP_SECONDS = 2.0  # time allowed for hung ranks to dump their stacks
 
 
 @dataclass(slots=True)

@@ -34,7 +34,7 @@ class AutoLayout:
     settings: ClusterSettings
     plan: SearchResult
     hardware: Hardware
-    half_speedup: float
+    half_speedup: float  # measured speed-up under bfloat16 autocast
 
 
 def choose_layout(
@@ -47,9 +47,9 @@ def choose_layout(
 ) -> AutoLayout:
     """Return the fastest layout that fits in memory, respecting the values set in ``site.toml``.
 
-    The probe is cached per task code, settings, batch size and optimizer; ``fresh`` bypasses the cache. ``report``
-    receives the number of blocks probed so far and may raise to cancel. ``pipelines=False`` restricts the search to
-    ``pp = 1``.
+    The benchmark (probe) is cached per task code, settings, batch size and optimizer; ``fresh`` bypasses the cache.
+    ``report`` receives the number of model blocks probed so far and may raise to cancel. ``pipelines=False`` excludes
+    pipeline parallelism.
 
     Raises:
         ConfigError: If no layout fits or the task cannot be trained.

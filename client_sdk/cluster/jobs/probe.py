@@ -1,6 +1,7 @@
 """Probe job: benchmarks model blocks, device memory and link speeds, from which a parallel layout is chosen.
 
-Blocks are timed on one rank and then on all ranks at once, to capture contention for cores.
+Blocks are the submodules that the model applies in sequence. They are timed on one rank and then on all ranks at once,
+to capture contention for cores. ``ProbedSite`` and ``ProbedBlock`` document the measured fields.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from .probe_result import ProbedBlock, ProbedSite, write_probe
 from .site_task import load_rank_task, load_sample_batch
 from .timing import time_on_all_ranks
 
-SMALL_BYTES, LARGE_BYTES = 1 << 14, 1 << 24
+SMALL_BYTES, LARGE_BYTES = 1 << 14, 1 << 24  # all-reduce sizes for measuring a link
 CPU_SHARE = 0.8  # fraction of a machine's free memory that its ranks may use
 
 

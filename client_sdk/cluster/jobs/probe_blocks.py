@@ -1,4 +1,7 @@
-"""Measure the time and activation memory of each model block, with only one block on the device at a time."""
+"""Measure the time and activation memory of each model block, with only one block on the device at a time.
+
+Blocks are the submodules that the model applies in sequence. The precision "as-built" means no autocast.
+"""
 
 from __future__ import annotations
 

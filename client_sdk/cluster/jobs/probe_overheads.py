@@ -18,7 +18,7 @@ from .timing import time_on_all_ranks, time_on_rank_0
 
 FEW, MANY = 16, 1 << 20  # elements in the small and large test tensors
 NUM_TENSORS = 32
-WIDTH = 16
+WIDTH = 16  # features per rank in the test layers
 
 
 def time_optimizer(training: LocalTraining, dtype: torch.dtype, device: torch.device) -> tuple[float, float]:
@@ -39,7 +39,8 @@ def time_optimizer(training: LocalTraining, dtype: torch.dtype, device: torch.de
 def time_dtensor_overhead(device: torch.device, per_machine: int, inside: tuple[float, float] | None) -> float:
     """Return DTensor's overhead in seconds for a forward and backward pass through a colwise/rowwise layer pair.
 
-    Collective. Compute and all-reduce time are excluded. The result is 0 for a single rank.
+    Collective. Compute and all-reduce time are excluded. The result is 0 for a single rank. ``per_machine`` is the
+    number of ranks per machine, and ``inside`` is the (bandwidth, latency) between them.
     """
     tp = next((degree for degree in range(2, per_machine + 1) if per_machine % degree == 0), 1)
     if tp == 1 or inside is None:

@@ -10,8 +10,8 @@ from ..planner.hardware import Hardware, Link
 from ..planner.model import Block, MeasuredModel
 
 FORWARD_FRACTION = 1 / 3  # forward time as a fraction of forward plus backward
-GPU_OVERLAP = 0.5
-NO_LINK = Link(1e18, 0.0)
+GPU_OVERLAP = 0.5  # fraction of compute time that can hide communication
+NO_LINK = Link(1e18, 0.0)  # zero-cost placeholder for a single device
 
 
 class ProbedBlock(Settings):
@@ -23,14 +23,14 @@ class ProbedBlock(Settings):
 
     name: str
     parameters: int
-    trained: int
+    trained: int  # trainable parameters
     example_seconds: float
     call_seconds: float
-    kept_bytes: float
+    kept_bytes: float  # activations saved for the backward pass, per example
     output_bytes: float
     trained_tensors: int = 0
     divisible: float = 0.0
-    exchanges: int = 0
+    exchanges: int = 0  # tensor-parallel all-reduces per forward pass
 
 
 class ProbedSite(Settings):
@@ -39,7 +39,7 @@ class ProbedSite(Settings):
     Attributes:
         blocks: Blocks in order, or one unnamed block if the model's blocks are unknown.
         item_bytes: Bytes per weight element.
-        num_devices, per_machine, memory_bytes, cores, sharing_seconds: See ``Hardware``.
+        num_devices, per_machine, memory_bytes: See ``Hardware``.
         inside, between: Bandwidth and latency within and between machines. None if there is no such link.
         on_gpu: The devices are GPUs, so communication can overlap with compute.
         tp: Tensor-parallel degrees that passed validation.
@@ -55,10 +55,10 @@ class ProbedSite(Settings):
     inside: tuple[float, float] | None
     between: tuple[float, float] | None
     on_gpu: bool
-    cores: float
+    cores: float  # ranks per machine that can compute at full speed simultaneously
     tp: tuple[int, ...] = ()
     update: tuple[float, float] = (0.0, 0.0)
-    sharing_seconds: float = 0.0
+    sharing_seconds: float = 0.0  # DTensor overhead per tensor-parallel all-reduce
     half_speedup: float = 1.0
 
     @property

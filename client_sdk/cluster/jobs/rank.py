@@ -1,6 +1,7 @@
 """Entry point of a rank process: ``python -m foedus.client_sdk.cluster.jobs.rank JOB_FOLDER``.
 
-A rank is given the job folder and the store address, but no server address or credentials. It exits with its agent.
+A rank is given the job folder and the store address, but no server address or credentials. It exits with the
+agent that started it, or when a restart replaces its generation (one launch of all ranks).
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from ..elastic.restarts import classify_failure
 from ..elastic.store import STORE_LOST, join_store
 
 EXIT_FAILED = 1
-LINGER_SECONDS = 20.0
-MAX_FRAMES = 32
+LINGER_SECONDS = 20.0  # time that a failed rank stays alive after reporting its exception
+MAX_FRAMES = 32  # stack frames in that report
 
 
 def run_rank(path: Path, perform: Callable[[RankContext], None]) -> NoReturn:

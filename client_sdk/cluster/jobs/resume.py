@@ -94,7 +94,7 @@ def open_checkpointer(rank: RankContext, model: ShardedModel, num_examples: int)
         return
     subfolder = f"training-{hashlib.sha256(f'{job.run}/{job.site}'.encode()).hexdigest()[:16]}"
     storage = run_on_all_ranks(lambda: open_storage(str(job.checkpoints), subfolder), "opening the checkpoints")
-    if len(rank.generation.shares) > 1 and "://" not in job.checkpoints:
+    if len(rank.generation.shares) > 1 and "://" not in job.checkpoints:  # several machines and a plain path
         _require_shared(Path(job.checkpoints))
     checkpoints = CheckpointManager(
         storage,

@@ -32,7 +32,7 @@ from .monitoring import monitor_job
 from .resume import open_checkpointer
 from .site_task import load_rank_task, load_sample_batch
 
-UNTRAINED = LocalTraining(steps=1)
+UNTRAINED = LocalTraining(steps=1)  # placeholder settings for evaluation, which takes no optimizer step
 
 
 def train_or_evaluate(rank: RankContext) -> None:
@@ -63,7 +63,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     sample = load_sample_batch(task, examples, size)
     received = ModelFile.open(rank.folder.received) if rank.env.rank == 0 else None
     model, shard_map = _load_model(rank, task, device, job.training, sample, received)
-    anchors = copy_anchors(model, job.training)
+    anchors = copy_anchors(model, job.training)  # the global weights, for the FedProx term
     dpsgd = None
     if job.privacy is not None:
         parameters = calibrate_dp_sgd(job.privacy, job.training, len(examples), rounds=1)

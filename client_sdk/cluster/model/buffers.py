@@ -1,7 +1,8 @@
 """Synchronise buffers across replicas, as if one process had run all micro-batches in order.
 
-For each batch, BatchNorm applies the affine map r → a·r + b to its running statistics, with a = 1 − momentum. Replicas
-start a step with the same r and run contiguous ranges of micro-batches, so their maps compose in replica order.
+For each batch, BatchNorm applies the affine map r → a·r + b to a running statistic r, where a = 1 − momentum and b is
+momentum times the batch's statistic. Replicas start a step with the same r and run contiguous ranges of micro-batches,
+so their maps compose in replica order.
 """
 
 from __future__ import annotations
@@ -125,9 +126,9 @@ def preserve_buffers(*modules: nn.Module) -> Iterator[None]:
 def _compose_updates(
     momentum: float | None, r: Tensor, after: Sequence[Tensor], counts: Sequence[int], seen: int
 ) -> Tensor:
-    """Compose the replicas' updates to ``r``.
+    """Compose the replicas' updates to the running statistic ``r``.
 
-    Replica i went from ``seen`` to ``counts[i]`` batches and ``after[i]``.
+    On replica i, the batch count went from ``seen`` to ``counts[i]`` and the statistic from ``r`` to ``after[i]``.
     """
     old, num_seen = r, seen
     for value, count in zip(after, counts, strict=True):

@@ -1,6 +1,6 @@
 """Split a batch into micro-batches and assign them to replicas. Does not import torch.
 
-The split depends only on the micro-batch size, so every layout sums the same gradients.
+The split depends only on the micro-batch size, so every parallel layout sums the same gradients.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class MicroBatch:
 
 
 def micro_batch_size(settings: ClusterSettings, layout: ParallelLayout, batch_size: int) -> int:
-    """Return the configured size, or else one replica's share, which a pipeline splits into two per stage."""
+    """Return the configured size, or else a size that gives each replica one micro-batch (two per pipeline stage)."""
     if settings.micro_batch_size is not None:
         return min(settings.micro_batch_size, batch_size)
     stages = layout.pp * (2 if settings.schedule in MULTI_STAGE_SCHEDULES else 1)

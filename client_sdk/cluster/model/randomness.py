@@ -1,4 +1,7 @@
-"""Seeding that does not depend on parallelism: each micro-batch, and each block within it, has its own seed."""
+"""Seeding that does not depend on parallelism: each micro-batch, and each block within it, has its own seed.
+
+Blocks are the submodules that the model applies in sequence. Only DP-SGD's secret seeds are wider than 64 bits.
+"""
 
 from __future__ import annotations
 

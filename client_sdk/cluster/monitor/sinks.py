@@ -14,8 +14,8 @@ from ....core.files import storage_errors, write
 from ....errors import ConfigError
 from .comparison import RankStep
 
-MAX_BYTES = 8 << 20
-PROMETHEUS_SECONDS = 5.0
+MAX_BYTES = 8 << 20  # size at which a JSON Lines file is rotated
+PROMETHEUS_SECONDS = 5.0  # minimum interval between rewrites of the textfile
 PREFIX = "foedus_cluster_"
 
 

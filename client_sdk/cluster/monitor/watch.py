@@ -83,7 +83,7 @@ class TrainingMonitor:
         self._breakdown = profile.breakdown
 
     def on_step_end(self, report: StepReport) -> Advice | None:
-        """Record the step's metrics. After a profiled step, also compare the ranks and return any advice."""
+        """Record the step's metrics. After a profiled step, also compare the ranks and maybe rebalance their work."""
         self._steps += 1
         self._examples += report.num_examples
         self._seconds += report.seconds
@@ -113,7 +113,7 @@ class TrainingMonitor:
         return self._advise(ranks, report) if self.settings.adapt else None
 
     def summary(self) -> Mapping[str, float]:
-        """Return mean throughput, median step time and the latest comparison, or nothing unless ``tell_server``."""
+        """Return the throughput, step time and rank balance to report to the server, if ``tell_server`` allows it."""
         if not self._seconds or not self.settings.tell_server:
             return {}
         rates = self._rates(self._examples, self._seconds) | {"step_seconds": median(self._step_times)}

@@ -29,7 +29,7 @@ class Blueprint:
 
     Attributes:
         sample: A CPU batch for trial runs.
-        blocks: Block names, if known.
+        blocks: Names of the submodules that the model applies in sequence, if known.
         aliases: Map from each additional name of a tied weight to its first name.
         tp_config: Validated tensor-parallel configuration.
     """
@@ -57,7 +57,7 @@ class Blueprint:
             recompute_block(block, lambda: partial(self._dropout, _constant(randomness.block())))
 
     def step_context(self) -> AbstractContextManager[Any]:
-        """Return the context for all forward and backward passes of a step."""
+        """Return the context for all forward and backward passes of a step: ``loss_parallel`` if logits are sharded."""
         return loss_parallel() if self.tp_config.spread_output else nullcontext()
 
     @contextmanager

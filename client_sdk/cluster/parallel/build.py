@@ -1,4 +1,8 @@
-"""Parallelise a task's model: split it into stages, then apply TP, activation checkpointing and data parallelism."""
+"""Parallelise a task's model: split it into stages, then apply TP, activation checkpointing and data parallelism.
+
+Blocks are the submodules that the model applies in sequence. A layout gives the data-, tensor- and pipeline-parallel
+degrees (``dp``, ``tp``, ``pp``); ``shard`` enables FSDP2.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ from .stage import Stage, untie_stages
 from .tensor_check import TensorParallelConfig, find_tp_config
 from .tied import TiedWeight, TiedWeights
 
-TiedNames = list[list[tuple[int, str]]]
+TiedNames = list[list[tuple[int, str]]]  # for each tied weight, its (stage, parameter name) pairs
 
 
 def build_pipeline(model: nn.Module, blueprint: Blueprint, costs: Sequence[float] | None) -> Pipeline:

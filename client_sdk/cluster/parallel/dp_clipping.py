@@ -4,6 +4,8 @@ Hooks capture a tensor-parallel layer before torch combines the ranks' outputs. 
 example's squared norm. Replicated parameters are counted only on TP rank 0, and partial gradients, such as those of a
 sequence-parallel norm layer, are summed before squaring. One all-reduce of a [B] vector over the TP group then gives
 the norms. Other replicas have different examples and do not take part.
+
+Name suffixes give tensor shapes: B is the number of examples (``size``), and P stands for a parameter's dimensions.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ class TensorParallelView:
         return to_local(given)
 
     def gradient(self, module: nn.Module, own: str, input_B: Tensor, grad: Tensor) -> PerSampleGradient:
+        """Return the per-sample gradient of the layer's parameter named ``own``, from its input and output gradient."""
         if isinstance(grad, DTensor) and any(placement.is_partial() for placement in grad.placements):
             grad = grad.redistribute(placements=[Replicate()] * len(grad.placements))
         per_sample = layer_gradient(module, own, upcast_half(input_B), upcast_half(to_local(grad)))

@@ -26,6 +26,7 @@ def apply_fsdp(
     Units move to the device and are sharded one at a time, so the full module need not fit on it.
 
     Args:
+        units: Submodules whose weights are each gathered in one all-gather, such as transformer blocks.
         wire: Gradient reduction dtype. None means float32 if ``half`` is set, and otherwise the gradients' dtype.
         half: Dtype for gathered weights and all computation. Autocast alone would retain its unsharded weight copies
             until the backward pass.

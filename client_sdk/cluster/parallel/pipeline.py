@@ -74,8 +74,9 @@ def broadcast_tree(value: Any, source: int, group: dist.ProcessGroup, device: to
 
 # Variable-length inputs can produce many shapes, so the caches of schedules and stage boundary shapes are bounded.
 MAX_CACHED_SCHEDULES, MAX_CACHED_BOUNDARIES = 8, 256
+# These schedules compute input gradients and weight gradients in separate passes.
 SPLIT_BACKWARD = frozenset({"interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v"})
-V_SHAPED = frozenset({"zbv-zero-bubble", "dualpipe-v"})
+V_SHAPED = frozenset({"zbv-zero-bubble", "dualpipe-v"})  # rank 0 holds both the first and the last stage
 _SCHEDULES: dict[PipelineSchedule, type[PipelineScheduleSingle] | type[PipelineScheduleMulti]] = {
     "gpipe": ScheduleGPipe,
     "1f1b": Schedule1F1B,

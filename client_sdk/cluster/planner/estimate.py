@@ -1,4 +1,7 @@
-"""Estimate the step time and peak memory of a layout (mix of data, tensor and pipeline parallelism)."""
+"""Estimate the step time and peak memory of a layout (mix of data, tensor and pipeline parallelism).
+
+A ``Block`` holds the costs of one of the model's sequential submodules, and ``numbers`` gives the bytes per parameter.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ class Candidate:
     """A layout with its micro-batch and activation checkpointing settings.
 
     Attributes:
-        dp, tp, pp, shard: See ``ParallelLayout``.
+        dp, tp, pp, shard: Data-, tensor- and pipeline-parallel degrees, and whether FSDP shards the replicas.
         micro: Micro-batch size.
         recompute: Use activation checkpointing.
         virtual: Virtual pipeline stages per rank.
@@ -177,6 +180,7 @@ class _RankCost:
 
     @property
     def pace(self) -> float:
+        """Seconds per micro-batch, including tensor-parallel communication."""
         return self.compute + self.tp
 
 

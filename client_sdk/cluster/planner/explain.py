@@ -1,4 +1,7 @@
-"""Format the parallelism planner's result as text, a table or JSON."""
+"""Format the parallelism planner's result as text, a table or JSON.
+
+``dp``, ``tp`` and ``pp`` are data, tensor and pipeline parallelism. ``plan.alone`` is the single-process baseline.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from .hardware import Hardware
 from .search import SearchResult
 
 MAX_ROWS = 16
-WORTHWHILE_SPEEDUP = 1.2
+WORTHWHILE_SPEEDUP = 1.2  # smallest bfloat16 speed-up for which it is recommended
 HEADINGS = (
     "dp", "tp", "pp", "shard", "micro-batch", "recompute", "memory GB",
     "step s", "compute", "tp", "pp", "bubble", "dp", "update", "verdict",

@@ -17,8 +17,9 @@ class Link:
         return num_bytes / self.bandwidth + self.latency
 
     def all_reduce(self, num_ranks: int, num_bytes: float) -> float:
-        """Return the seconds for a ring all-reduce: 2(p-1)/p of the bytes in 2(p-1) messages (Patarasuk and Yuan 2009).
+        """Return the seconds for a ring all-reduce (Patarasuk and Yuan 2009).
 
+        Each of p ranks sends 2(p-1)/p of the bytes in 2(p-1) messages.
         An all-gather or a reduce-scatter takes half as long.
         """
         if num_ranks == 1:

@@ -1,4 +1,4 @@
-"""Per-block cost model of a neural network."""
+"""Cost model of a neural network, per block (one of the submodules that it applies in sequence)."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ class ParameterBytes:
 
 # 2 bytes for the bf16 weight; if trainable, also 4 (gradient) + 4 (master weight) + 8 (Adam moments).
 MIXED_ADAM = ParameterBytes(trained=18, frozen=2, gathered=2, exchanged=4)
-OPTIMIZER_SLOTS = {"sgd": 0, "momentum": 1, "adam": 2, "adamw": 2}
+OPTIMIZER_SLOTS = {"sgd": 0, "momentum": 1, "adam": 2, "adamw": 2}  # state tensors per parameter
 
 
 def parameter_bytes(

@@ -1,4 +1,8 @@
-"""Search for the fastest layout (mix of data, tensor and pipeline parallelism) that fits in memory."""
+"""Search for the fastest layout (mix of data, tensor and pipeline parallelism) that fits in memory.
+
+``dp``, ``tp`` and ``pp`` are the three degrees, ``shard`` enables FSDP, ``micro`` is the micro-batch size and
+``virtual`` is the number of pipeline stages per rank. ``numbers`` gives the bytes per parameter.
+"""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ from .train_state import ShardDict, TrainState
 
 log = logging.getLogger(__name__)
 
-INDEX = ".metadata"
+INDEX = ".metadata"  # file in which torch lists a checkpoint's tensors
 T = TypeVar("T")
 
 
@@ -51,7 +51,7 @@ class CheckpointManager:
         Args:
             storage: A location shared by all ranks and used by no other running job.
             job: Hex digest of the job. Checkpoints with another digest are never loaded.
-            arrangement: The serialised layout. Per-rank state, such as RNG state, is restored only if it matches.
+            arrangement: The parallel layout as JSON. Per-rank state, such as RNG state, is restored only if it matches.
             key: Manifest signing key of ``manifest.KEY_BYTES`` bytes, identical on all ranks.
             keep: Number of committed checkpoints to retain.
             timeout_seconds: Timeout for the collectives of a save.
@@ -163,6 +163,7 @@ class CheckpointManager:
         write_shards(shards, writer, self._group)
 
     def _commit(self, name: str, progress: Progress) -> None:
+        """Sync and hash (``seal``) each rank's files, then write the signed manifest on rank 0."""
         rank = dist.get_rank(self._group)
         local_files = run_on_all_ranks(
             lambda: self._storage.seal(name, f"__{rank}_"), f"syncing the checkpoint {name}", self._group

@@ -15,7 +15,7 @@ from ....core.files import private_folder, storage_errors, sync_file, sync_folde
 from ....errors import Corrupt, NotFound
 from .manifest import MANIFEST, StoredFile
 
-PARTIAL = ".partial"
+PARTIAL = ".partial"  # suffix of an uncommitted checkpoint's folder
 
 
 class LocalFolder:
@@ -40,6 +40,7 @@ class LocalFolder:
         return FileSystemReader(self._path / name)
 
     def seal(self, name: str, prefix: str) -> dict[str, StoredFile]:
+        """Sync the uncommitted files that start with ``prefix``, and return their sizes and digests."""
         files: dict[str, StoredFile] = {}
         for path in self._partial(name).iterdir():
             if path.name.startswith(prefix):

@@ -23,7 +23,7 @@ from ..collective_errors import raise_on_all_ranks
 from .result_file import drop_frozen
 from .shard_map import ShardMap, as_bytes, gather_tensors
 
-BLOCK = 1 << 20
+BLOCK = 1 << 20  # values converted and written at a time
 
 
 @torch.no_grad()
@@ -68,7 +68,8 @@ def write_trained(path: Path, holdings: ShardMap, received: ModelFile | None) ->
     """Gather all non-frozen tensors and write them atomically to a model file on rank 0. Collective.
 
     ``received`` is the model that training started from. Trainable float16 and bfloat16 tensors are written as received
-    + (trained - rounded received), as in single-process training. ``read_trained`` adds the frozen tensors back.
+    + (trained - rounded received), as in single-process training, so that rounding the received float32 weights does
+    not enter the update. ``read_trained`` adds the frozen tensors back.
 
     Raises:
         InvalidUpdate: On every rank, if a trainable value or a buffer is not finite.

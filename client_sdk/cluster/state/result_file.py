@@ -1,4 +1,7 @@
-"""Read the trained model that the ranks return. Does not import torch."""
+"""Read the trained model that the ranks return. Does not import torch.
+
+``received`` is the global model that training started from. The ranks omit its frozen tensors, which do not change.
+"""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from ....layout import Layout, Role, TensorSpec
 from ..collective_errors import raise_on_all_ranks
 from .shards import LocalShard, NamedTensor, Region, iter_named_tensors, to_shard
 
-MUTABLE_ROLES = (Role.TRAINABLE, Role.BUFFER, Role.COUNTER)
+MUTABLE_ROLES = (Role.TRAINABLE, Role.BUFFER, Role.COUNTER)  # all but frozen weights; a counter is an integer buffer
 
 
 @dataclass(frozen=True, slots=True, eq=False)

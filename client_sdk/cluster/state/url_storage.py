@@ -45,6 +45,7 @@ class UrlFolder:
         return FsspecReader(self._url(name))
 
     def seal(self, name: str, prefix: str) -> dict[str, StoredFile]:
+        """Read back the uncommitted files that start with ``prefix``, and return their sizes and digests."""
         files: dict[str, StoredFile] = {}
         with storage_errors(f"reading back the checkpoint {name}"):
             for path in self._list(f"{self._path}/{name}"):

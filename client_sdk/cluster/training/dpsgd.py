@@ -50,7 +50,7 @@ class ClusterDPSGD:
         data: The site's examples, identical on all ranks.
         seed: The job's seed, used only for randomness that need not be secret.
         terms: DP-SGD parameters that the site accepted.
-        at_once: Maximum number of examples per forward pass on the batched path.
+        at_once: Maximum number of examples per forward pass, if the model allows batched per-sample gradients.
 
     Raises:
         ConfigError: If the model or loss does not support DP-SGD.
@@ -103,7 +103,7 @@ class ClusterDPSGD:
         return self._mechanism.clip_norm
 
     def apply_advice(self, _advice: Advice) -> None:
-        """Ignore the advice, since DP-SGD always splits examples evenly."""
+        """Ignore load-balancing advice, since DP-SGD always splits examples evenly."""
 
     def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], int]:
         """Return this rank's shards of the global clipped sums, and the number of gradients within the bound."""
@@ -118,7 +118,7 @@ class ClusterDPSGD:
         return sums, int(within)
 
     def _parts(self, step: int, indices: Indices) -> Iterator[MicroBatch]:
-        """Yield this replica's share. With sharded weights, add empty parts until all replicas have finished."""
+        """Yield this replica's micro-batches. Under FSDP, add empty ones until all replicas have finished."""
         share = indices[self._mesh.dp_rank :: self._mesh.layout.dp]
         seed = step_seed(self._seed, step)
         load = partial(micro_batches, self._data, limit=self._at_once, secret=self._mechanism.noise.secret, seed=seed)

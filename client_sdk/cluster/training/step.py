@@ -1,4 +1,4 @@
-"""Distributed optimizer step. One all-reduce combines the loss, the gradient norm and the ranks' requests."""
+"""Distributed optimizer step. One all-reduce combines the loss, the gradient norm and stop or save requests."""
 
 from __future__ import annotations
 
