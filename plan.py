@@ -666,10 +666,13 @@ class Plan(Settings):
 
     @model_validator(mode="after")
     def _validate_coordinator(self) -> Plan:
-        if (self.coordinator == "asynchronous") != (self.buffer is not None):
-            raise ValueError('coordinator = "asynchronous" and a [buffer] table with a size must be set together')
-        if (self.coordinator == "gossip") != (self.gossip is not None):
-            raise ValueError('coordinator = "gossip" and a [gossip] table must be set together')
+        tables = {"asynchronous": ("buffer", "size = 2"), "gossip": ("gossip", 'topology = "ring"')}
+        for coordinator, (table, example) in tables.items():
+            has_table = getattr(self, table) is not None
+            if self.coordinator == coordinator and not has_table:
+                raise ValueError(f'coordinator = "{coordinator}" needs a [{table}] table, for example with {example}')
+            if self.coordinator != coordinator and has_table:
+                raise ValueError(f'[{table}] needs coordinator = "{coordinator}": set that, or remove the table')
         return self
 
     @model_validator(mode="after")

@@ -38,7 +38,13 @@ def test_what_needs_a_model_at_the_server_is_refused(changes, told):
         validate_plan(validate(Plan, {**GOSSIP, **changes}, "a test"))
 
 
-@pytest.mark.parametrize("changes", [{"gossip": None}, {"coordinator": "synchronous"}])
-def test_the_table_and_the_coordinator_go_together(changes):
-    with pytest.raises(ConfigError, match=r"\[gossip\] table must be set together"):
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"gossip": None}, r'coordinator = "gossip" needs a \[gossip\] table, for example with topology = "ring"'),
+        ({"coordinator": "synchronous"}, r'\[gossip\] needs coordinator = "gossip"'),
+    ],
+)
+def test_gossip_table_and_coordinator_require_each_other(changes, reason):
+    with pytest.raises(ConfigError, match=f"^a test: {reason}"):
         validate(Plan, {**GOSSIP, **changes}, "a test")

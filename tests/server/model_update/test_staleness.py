@@ -103,7 +103,13 @@ def test_what_hangs_on_one_model_for_all_is_refused(changes, reason):
         validate_plan(plan(**{**ASYNCHRONOUS, **changes}))
 
 
-@pytest.mark.parametrize("changes", [{"buffer": None}, {"coordinator": "synchronous"}])
-def test_a_buffer_and_its_coordinator_come_together(changes):
-    with pytest.raises(ConfigError, match="table with a size must be set together"):
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"buffer": None}, r"needs a \[buffer\] table, for example with size = 2"),
+        ({"coordinator": "synchronous"}, r'\[buffer\] needs coordinator = "asynchronous"'),
+    ],
+)
+def test_buffer_table_and_coordinator_require_each_other(changes, reason):
+    with pytest.raises(ConfigError, match=reason):
         plan(**{**ASYNCHRONOUS, **changes})
