@@ -11,10 +11,8 @@ from typing import Any, TypeVar, get_args, get_origin
 from pydantic import BaseModel, ConfigDict, ValidationError, ValidationInfo, model_validator
 
 from ..errors import ConfigError
-from .inputs import MAX_TEXT_BYTES, read_text
+from .inputs import read_text
 from .toml_parser import parse_toml
-
-MAX_CONFIG_BYTES = MAX_TEXT_BYTES
 
 _USER_INPUT = {"user_input": True}  # validation context; stored settings are read without it
 _ANY_NAME = "NAME"  # in a table's path, stands for a key that the user chooses
@@ -123,7 +121,8 @@ def _explain(model: type[BaseModel], error: ValidationError, source: str) -> Con
     hint = f'for example "{make_name(str(seen))}"' if rule == _NAME_RULE else ""
     if rule == "a table" and key:
         hint = _suggest_table(model, location, key, seen)
-    return ConfigError(f"{source}: {key or 'the file'}: {reason}{shown}", hint=hint)
+    subject = f"{source}: {key}" if key else source
+    return ConfigError(f"{subject}: {reason}{shown}", hint=hint)
 
 
 def make_name(text: str) -> str:

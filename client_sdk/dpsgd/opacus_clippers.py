@@ -1,4 +1,8 @@
-"""Per-sample gradient clipping with Opacus (Yousefpour et al. 2021, arXiv 2109.12298)."""
+"""Per-sample gradient clipping with Opacus (Yousefpour et al. 2021, arXiv 2109.12298).
+
+Opacus' ghost clipping is not offered: it takes norms and sums from two backward passes, which round differently, and
+cannot drop a non-finite example. ``GhostClipper`` computes both from the same pass.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from opacus.grad_sample import GradSampleHooks
 from torch import Tensor, nn
 
 from ...errors import ConfigError
-from .clipper import GhostClipper, trainable_parameters
+from .clipper import trainable_parameters
 from .clipping import ClipBound, ClippedSums, clip_and_sum
 from .hooks import upcast_half
 from .layer_rules import validate_norm_layers
@@ -57,11 +61,6 @@ class OpacusClipper:
                 )
             gradients[name] = DenseGradient(upcast_half(grad_sample))
         return clip_and_sum(parameters, gradients, size, bound)
-
-
-# Opacus' ghost clipping takes norms and sums from two backward passes, which round differently, and cannot drop a
-# non-finite example. GhostClipper computes both from the same pass.
-Ghost = GhostClipper
 
 
 def _validate_model(model: nn.Module, mode: str) -> None:

@@ -10,10 +10,9 @@ import private_models as models
 import pytest
 import torch
 from foedus.client_sdk.dpsgd import clipping
-from foedus.client_sdk.dpsgd.clipper import Clipper, GhostClipper, trainable_parameters
+from foedus.client_sdk.dpsgd.clipper import GhostClipper, trainable_parameters
 from foedus.client_sdk.dpsgd.clipping import ClipBound, ClippedSums
 from foedus.client_sdk.dpsgd.hooks import capture_gradients
-from foedus.client_sdk.dpsgd.opacus_clippers import Ghost
 from foedus.errors import ConfigError
 from private_models import IDS, IMAGES, built, error, one_at_a_time, summed_loss
 from torch import Tensor, nn
@@ -175,8 +174,7 @@ def test_an_input_changed_in_place_is_refused() -> None:
         GhostClipper(layer)(run, 4, ClipBound(1.0))
 
 
-@pytest.mark.parametrize("clipper", [GhostClipper, Ghost])
-def test_gradients_that_nearly_cancel_stay_within_the_bound(clipper: Callable[[nn.Module], Clipper]) -> None:
+def test_gradients_that_nearly_cancel_stay_within_the_bound() -> None:
     """A server may choose a model in which they do: the norm of their sum is then lost in rounding."""
 
     class Pairs(nn.Module):
@@ -198,7 +196,7 @@ def test_gradients_that_nearly_cancel_stay_within_the_bound(clipper: Callable[[n
     def losses(inputs: Tensor) -> Tensor:
         return functional.cross_entropy(model(inputs), torch.tensor([1]), reduction="none")
 
-    clip = clipper(model)
+    clip = GhostClipper(model)
     for _ in range(5):
         got = clip(partial(losses, torch.randn(1, 2, 4)), 1, ClipBound(1.0))
         assert sum(value.double().square().sum() for value in got.sums.values()) <= 1.001
