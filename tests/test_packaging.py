@@ -1,4 +1,4 @@
-"""What is shipped: every folder, every data file, one version, and imports that stay light."""
+"""Packaging: every package and data file is shipped, the version is consistent, and imports stay lightweight."""
 
 from __future__ import annotations
 

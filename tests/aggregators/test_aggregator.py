@@ -1,4 +1,4 @@
-"""A rule in use: shares, bounds, what is refused, what comes before the rule and how it is told."""
+"""``Aggregator``: update weights, norm bounds, input validation, pre-aggregation and reported decisions."""
 
 from __future__ import annotations
 

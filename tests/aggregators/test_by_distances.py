@@ -1,4 +1,4 @@
-"""Deciding by distances alone is deciding as with the updates at hand."""
+"""Aggregation decisions from pairwise distances alone match those computed from the full updates."""
 
 from __future__ import annotations
 

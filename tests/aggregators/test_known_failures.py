@@ -1,4 +1,4 @@
-"""Inputs that other systems got wrong, by their public trackers; each with the right answer."""
+"""Aggregation regression tests for inputs that other systems mishandled, according to their public bug trackers."""
 
 from __future__ import annotations
 

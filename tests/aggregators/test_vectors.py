@@ -1,4 +1,4 @@
-"""Every rule against exact vectors, on float64 distances and a plain combination."""
+"""Aggregation rules against exact test vectors, using float64 distances and a reference combination of updates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The exact vectors through the engine, as a caller meets the rules, with each kernel there is."""
+"""Aggregation rules against exact test vectors, through the public API and the engine with each available kernel."""
 
 from __future__ import annotations
 

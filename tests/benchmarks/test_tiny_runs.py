@@ -1,4 +1,4 @@
-"""The benchmarks run, print what they promise, and show in small what they are there to show."""
+"""Small benchmark runs: each completes, prints its documented output and shows the effect that it measures."""
 
 from __future__ import annotations
 

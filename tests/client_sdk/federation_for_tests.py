@@ -1,4 +1,4 @@
-"""A federation on loopback with real certificates: enrolment and health, and nothing else."""
+"""A test federation on loopback with real certificates that serves only enrolment and health checks."""
 
 import time
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""A pin of a released bundled task covers the current code of that task, and nothing else."""
+"""Code digests of bundled tasks: a digest pinned from a release allows only the current code of the same task."""
 
 from datetime import time
 

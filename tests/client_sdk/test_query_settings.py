@@ -1,4 +1,4 @@
-"""``[analytics]``: nothing is answered unless a column is named; each limit refuses, and none tells a number."""
+"""The ``[analytics]`` policy: columns are denied by default, limits are enforced, and refusals reveal no counts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long a site that is told to stop waits for others to take over what it has."""
+"""Graceful site shutdown: how long a stopping site waits for peers to take over its state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every kind of task keeps, whoever wrote its training code."""
+"""Contract tests that every task implementation must pass."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A missing extra or an unsupported operating system is named, and not reported as a bug."""
+"""Error messages for a missing optional dependency or an unsupported operating system, which are not bug reports."""
 
 import subprocess
 import sys

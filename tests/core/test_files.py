@@ -1,4 +1,4 @@
-"""Files appear whole."""
+"""Atomic file writes, with concurrent writers and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files as people save them are read, and unusable ones are refused with their cause."""
+"""Reading user-supplied files: common variations are accepted, and unusable files are rejected with the cause."""
 
 import quopri
 import textwrap

@@ -1,4 +1,4 @@
-"""Logs: their two forms, their level, and what they never show."""
+"""Logging: the two output formats, log levels and redaction of secrets."""
 
 from __future__ import annotations
 

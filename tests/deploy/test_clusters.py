@@ -1,4 +1,4 @@
-"""Templates for clusters: they say what the code says, and the Slurm script does what its comments promise."""
+"""Cluster deployment templates match the code, and the Slurm script behaves as its comments describe."""
 
 from __future__ import annotations
 

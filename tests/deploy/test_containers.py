@@ -1,4 +1,4 @@
-"""The image and the Compose file, read as text: no container engine is needed."""
+"""Static checks of the container image definition and the Compose file. No container engine is needed."""
 
 from __future__ import annotations
 

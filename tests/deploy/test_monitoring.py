@@ -1,4 +1,4 @@
-"""Alerts, board and documentation speak of the metrics that exist, with the labels they have."""
+"""Prometheus alerts, the dashboard and the documentation refer only to existing metrics and labels."""
 
 from __future__ import annotations
 

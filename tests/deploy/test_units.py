@@ -1,4 +1,4 @@
-"""The systemd units: what they must say, and what systemd itself says of them."""
+"""The systemd units: required directives, and systemd's own verification and security analysis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every foedus command that a document, unit or Compose file shows is one that the command line takes."""
+"""The CLI accepts every foedus command shown in the documentation, the systemd units and the Compose file."""
 
 from __future__ import annotations
 

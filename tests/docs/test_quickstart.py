@@ -1,4 +1,4 @@
-"""The quickstart page, executed word for word."""
+"""The commands of the quickstart page, executed verbatim."""
 
 from __future__ import annotations
 

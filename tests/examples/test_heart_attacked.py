@@ -1,4 +1,4 @@
-"""The example under attack: one lying site in five ruins the mean, and a robust rule does not let it."""
+"""The heart example with one Byzantine site in five: the attack breaks the mean but not the robust rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The heart federation under other coordinators."""
+"""The heart example with the asynchronous and gossip coordinators."""
 
 from __future__ import annotations
 

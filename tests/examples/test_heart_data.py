@@ -1,4 +1,4 @@
-"""The example's data, scores and task."""
+"""The heart example's dataset, metrics and task."""
 
 from __future__ import annotations
 

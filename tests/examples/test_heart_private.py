@@ -1,4 +1,4 @@
-"""The example with differential privacy: the model is as good, and each hospital's ledger says what it cost."""
+"""The heart example with differential privacy: accuracy is preserved, and each hospital's ledger records its ε."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The example's claim: federated averaging is as good as having all patients in one place."""
+"""Model quality in the heart example: federated averaging matches centralised training."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever bytes come: a value, or the one typed error that the decoder promises."""
+"""Fuzz tests of decoders: any input yields either a value or the decoder's one documented error type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Model files and layouts: what is written is read, and no bytes raise anything but our own errors."""
+"""Property tests of model files and layouts: round trips succeed, and malformed input raises only foedus errors."""
 
 from __future__ import annotations
 

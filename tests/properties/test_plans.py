@@ -1,4 +1,4 @@
-"""Impossible plans, each refused with the key and the mend; possible ones survive being written out."""
+"""Plan validation: errors name the invalid key and a fix, and valid plans survive a serialisation round trip."""
 
 from __future__ import annotations
 

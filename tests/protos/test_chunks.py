@@ -1,4 +1,4 @@
-"""Encoded chunks are what the schema says."""
+"""Chunk encoding and decoding conform to the protobuf schema."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The wire keeps the promise of the last release, and the check that says so can fail."""
+"""Wire compatibility with the last release, and detection of breaking schema changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bytes of a few messages, written by hand from the protobuf encoding rules, not by the code under test."""
+"""Golden bytes of a few messages, derived from the protobuf encoding rules independently of the code under test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Collecting, as a state machine, against a model that is written the long way."""
+"""The state machine that collects site responses, compared with a naive reference model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which signs count as life, and for what."""
+"""Site liveness during response collection: which progress reports count, and for which runs."""
 
 from __future__ import annotations
 

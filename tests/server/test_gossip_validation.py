@@ -1,4 +1,4 @@
-"""Gossip plans that cannot work are refused when they are submitted, with what to change."""
+"""Gossip plan validation: invalid plans are rejected at submission with a suggested fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each optimizer against a plain Python reference, coordinate by coordinate, over several rounds."""
+"""Server optimizers against a plain Python reference, coordinate by coordinate, over several rounds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Live sessions, rates and versions: the small pure parts around a connection."""
+"""Site sessions, rate limits and version checks, tested without a network connection."""
 
 from __future__ import annotations
 

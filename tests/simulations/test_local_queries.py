@@ -1,4 +1,4 @@
-"""A federation of real processes that is asked about its records, as the demonstration asks it."""
+"""Federated analytics on a local federation of real processes, using the demo's query."""
 
 from __future__ import annotations
 

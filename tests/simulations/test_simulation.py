@@ -1,4 +1,4 @@
-"""``foedus.simulate``: from a task to a tidy history, reproducibly."""
+"""``foedus.simulate``: reproducible simulation of a task, and the per-round history that it returns."""
 
 from __future__ import annotations
 

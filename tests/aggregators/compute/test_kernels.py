@@ -1,4 +1,4 @@
-"""Both kernels compute what kernel.py says, and the same bits, in every variant that the processor can run."""
+"""Compiled and NumPy aggregation kernels: conformance to ``kernel.py``, bitwise equal in every supported variant."""
 
 from __future__ import annotations
 

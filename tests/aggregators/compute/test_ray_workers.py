@@ -1,4 +1,4 @@
-"""The same bits from a Ray cluster of two processes on this machine."""
+"""Aggregation on Ray workers: a local two-process cluster gives bitwise identical results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""By the 0/1 principle a network of comparisons orders everything if it orders all zeros and ones."""
+"""Sorting networks, verified by the 0/1 principle: a network that sorts all binary inputs sorts every input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""In cyclic weight transfer the weights really move: a published benchmark trained every site's own copy instead."""
+"""Cyclic weight transfer: one model moves from site to site.
+
+A published benchmark trained each site's own copy instead.
+"""
 
 from __future__ import annotations
 

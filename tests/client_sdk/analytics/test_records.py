@@ -1,4 +1,4 @@
-"""A site's records: read by its own function, counted here, and nothing of them in an error."""
+"""Loading and counting a site's records for federated analytics. Errors never reveal record contents."""
 
 from __future__ import annotations
 

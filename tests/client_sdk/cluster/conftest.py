@@ -1,4 +1,7 @@
-"""Ranks that are started in the tests' own process find torch imported; clients in processes of their own import it."""
+"""Cluster test fixture that preloads torch for ranks launched from the test process.
+
+Clients that run in separate processes import torch themselves.
+"""
 
 import subprocess
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""DP-SGD over several processes: the sums of one process, noise once for every weight, and ranks that stay in step."""
+"""Distributed DP-SGD: clipped sums match a single process, each weight is noised once, and ranks stay synchronised."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The planner against published layouts and throughputs, and its formulas against known answers. No process starts."""
+"""Parallelism planner against published layouts and throughputs, and its cost formulas against known answers.
+
+These tests start no processes.
+"""
 
 from __future__ import annotations
 

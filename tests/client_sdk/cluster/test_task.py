@@ -1,4 +1,4 @@
-"""A task of ``site.toml`` with a layout, as the rest of the client sees it."""
+"""``ClusterTask``: a ``site.toml`` task with a parallel layout, tested through the client's task interface."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""``foedus audit verify``: every way to lie about who merged what is told from an honest run, offline."""
+"""``foedus audit verify``: offline detection of tampering and equivocation in the merge ledgers of a gossip run."""
 
 from __future__ import annotations
 

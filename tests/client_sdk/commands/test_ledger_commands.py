@@ -1,4 +1,4 @@
-"""What a site's administrator reads in the ledger, in process."""
+"""``foedus ledger`` commands, run in process: spent and remaining privacy budget, and tamper reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The doctor's questions about other sites, at real ones."""
+"""Peer connectivity and policy checks of ``foedus site doctor``, against real sites."""
 
 from __future__ import annotations
 

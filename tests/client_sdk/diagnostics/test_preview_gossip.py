@@ -1,4 +1,4 @@
-"""A preview of a gossip run: what neighbours would get, and the server would be told."""
+"""``foedus site preview`` for gossip runs: the messages that neighbours and the server would receive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A preview under each protection: a real sum with sites that are not there, refused as a real one would be."""
+"""``foedus site preview`` in each secure aggregation mode.
+
+The preview runs the real protocol against simulated sites and rejects the same plans as a real round.
+"""
 
 from __future__ import annotations
 

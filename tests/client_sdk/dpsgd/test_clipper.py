@@ -1,4 +1,4 @@
-"""Clipped sums against autograd of one example at a time."""
+"""DP-SGD clippers: sums of clipped per-sample gradients, compared with autograd on one example at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Noise is Gaussian, on a grid, apart wherever it must be, and equal where replicas share it."""
+"""DP-SGD noise: Gaussian, discretised to a grid, independent where required, and identical across replicas."""
 
 from __future__ import annotations
 

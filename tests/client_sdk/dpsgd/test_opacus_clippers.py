@@ -1,4 +1,4 @@
-"""What Opacus clips rightly, and what is refused because it does not."""
+"""Opacus-based per-sample clipping: correct on supported models, and rejected where Opacus would be wrong."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Draws are Poisson: sizes vary as Nq(1-q), examples are independent, and nothing repeats them."""
+"""Poisson sampling for DP-SGD: batch size variance Nq(1-q), independent examples and non-reproducible draws."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training by DP-SGD inside the SDK's loop: what is drawn, clipped, noised, divided, told and refused."""
+"""The DP-SGD step in the local training loop: sampling, clipping, noise, normalisation, reporting and validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What another site may send in place of arrays."""
+"""Rejection of malformed or unsupported safetensors files received from gossip peers."""
 
 from __future__ import annotations
 

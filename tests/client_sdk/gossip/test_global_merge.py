@@ -1,4 +1,4 @@
-"""Merges through a leader, over files: all end with the same model, whoever dies or lies."""
+"""Global merge through a leader, over a file transport: sites agree on one model despite crashes or Byzantine sites."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a site gives into the merge of all models, and what it keeps of it."""
+"""The model that a site contributes to a global merge, and the state that it keeps for repeated requests."""
 
 from __future__ import annotations
 

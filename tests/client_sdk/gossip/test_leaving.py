@@ -1,4 +1,4 @@
-"""What a site that leaves gives away, if its policy lets it."""
+"""Handover of a departing site's gossip state to its neighbours, subject to its policy."""
 
 from __future__ import annotations
 

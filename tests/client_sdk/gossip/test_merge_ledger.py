@@ -1,4 +1,4 @@
-"""A site's merge ledger: what it takes, what it refuses, what is there after a crash."""
+"""A site's merge ledger: accepted and rejected entries, and crash recovery."""
 
 from __future__ import annotations
 

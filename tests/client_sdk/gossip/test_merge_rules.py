@@ -1,4 +1,4 @@
-"""What a leader makes of all models is what a server makes of them."""
+"""Merge rules of a global merge: the leader computes the same model as the server would."""
 
 from __future__ import annotations
 

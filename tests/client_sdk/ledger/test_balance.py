@@ -1,4 +1,4 @@
-"""What is spent only grows, in whatever order it was."""
+"""Privacy ledger balance: the spent ε never decreases and does not depend on the order of charges."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ledger's file: what is in it stays as it was, or nobody believes it any more."""
+"""The privacy ledger's hash chain: durable appends, and detection of tampering and rollback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nothing is used that is not paid for, and nothing is paid for that the site does not allow."""
+"""Privacy ledger: every use of data is charged, and charges that exceed the site's limits are refused."""
 
 from __future__ import annotations
 

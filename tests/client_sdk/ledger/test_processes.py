@@ -1,4 +1,4 @@
-"""Real processes, killed and racing: nothing is used or sent that was not charged, and no budget is spent twice."""
+"""Privacy ledger under killed and racing processes: no data use or release is uncharged, no budget is spent twice."""
 
 from __future__ import annotations
 

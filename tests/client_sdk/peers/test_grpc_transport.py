@@ -1,4 +1,4 @@
-"""Sites bring each other files over real connections: straight, or through the relay."""
+"""Peer-to-peer file transfer over real gRPC connections, directly and through the relay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A site's card grows older with every start, and changes its key in time."""
+"""A site's signed peer record: its incarnation increases at every start, and its encryption key is rotated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Other sites are known by the operator's roster and allowed by the site's own policy, whatever the server says."""
+"""Peer verification against the operator's signed roster and the site's policy, without trusting the server."""
 
 from __future__ import annotations
 

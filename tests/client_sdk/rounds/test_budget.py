@@ -1,4 +1,4 @@
-"""What a site's policy makes of an order before anything is fetched, and of several homes with one ledger."""
+"""Privacy budget checks on an assignment before any download, and one privacy ledger shared by several site homes."""
 
 from __future__ import annotations
 

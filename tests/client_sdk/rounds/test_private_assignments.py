@@ -1,4 +1,4 @@
-"""An order to train by DP-SGD arrives as it was given, and never at a task that does not know how."""
+"""DP-SGD assignments: privacy parameters reach the task unchanged, and tasks without DP-SGD support never train."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a site does when the server says how a piece of work ended."""
+"""A site's handling of release messages, in which the server reports the outcome of an assignment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The log says what a sum with noise has cost this site, once: when its round is over."""
+"""Logging of a site's privacy loss under distributed DP: once, when the secure aggregation round ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Boxes that are too long for messages are fetched: those agreed on in a session that was joined."""
+"""Download of encrypted shares too large for a message, limited to those agreed in a session that the site joined."""
 
 from __future__ import annotations
 

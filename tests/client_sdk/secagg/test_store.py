@@ -1,4 +1,4 @@
-"""What a site remembers of the models that it has trained from, over restarts and upgrades."""
+"""A site's secure aggregation store: the record of base models that it trained from survives restarts and upgrades."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks made of numpy arrays."""
+"""``ArrayTask``: tasks defined by functions on NumPy arrays."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training a torch task: its arithmetic, its determinism and its ends."""
+"""``TorchTask``: training arithmetic, determinism, stopping conditions and evaluation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A torch module as a federated model, and back."""
+"""Conversion between a torch module and a federated model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which examples each step trains on."""
+"""Local training schedule: the examples of each step, stopping conditions and the learning rate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job that dies inside a round goes on where it was and ends in the same bits."""
+"""Resuming a ``TorchTask`` from a mid-round checkpoint gives bitwise identical results."""
 
 from __future__ import annotations
 

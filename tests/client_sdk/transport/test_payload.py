@@ -1,4 +1,4 @@
-"""What leaves is the file, or the masked words instead; from any byte on."""
+"""Upload payloads: chunked reads of the update file or its masked vector, from any byte offset."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The session of a query: what every site works out again, for federations of every size."""
+"""Session descriptors of analytics queries: every site recomputes and accepts them, at any federation size."""
 
 from __future__ import annotations
 

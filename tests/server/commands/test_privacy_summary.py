@@ -1,4 +1,4 @@
-"""What operators are told of a run's privacy: the latest account, or what the plan promises."""
+"""The privacy summary shown to a run's operator: the latest privacy account, or the plan's guarantee."""
 
 from __future__ import annotations
 

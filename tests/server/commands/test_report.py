@@ -1,4 +1,4 @@
-"""The page about a run: complete, and nothing in it is ever markup of somebody else's."""
+"""The HTML run report: complete contents, and escaping of untrusted text."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an operator is shown and signs, whatever the server says."""
+"""Roster signing: the changes that the operator reviews and signs, without trusting the server."""
 
 from __future__ import annotations
 

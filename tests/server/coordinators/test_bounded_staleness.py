@@ -1,4 +1,4 @@
-"""Bounded staleness: nobody runs ahead, nobody is stuck, and whoever is away is not waited for."""
+"""Bounded staleness (SSP) scheduling: a site's lead is bounded, no site deadlocks, and absent sites block no others."""
 
 from __future__ import annotations
 

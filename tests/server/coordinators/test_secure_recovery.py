@@ -1,4 +1,4 @@
-"""What protects the round after one that is spent."""
+"""Choice of the secure aggregation mode after a round that was aborted after unmasking."""
 
 from __future__ import annotations
 

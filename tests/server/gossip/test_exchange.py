@@ -1,4 +1,4 @@
-"""When the exchange of a gossip round is over: whoever is slow is waited for, whoever is silent is not."""
+"""Completion of a gossip round's model exchange: the server waits for slow sites but not for unresponsive ones."""
 
 from __future__ import annotations
 

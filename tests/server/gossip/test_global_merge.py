@@ -1,4 +1,4 @@
-"""Whoever dies, dawdles or lies while the models of all are merged, those who are left end with one model."""
+"""The global merge state machine: remaining sites agree on one model despite crashed, slow or Byzantine sites."""
 
 from __future__ import annotations
 

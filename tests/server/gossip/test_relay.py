@@ -1,4 +1,4 @@
-"""What sites leave for each other at the server lies there until it is fetched, through a restart too."""
+"""The relay stores site-to-site messages until they are fetched, including across server restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Histories and the last aggregate at rest."""
+"""Persistence of aggregation rule state: per-site update histories and the last aggregate."""
 
 from __future__ import annotations
 

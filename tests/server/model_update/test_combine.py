@@ -1,4 +1,4 @@
-"""The step from updates to the next model, against the same arithmetic done whole in memory."""
+"""Blockwise computation of the next model from update files, compared with an in-memory reference."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""FedAsync mixes models: known answers, on files."""
+"""FedAsync model mixing on files, compared with known answers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a late update weighs: known answers."""
+"""Staleness weights of updates in asynchronous runs, compared with known answers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events, to whoever watches: none lost between watching and looking, and no watcher can hold up the server."""
+"""Server event delivery: no gap between subscribing and reading the state, and no subscriber can block the server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The health pages over a real socket, with good, rude, slow and absent clients."""
+"""HTTP health endpoints over a real socket, with valid, malformed, slow and disconnecting clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metrics: names, labels that stay bounded, values as counted."""
+"""The server's Prometheus metrics: names, bounded label cardinality and values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reports to systemd, read back from a real datagram socket."""
+"""systemd notifications, received on a real datagram socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is asked: a pure, seeded, uniform choice; and what the answers mean together."""
+"""Cohort sampling, which is pure, seeded and uniform, and aggregation of the metrics that sites report."""
 
 from __future__ import annotations
 

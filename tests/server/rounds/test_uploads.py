@@ -1,4 +1,4 @@
-"""Uploads on their way in: whose they are, and whether they fit."""
+"""Incoming uploads: ownership and disk space checks."""
 
 from __future__ import annotations
 

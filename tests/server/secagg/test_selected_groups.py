@@ -1,4 +1,7 @@
-"""Bulyan over shares as the server does it: the engine's first stage on distances, its second on means of groups."""
+"""Bulyan in the ``shares`` mode of secure aggregation, as the server runs it.
+
+The aggregation engine's first stage runs on pairwise distances, and its second stage on group means.
+"""
 
 from __future__ import annotations
 

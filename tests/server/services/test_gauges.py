@@ -1,4 +1,4 @@
-"""Gauges about sites follow the registry, the sessions and a restart."""
+"""Prometheus gauges about sites reflect the registry and the live sessions, including after a restart."""
 
 from __future__ import annotations
 

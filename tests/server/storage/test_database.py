@@ -1,4 +1,4 @@
-"""The database: all or nothing, never older than its reader; and a journal that shows tampering."""
+"""The server database: atomic transactions, schema migration on opening, and a tamper-evident audit log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queries in the database: states that only go forward, verdicts that stand, a journal entry for each change."""
+"""Storage of analytics queries: forward-only states, final participation statuses and an audit entry per change."""
 
 from __future__ import annotations
 

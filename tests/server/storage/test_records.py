@@ -1,4 +1,4 @@
-"""Runs and rounds only move forwards, whatever order the writers come in."""
+"""Storage of runs and rounds: states only move forward, regardless of the order of writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Membership: one-time secrets, states, and keys that are known by their digest."""
+"""The member registry: one-time invitation secrets, member states and key lookup by digest."""
 
 from __future__ import annotations
 

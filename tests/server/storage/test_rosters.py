@@ -1,4 +1,4 @@
-"""The published rosters: one after the other, of active sites only, and the same bytes twice are one."""
+"""Roster storage: consecutive versions, active sites only, and idempotent publication."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A round that is spent, as the database remembers it: once, for good, and with the run's model as it was."""
+"""Storage of rounds aborted after unmasking: recorded once and permanently, with the run's model unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every attack against known answers, an independent computation, and what the paper says it achieves."""
+"""Byzantine attacks against known answers, independent computations and the effects reported in their papers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A malicious site: its task trains as others do and sends what an attack says."""
+"""The Byzantine task wrapper: it trains like an honest site but sends the attack's update."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``foedus audit privacy``: what it prints, and how it ends."""
+"""``foedus audit privacy``: output and exit status."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Canaries in foedus' own DP-SGD prove less than the account says, and more where something is wrong.
+"""Canary audit of DP-SGD: the empirical ε is below the accounted ε, and above it when the mechanism is faulty.
 
-Seeded throughout: who takes part and the noise are the same in every run.
+Canary inclusion and noise are seeded, so every run is identical.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The lower bound on ε that right guesses prove, against its definition."""
+"""The lower bound on ε from correct membership guesses, compared with its definition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pictures come back from a bare gradient and from a clipped one, and from nothing that is protected."""
+"""Gradient inversion recovers images from raw and clipped gradients, but not under noise, summation or masking."""
 
 from __future__ import annotations
 

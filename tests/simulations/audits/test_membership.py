@@ -1,6 +1,6 @@
-"""Members are told from others after plain training, and hardly after DP-SGD.
+"""Membership inference succeeds after non-private training and is close to chance after DP-SGD.
 
-Seeded throughout, and DP-SGD with all examples in every step: every run of these tests is the same.
+The tests are deterministic: all randomness is seeded, and DP-SGD uses the full batch in every step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Images are what was published, or refused with where to find them."""
+"""Image dataset loaders: files must match the published data, and errors state where to obtain them."""
 
 from __future__ import annotations
 

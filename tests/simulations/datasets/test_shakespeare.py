@@ -1,4 +1,4 @@
-"""Who says what in a play, and a package that is missing or altered."""
+"""The Shakespeare dataset: splitting plays by speaking role, and rejection of a missing or altered package."""
 
 from __future__ import annotations
 

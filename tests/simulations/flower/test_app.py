@@ -1,4 +1,4 @@
-"""The example app learns as well as foedus' own server does, and runs in Flower's own processes."""
+"""The example Flower app matches the accuracy of the foedus server and runs in Flower's own processes."""
 
 from __future__ import annotations
 

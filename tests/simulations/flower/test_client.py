@@ -1,4 +1,4 @@
-"""A foedus task as a ClientApp: under foedus' strategy, under Flower's own, and by DP-SGD."""
+"""A foedus task as a Flower ``ClientApp``: with ``FoedusStrategy``, with Flower's strategies and with DP-SGD."""
 
 from __future__ import annotations
 

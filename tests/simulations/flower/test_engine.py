@@ -1,4 +1,4 @@
-"""The same case in Flower and in foedus' own engine comes to the same models, bit for bit."""
+"""The Flower and foedus simulation engines produce bitwise identical models for the same scenario case."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Flower's ServerApp loop with foedus' rules: the server's own models, and replies that nobody should send."""
+"""``FoedusStrategy`` in Flower's ``ServerApp`` loop: parity with the foedus server, and handling of invalid replies."""
 
 from __future__ import annotations
 

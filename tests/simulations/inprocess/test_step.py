@@ -1,4 +1,4 @@
-"""Rounds without a server: states go on from one to the next, and what cannot be used is left out by name."""
+"""The in-process aggregation step: state persists across rounds, and excluded sites are reported by name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sites trained together come to what each comes to alone."""
+"""Vectorised training of many sites matches training each site separately."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every example goes to one site, and sites differ in what the partition is named for, by known answers."""
+"""Dataset partitioners: each example goes to one site, and each kind of non-IID skew matches known answers."""
 
 from __future__ import annotations
 

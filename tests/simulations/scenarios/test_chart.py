@@ -1,4 +1,4 @@
-"""Curves have round figures on their axes, and names that are text."""
+"""SVG line charts: round axis ticks, and labels that are escaped and fit the chart."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""A scenario in which machines are slow, lines lossy, sites come and go, and one of them lies: the same for every
-coordinator."""
+"""Every coordinator on the same scenario, with stragglers, lossy links, site churn and one Byzantine site."""
 
 from __future__ import annotations
 

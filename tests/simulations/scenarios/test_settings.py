@@ -1,4 +1,4 @@
-"""A scenario file: what holds for all cases, what for one, and faults that are told."""
+"""Scenario files: shared settings, per-case overrides and validation errors."""
 
 from __future__ import annotations
 

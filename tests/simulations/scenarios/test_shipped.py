@@ -1,4 +1,4 @@
-"""What each scenario that comes with foedus shows, at a size that takes seconds."""
+"""Each bundled scenario shows its intended effect, at a reduced size that runs in seconds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``foedus simulate``: figures beside the published ones, as text, as JSON and as a page."""
+"""``foedus simulate``: measured and published results as text, JSON and an HTML report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the sites of a case are: their examples, their names, and who of them lies."""
+"""Building the sites of a scenario case: data partitions, names and Byzantine sites."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may not lead the slowest by much (SSP), and rounds of a fixed length, under virtual time."""
+"""Bounded staleness (SSP) and fixed-duration rounds, under virtual time."""
 
 from __future__ import annotations
 

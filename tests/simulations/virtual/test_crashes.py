@@ -1,4 +1,4 @@
-"""The server is killed at any virtual moment, and the run comes to the same model as if it had not been."""
+"""Server crash recovery under virtual time: a crash at any moment leaves the run's final model unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs of the real server under virtual time: what they come to, what they take, and that they are repeatable."""
+"""Runs of the production server under virtual time: resulting models, costs and reproducibility."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Machines as they are drawn: the same for a site whoever else there is, and spread as the fleet says."""
+"""Simulated machines: each site's draw is independent of the other sites and follows the fleet's distributions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gossip under virtual time: hundreds of sites run the peers' own code, with losses and delays drawn from a seed."""
+"""Gossip under virtual time: hundreds of sites run the production peer code, with seeded message loss and delays."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""However much is lost between sites: they end with one model, or the run says who has another."""
+"""The end of a gossip run under message loss: all sites hold one model, or the run reports those that differ."""
 
 from __future__ import annotations
 

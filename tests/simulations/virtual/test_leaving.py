@@ -1,4 +1,4 @@
-"""Sites that stop or are killed in the middle of a gossip run: nothing of the mean is lost or counted twice."""
+"""Sites that leave or crash during a gossip run: no contribution to the mean is lost or counted twice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Time that jumps: nobody waits, the order is kept, and who can never go on is told so."""
+"""The virtual-time event loop: instant clock jumps, wake-up order and deadlock detection."""
 
 from __future__ import annotations
 

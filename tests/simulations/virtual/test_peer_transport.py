@@ -1,4 +1,4 @@
-"""The post of a simulation keeps the promises of the real one."""
+"""The simulated peer transport gives the same guarantees as the real one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Real processes are killed: the round ends with the same update, bit for bit where the layout stays the same."""
+"""Fault tolerance of elastic training when real processes are killed.
+
+The round produces the same update, bitwise identical if the parallel layout is unchanged.
+"""
 
 import time
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Jobs of real processes: what a launch gives, how it is stopped, what becomes of a lost rank."""
+"""Elastic job launcher with real processes: results, cancellation and recovery from rank failures."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""A site with two machines, each with its agent: one is killed, takes its leave, or comes back."""
+"""Elastic training on two machines with one agent each: machine failure, graceful departure and rejoining."""
 
 import socket
 import time

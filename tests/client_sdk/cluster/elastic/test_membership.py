@@ -1,4 +1,4 @@
-"""Which layout some machines can hold: tp and pp stay, dp is what they allow."""
+"""Rank placement on the available machines: tensor and pipeline degrees stay fixed, and data parallelism adapts."""
 
 import pytest
 from foedus.client_sdk.cluster.elastic.membership import Generation, Machine, MachineRanks, fit_layout

@@ -1,4 +1,4 @@
-"""Who is to blame for the end of a generation, and what follows."""
+"""Rank failure attribution and the restart policy of elastic training."""
 
 import pytest
 from foedus.client_sdk.cluster.elastic.control import ExitCodes, RankFailure

@@ -1,4 +1,4 @@
-"""What Slurm, Kubernetes and Ray say, read from the environments that they document."""
+"""Node discovery from the documented environment variables of Slurm, Kubernetes and Ray."""
 
 import pytest
 from foedus.client_sdk.cluster.elastic.scheduler import (

@@ -1,4 +1,4 @@
-"""From what was measured to a layout, and the commands that measure: with real ranks."""
+"""Automatic choice of a parallel layout from probe results, and the benchmarking commands with real ranks."""
 
 from __future__ import annotations
 

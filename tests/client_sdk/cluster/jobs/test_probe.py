@@ -1,4 +1,4 @@
-"""Measuring a task: one block at a time, with micro-batches that fit, until told to stop."""
+"""The probe job: benchmarking one model block at a time, micro-batch sizing within memory, and cancellation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When ranks save, and which job a checkpoint belongs to."""
+"""Checkpoint scheduling in distributed training, and the job identity that ties a checkpoint to its job."""
 
 from typing import Any, cast
 

@@ -1,4 +1,4 @@
-"""What every rank finds of the site's task."""
+"""Task loading on each rank: identical sample batches, and rejection of a rank without a GPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A model as a sequence of blocks, what stands in for it in its loss, and the seeds of what it draws."""
+"""Splitting a model into sequential blocks, proxy models for its loss, and per-block random seeds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a step is cut and divided, and how micro-batches go through schedules: pure functions."""
+"""Micro-batch splitting, assignment to replicas and pipeline schedules, tested as pure functions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stages of a pipeline: compared with every way to cut."""
+"""Pipeline stage partitioning, compared with exhaustive search."""
 
 from __future__ import annotations
 

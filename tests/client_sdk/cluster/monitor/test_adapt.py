@@ -1,4 +1,4 @@
-"""When the work is divided anew, and how: measured seconds in, advice out."""
+"""Load balancing across replicas: when and how measured step times change the distribution of work."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a profile says a rank computed and what it waited for, from lists of events as torch's profiler gives them."""
+"""Breakdown of a rank's step time into computation and communication, from ``torch.profiler`` event lists."""
 
 from __future__ import annotations
 

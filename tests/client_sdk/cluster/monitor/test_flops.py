@@ -1,4 +1,4 @@
-"""FLOPs of small models, counted by hand."""
+"""FLOP counting, compared with analytical counts for small models."""
 
 from __future__ import annotations
 

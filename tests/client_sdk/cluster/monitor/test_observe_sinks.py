@@ -1,4 +1,4 @@
-"""Where observations go: what is written can be read, stays bounded, and never ends the training."""
+"""Training metric sinks: output is readable and bounded in size, and sink failures never stop training."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watching real ranks: who is slow is told from who waits, and the work is divided anew without other results."""
+"""Training monitor on real ranks: straggler detection, and load balancing that leaves the results unchanged."""
 
 from __future__ import annotations
 

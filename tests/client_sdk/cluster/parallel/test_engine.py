@@ -1,4 +1,7 @@
-"""What the cluster engine does beside equal weights: on two real processes, one launch for many cases."""
+"""Parallel training engine: evaluation, stopping, precision, memory and layout validation.
+
+Most cases share one launch of two real processes. ``test_parity.py`` tests weight parity.
+"""
 
 from __future__ import annotations
 

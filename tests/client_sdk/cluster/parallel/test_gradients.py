@@ -1,4 +1,4 @@
-"""Gradients that are compressed, that only some examples give, or that are not finite."""
+"""Distributed training with compressed gradients, conditionally used parameters and non-finite gradients."""
 
 from __future__ import annotations
 

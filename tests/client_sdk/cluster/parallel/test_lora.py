@@ -1,4 +1,7 @@
-"""Adapters in a frozen model alone are trained and handed back, in every layout; parity is in ``test_parity.py``."""
+"""LoRA in every parallel layout: only the adapters of a frozen model are trained and returned.
+
+``test_parity.py`` tests weight parity.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every layout gives every weight of a single process, after ten steps in float64, to 1e-12."""
+"""Parity of every parallel layout with single-process training: all weights agree to 1e-12 after ten float64 steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checkpoints that all ranks make together: bit-equal on resume, over other ranks too, and whole or not there."""
+"""Distributed checkpoints: atomic saves and bitwise identical resumption, including on a different set of ranks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One model file becomes every rank's shards, and every rank's shards one model file."""
+"""Loading a model file into per-rank shards, and gathering the shards back into one file."""
 
 from __future__ import annotations
 

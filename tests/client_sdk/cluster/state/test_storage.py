@@ -1,4 +1,4 @@
-"""Where checkpoints lie: one contract for folders and URLs; and the signed list that makes one count."""
+"""Checkpoint storage: one contract for local folders and URLs, and the signed manifest that commits a checkpoint."""
 
 from __future__ import annotations
 
