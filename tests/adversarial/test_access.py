@@ -1,4 +1,4 @@
-"""Every method of the server times every kind of caller: exactly what is allowed, and nothing else."""
+"""Access control: every server method is checked against every kind of caller."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broken or hostile site can say on its session, and what of it an operator sees."""
+"""Invalid session messages from a faulty or malicious site, and how they are reported to the operator."""
 
 from __future__ import annotations
 

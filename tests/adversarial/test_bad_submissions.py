@@ -1,4 +1,4 @@
-"""What an operator's broken client can submit: refused typed, leaving no run and no file."""
+"""Invalid run submissions are rejected with a typed error and leave no run or file behind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broken or hostile site can upload: each refused where it should be, and the round goes on without it."""
+"""Invalid update uploads are rejected at the expected stage, and the round continues without them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Poison where no rule measures it: in the buffers and counters of an update whose trained values are unremarkable."""
+"""Poisoning of non-trainable state (buffers and counters), which aggregation rules do not score."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Malicious sites whose weapon is when they send: between two rounds, at the close, or before the one that counts."""
+"""Byzantine sites that time their uploads: between rounds, as a round closes, or ahead of the reference update."""
 
 from __future__ import annotations
 

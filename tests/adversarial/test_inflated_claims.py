@@ -1,4 +1,4 @@
-"""A site that boasts of the model: what it says it measured must neither end a run nor choose its best model."""
+"""Inflated evaluation metrics from a Byzantine site: the aggregation rule bounds their effect on early stopping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Random bytes to every method of a live server, which goes on serving those who speak properly."""
+"""Fuzzing: a live server receives random bytes on every method and continues to serve valid clients."""
 
 from __future__ import annotations
 

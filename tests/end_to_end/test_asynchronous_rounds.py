@@ -1,4 +1,4 @@
-"""Asynchronous runs: nobody waits for a slow site, whose update counts all the same, exactly as much as it should."""
+"""Asynchronous runs do not wait for slow sites, and weight stale updates by their staleness."""
 
 from __future__ import annotations
 

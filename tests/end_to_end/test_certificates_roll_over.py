@@ -1,4 +1,4 @@
-"""Certificates that live for seconds: sites and server renew them, and work goes on as if nothing were."""
+"""Sites and the server renew short-lived certificates without interrupting work."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The doctor measures a site's clock against the real server's."""
+"""``foedus site doctor`` measures the clock skew between a site and a real server."""
 
 from __future__ import annotations
 

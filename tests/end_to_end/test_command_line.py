@@ -1,4 +1,4 @@
-"""The commands as operators type them, each a process of its own, against a real server."""
+"""Operator CLI commands, each run as a subprocess against a real server."""
 
 from __future__ import annotations
 

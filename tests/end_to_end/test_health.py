@@ -1,4 +1,4 @@
-"""What supervisors, balancers and dashboards see of a server's life."""
+"""Server health checks, readiness, draining and metrics."""
 
 from __future__ import annotations
 

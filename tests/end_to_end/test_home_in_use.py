@@ -1,4 +1,4 @@
-"""One server to a home: a second one must not tidy up what the first is working on."""
+"""A second server cannot use a home directory that is in use, and does not clean up the first server's files."""
 
 from __future__ import annotations
 

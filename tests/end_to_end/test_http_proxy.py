@@ -1,4 +1,4 @@
-"""A site behind an HTTP proxy: gRPC follows ``https_proxy``, and so everything a site does goes through it."""
+"""A site behind an HTTP proxy sends all its traffic through it, because gRPC honours ``https_proxy``."""
 
 from __future__ import annotations
 

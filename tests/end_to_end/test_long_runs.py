@@ -1,4 +1,4 @@
-"""A run whose rounds are far larger than one message is shown, watched, reported and fetched all the same."""
+"""Runs whose history exceeds the message size limit can still be shown, watched, reported and fetched."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One run whose model is gone is paused, and takes nothing else with it."""
+"""A run whose model file is missing is paused, and other runs continue."""
 
 from __future__ import annotations
 

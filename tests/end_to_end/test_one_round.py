@@ -1,4 +1,4 @@
-"""The smallest whole round, exactly computed."""
+"""A minimal end-to-end round produces the exact weighted mean of two updates."""
 
 from __future__ import annotations
 

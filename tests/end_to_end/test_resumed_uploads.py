@@ -1,4 +1,4 @@
-"""While the server hashes what an earlier upload left, it serves the others, and anything may happen."""
+"""Resumed uploads: the server handles other requests and state changes while it hashes the partial file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Five real sites, one of them malicious: what the model becomes, and where it is seen who was left out."""
+"""Robust aggregation with five real sites, one of them Byzantine: the resulting model and reported exclusions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From the operator's roster key to a roster that the sites believe, typed as an operator types it."""
+"""Roster CLI commands, from creating the operator's roster key to publishing a roster that sites trust."""
 
 from __future__ import annotations
 

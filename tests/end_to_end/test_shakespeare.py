@@ -1,4 +1,4 @@
-"""Four sites with four layouts train the model that plain single processes train."""
+"""Shakespeare example: four sites with different parallel layouts match single-process training."""
 
 from __future__ import annotations
 

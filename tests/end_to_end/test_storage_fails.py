@@ -1,4 +1,4 @@
-"""What the server promises while its disk is full, or about to lose its power."""
+"""Server durability and recovery when the disk is full or power is lost."""
 
 from __future__ import annotations
 

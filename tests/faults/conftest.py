@@ -1,3 +1,5 @@
+"""Fixtures for fault-injection tests: federations of real processes, TCP proxies and a check for leaked processes."""
+
 import importlib.util
 import sys
 from pathlib import Path

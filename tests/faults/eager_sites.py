@@ -1,4 +1,4 @@
-"""Several sites in one process that come back quickly: ``python eager_sites.py HOME...``."""
+"""Run several sites in one process with short reconnection delays: ``python eager_sites.py HOME...``."""
 
 import asyncio
 import sys

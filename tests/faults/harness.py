@@ -1,4 +1,4 @@
-"""A federation of real processes that can be held, cut, stopped and killed; waiting is always for a condition."""
+"""Fault-injection harness: pause, disconnect, stop or kill a federation's processes, and wait on conditions."""
 
 from __future__ import annotations
 

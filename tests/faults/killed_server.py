@@ -1,12 +1,12 @@
-"""A server that kills itself at a chosen durable step.
+"""Run a server that kills itself at a chosen durable step.
 
-Run as ``python killed_server.py ORDERS server up HOME``. Steps are counted from the moment a run is
-created. The folder ORDERS may hold ``kill-at``, a number read at that moment: the process gets
-SIGKILL at that step; the number of the last step is kept in ``steps`` there. Without ``go`` on the
-standard input nothing begins, so that the imports can be done ahead of time.
+Run as ``python killed_server.py ORDERS server up HOME``. Steps are counted from the creation of a run. If the folder
+ORDERS then contains ``kill-at``, the process gets SIGKILL at the step whose number is in that file. The number of the
+latest step is written to ``steps`` in the same folder. The server starts only after it reads ``go`` on standard input,
+so that imports can be done in advance.
 
-A step is what leaves a trace on the disk: before and after a transaction's commit, and before a
-rename, an fsync, an unlink and the removal of a folder.
+A step is a point next to a disk write: before and after a transaction commits, and before a rename, an fsync, an
+unlink or the removal of a folder.
 """
 
 from __future__ import annotations

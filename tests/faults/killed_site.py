@@ -1,8 +1,8 @@
-"""A site that kills itself around a write of its secure sums: ``python killed_site.py HOME``.
+"""Run a site that kills itself around a write of secure aggregation state: ``python killed_site.py HOME``.
 
-The file ``kill-at`` in its home may name a stage and a side, as "MASKED before": the process gets SIGKILL before or
-after the state of that stage is recorded, and so before the answer that goes with it leaves; or a file, as "file deal",
-before it is there.
+The file ``kill-at`` in the site's home selects the crash point. With a stage and a side, such as "MASKED before", the
+process gets SIGKILL before or after that stage's state is stored, and in both cases before its reply is sent. With a
+file name, such as "file deal", it gets SIGKILL before that file is in place.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A bad line between a site and the server: slow, far, cut, or deaf in one direction."""
+"""TCP proxy that injects network faults: limited bandwidth, latency, resets and loss in one direction."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""A server that kills itself around a chosen transaction of a query.
+"""Run a server that kills itself around a chosen database transaction of a federated analytics query.
 
-Run as ``python query_server.py ORDERS server up HOME``. The file ``kill`` in the folder ORDERS, read and removed when a
-query or run is created, holds a JSON list: a part of the transaction's name, its index since then (from 0), and
-whether the process gets SIGKILL "before" or "after" it is durable. Each answer is kept in ORDERS before it is recorded.
+Run as ``python query_server.py ORDERS server up HOME``. The file ``kill`` in the folder ORDERS is read and removed when
+a query or run is created. It holds a JSON list: a substring of the transaction's name, its zero-based index from that
+point, and whether SIGKILL comes "before" or "after" the commit. Each query result is saved in ORDERS before the server
+records it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
-"""Protected runs of real processes: sites whose mean is known exactly, runs that no model tells apart, and a server
-and a site that die where they are told to."""
+"""Helpers for secure aggregation tests with real processes.
+
+Provides sites with a known mean update, a distinct initial model for each run, and a server and a site that are killed
+at chosen points.
+"""
 
 from __future__ import annotations
 

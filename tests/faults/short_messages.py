@@ -1,4 +1,4 @@
-"""Shares whose boxes and sums travel apart from messages, however few values there are, if the environment says so."""
+"""Force encrypted shares and share sums of any size out of band when ``FOEDUS_TESTS_SHORT_MESSAGES`` is set."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Several sites in one process, the last of which deals shares of another seed in every first round of a run."""
+"""Run several sites in one process. In round 1 of every run, the last site deals shares of the wrong seed."""
 
 import asyncio
 import sys

@@ -1,8 +1,7 @@
-"""A process that writes down for a test what must be in no log.
+"""Run sites or a foedus command, and record the secret values that must not appear in any log.
 
-Run as ``python telltale.py FOLDER sites HOME...``, or with a command line of foedus after FOLDER. ``FOLDER/PID`` gets a
-line for each secret, updates in whole numbers among them, in hex, and after a "#" for each product or squared distance
-of updates.
+Run as ``python telltale.py FOLDER sites HOME...``, or with a foedus command line after FOLDER. ``FOLDER/PID`` gets one
+line per value: secrets and quantised updates in hex, and inner products and squared distances of updates after a "#".
 """
 
 from __future__ import annotations

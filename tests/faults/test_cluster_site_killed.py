@@ -1,4 +1,4 @@
-"""A site whose rounds are trained by several ranks is told to go, and killed; the run ends in the same model."""
+"""A run ends with the same model after a site that trains on several ranks is terminated or killed."""
 
 import time
 from collections.abc import Callable

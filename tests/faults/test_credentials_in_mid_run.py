@@ -1,4 +1,4 @@
-"""Certificates that run out, sites that are shut out, a server that is somebody else: in the middle of a run."""
+"""Credential changes during a run: certificate expiry, site suspension and a server from another authority."""
 
 from __future__ import annotations
 

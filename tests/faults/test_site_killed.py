@@ -1,4 +1,4 @@
-"""A site that loses its process or its line, at every stage of its work: nothing is done or counted twice."""
+"""A site is killed or disconnected at each stage of its work, and nothing is done or counted twice."""
 
 from __future__ import annotations
 

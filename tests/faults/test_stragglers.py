@@ -1,4 +1,4 @@
-"""Silent, late, slow and dying sites: the round closes when it should, with exactly what it should."""
+"""Stragglers and dropouts: a round closes at the right time and aggregates exactly the expected updates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A task whose every result is known: each site adds its own constant, and notes what it did."""
+"""Deterministic task for fault-injection tests: each site adds its own constant to the model and logs its steps."""
 
 import json
 import time

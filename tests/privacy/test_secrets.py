@@ -1,3 +1,5 @@
+"""The ``Secret`` wrapper, which prevents printing and copying, and hashed one-time tokens."""
+
 import copy
 import pickle
 

@@ -1,4 +1,4 @@
-"""Distances, and what a decision stands for, written as they are defined."""
+"""Float64 reference implementations of pairwise distances and of the combinations that aggregation rules return."""
 
 from __future__ import annotations
 

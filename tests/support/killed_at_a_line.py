@@ -1,4 +1,4 @@
-"""Kills a forked process at one line of what it executes. For scripts that import nothing that has threads."""
+"""Kill a forked process at a chosen executed line. Use it only in scripts whose imports start no threads."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Processes that are killed after every single line with which they charge and release, and others that race for the
-last of a budget.
+"""Crash and race tests of the privacy ledger.
 
-Run by ``test_processes.py`` in a process of its own, where forking is safe.
+Kills a process after each line that it executes to charge and release, and races processes for the remaining budget.
+``test_processes.py`` runs this script in a separate process, where forking is safe.
 """
 
 import os

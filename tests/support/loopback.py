@@ -1,4 +1,4 @@
-"""A real server in this process, on loopback with mutual TLS, and raw callers that obey no rule."""
+"""In-process server on loopback with mutual TLS, and raw clients that can violate the protocol."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Kills a process after every single line the outbox executes, and looks at what is left.
+"""Crash test of the outbox: kill a process after each line that the outbox executes, and inspect the stored state.
 
-Run by ``test_outbox.py`` in a process of its own, where forking is safe.
+``test_outbox.py`` runs this script in a separate process, where forking is safe.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Small models that are hard to clip, and clipping one example at a time."""
+"""Small models that stress per-example gradient clipping, and a reference that clips one example at a time."""
 
 from __future__ import annotations
 

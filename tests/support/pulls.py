@@ -1,4 +1,4 @@
-"""Tasks that pull every value towards a number of their own, which takes microseconds: for many simulated sites."""
+"""Tasks for simulations of many sites: each moves the weights towards its own constant, in microseconds."""
 
 from __future__ import annotations
 

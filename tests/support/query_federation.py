@@ -1,4 +1,4 @@
-"""Real sites with records on a loopback server: who has what is known, so that every answer can be checked."""
+"""Federated analytics test federation: real sites with known records on a loopback server."""
 
 from __future__ import annotations
 

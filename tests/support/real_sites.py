@@ -1,4 +1,4 @@
-"""Sites as the SDK makes them: enrolled by invitation, their task and policy in their homes."""
+"""Enrol and run real SDK sites, each with an invitation and with a task and a policy in its home directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exact test vectors of the robust rules: inputs that float32 holds, results to float64."""
+"""Test vectors for the robust aggregation rules: inputs that are exact in float32, and float64 results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a secret could look like in a text."""
+"""Text encodings of a secret, for tests that search output for leaks."""
 
 from __future__ import annotations
 

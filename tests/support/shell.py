@@ -1,4 +1,4 @@
-"""The command line as an operator has it: each command a process of its own."""
+"""Run ``foedus`` CLI commands as subprocesses, as an operator would."""
 
 from __future__ import annotations
 

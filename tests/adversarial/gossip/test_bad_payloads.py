@@ -1,4 +1,4 @@
-"""Whatever a neighbour may send, short of what is refused when it is read: a model that can be used comes of it."""
+"""Gossip mixing keeps a site's model finite for any well-formed message from a Byzantine neighbour."""
 
 from __future__ import annotations
 

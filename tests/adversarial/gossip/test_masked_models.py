@@ -1,4 +1,4 @@
-"""A server that has a neighbour on its side, and would know a model that masks are to hide."""
+"""Clique masking in gossip runs hides a site's model from a server that colludes with a neighbour."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Strangers, other sites and the server lie to a site about other sites: it believes none of them."""
+"""Peer authentication: a site rejects forged peer records and messages from outsiders, sites and the server."""
 
 from __future__ import annotations
 

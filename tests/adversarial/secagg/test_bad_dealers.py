@@ -1,4 +1,4 @@
-"""Dealers that are found out late cost an attempt, or a round, and not the run: it goes on without them."""
+"""Byzantine dealers that are detected late cost an attempt or a round, and the run continues without them."""
 
 from __future__ import annotations
 

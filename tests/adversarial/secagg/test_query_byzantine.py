@@ -1,4 +1,4 @@
-"""A site among honest ones that answers a query wrongly, or one that it was not asked."""
+"""Federated analytics with a Byzantine site that sends invalid or unsolicited responses to a query."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that asks one thing and sums another: every site leaves before a share is dealt."""
+"""Federated analytics: sites abort before sending shares if the server's session does not match the query."""
 
 from __future__ import annotations
 

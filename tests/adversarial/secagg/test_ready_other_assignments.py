@@ -1,4 +1,4 @@
-"""A server that had updates prepared one way, and asks for them in a sum about another: they stay where they are."""
+"""Asynchronous secure aggregation: sites withhold a prepared update from a session for a different assignment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that wants to choose whose keys are believed, and callers that publish what they may not."""
+"""Roster integrity against a server that tampers with signing keys, and against unauthorised publication."""
 
 from __future__ import annotations
 

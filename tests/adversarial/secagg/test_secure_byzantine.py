@@ -1,4 +1,4 @@
-"""Secure sums among liars: a site that speaks for another, or sends other words than it has signed."""
+"""Secure aggregation with Byzantine sites that impersonate others or upload a vector that they did not sign."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that lies about a secure sum, against real sites: they leave, say why, and send no update under masks."""
+"""Secure aggregation with a malicious server: real sites abort, report the reason and send no masked update."""
 
 from __future__ import annotations
 

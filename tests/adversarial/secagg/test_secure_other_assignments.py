@@ -1,4 +1,4 @@
-"""A server that orders one thing and asks for the update of another: a site gives it to no other order."""
+"""Sites release an update only for the assignment that it was trained for, even if the server requests another."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a site may upload in the place of its shares: refused, and the round goes on without it."""
+"""Invalid secret-share uploads are rejected, and the round continues without their sender."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A round whose opened sum is of no use is spent: its model stands, and the next round starts from the same one."""
+"""Rounds aborted after unmasking (state ``spent``) leave the model unchanged, and the next round starts from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A model whose sum was opened is offered again: sites that were restarted know what they have acknowledged."""
+"""Repeated starts: restarted sites remember the survivors they acknowledged when a model is offered again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions typed as an operator types them, and what a site's administrator can see before."""
+"""Federated analytics commands: running queries as an operator, and previewing them as a site administrator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions to real sites: the answer is that over all their records, and the server sees none of them."""
+"""Federated analytics with real sites: results cover all their records, and the server sees no record."""
 
 from __future__ import annotations
 

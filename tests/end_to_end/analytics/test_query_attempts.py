@@ -1,4 +1,4 @@
-"""Queries that do not go through at once: sites that come late, leave, are suspended; several queries together."""
+"""Federated analytics retries with late, disconnected or suspended sites, and concurrent queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""However models were mixed, all sites end with the same one, and their ledgers say who made it."""
+"""Global merge of a gossip run: all sites end with the same model, and merge ledgers record its contributors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gossip runs of real sites at a real server, in one process: models pass between the sites alone."""
+"""Gossip runs with real sites and a real server in one process. Models are exchanged only between sites."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bulyan over shares between real sites and a real server, which sees sums of groups and no update."""
+"""Bulyan over secret shares with real sites and a real server, which sees group sums but no individual update."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Switching on masks with default plans and policies, and what stays strict."""
+"""Pairwise masking under the default plan and site policy, and under strict policies."""
 
 from __future__ import annotations
 

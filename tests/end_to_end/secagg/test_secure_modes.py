@@ -1,4 +1,4 @@
-"""Groups and sketches between real sites and a real server: the rule decides, and the server sees no update."""
+"""Robust secure aggregation in the ``groups`` and ``sketch`` modes, with real sites and a real server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sums with noise between real sites and a real server: as much of it as the plan says, whatever restarts."""
+"""Distributed DP with real sites and a real server: the sum has the planned noise, including after restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real sites and server: secure aggregation gives the plain mean, or the run says why not."""
+"""Secure aggregation precision with real sites: the result matches the plain mean, or the run reports why not."""
 
 from __future__ import annotations
 

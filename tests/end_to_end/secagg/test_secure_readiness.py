@@ -1,4 +1,4 @@
-"""Masked sums of an asynchronous run: those who are ready are summed, and the model is FedBuff's."""
+"""Asynchronous secure aggregation sums the updates that are ready, and the resulting model matches FedBuff."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Masked rounds that somebody refuses, leaves, stops or takes part in twice: who is told what, and the sum is exact."""
+"""Refusals, dropouts, stops and repeated starts in masked rounds: the reasons are reported and the sum is exact."""
 
 from __future__ import annotations
 

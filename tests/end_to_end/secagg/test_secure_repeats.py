@@ -1,4 +1,4 @@
-"""What comes twice or late around another attempt: it stands for nothing else, on either side."""
+"""Secure aggregation does not mistake a duplicate upload or an earlier attempt's message for a new message."""
 
 from __future__ import annotations
 

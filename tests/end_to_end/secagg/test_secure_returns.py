@@ -1,4 +1,4 @@
-"""Masked rounds in which sites go and come back, answer late, or the server cannot write: nothing counts twice."""
+"""Masked rounds count nothing twice when sites reconnect or respond late, or when the server cannot write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Masked rounds between real sites and a real server: the sum is exact, and the server has no update."""
+"""Pairwise masking with real sites and a real server: the sum is exact, and the server sees no individual update."""
 
 from __future__ import annotations
 

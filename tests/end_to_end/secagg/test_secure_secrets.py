@@ -1,4 +1,4 @@
-"""What masked rounds leave behind: nothing secret at a site once the round is over."""
+"""No secure aggregation secret remains in a site's files after the round ends."""
 
 from __future__ import annotations
 

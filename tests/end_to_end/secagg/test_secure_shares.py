@@ -1,4 +1,4 @@
-"""Updates in shares between real sites and a real server: rules with weights, and the server sees no update."""
+"""Robust rules that weight secret-shared updates (``shares`` mode), with real sites and a real server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Twenty sites, each a process: robust rules over secure sums hold against liars and a loss in mid-round."""
+"""Robust secure aggregation with twenty site processes tolerates Byzantine sites and a dropout in mid-round."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real sites with privacy budgets against a real server: what is charged, what is refused, and that the run goes on."""
+"""Privacy budgets of real sites: releases are charged, work over budget is refused, and the run continues."""
 
 from __future__ import annotations
 

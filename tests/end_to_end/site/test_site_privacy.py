@@ -1,4 +1,4 @@
-"""Noise at the server, through a real server: what a model gets, what the account says, when a run ends."""
+"""Central (client-level) DP on a real server: clipping, noise, accounting and stopping at the budget."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The real site against the real server: what a site refuses, and where the operator reads why."""
+"""A real site refuses work that violates its policy or does not fit its task, and the operator sees the reason."""
 
 from __future__ import annotations
 

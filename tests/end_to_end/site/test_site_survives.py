@@ -1,4 +1,4 @@
-"""What a task returns or raises ends in a reason at the operator, never in a dead or dumb site."""
+"""Task exceptions and invalid results are reported to the operator, and never crash or hang the site."""
 
 from __future__ import annotations
 

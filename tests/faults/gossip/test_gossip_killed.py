@@ -1,4 +1,4 @@
-"""Eight sites gossip, each a process: two are killed and one comes on the way, and they learn as well as by FedAvg."""
+"""Gossip among eight site processes learns as well as FedAvg, although two are killed and one joins in mid-run."""
 
 from __future__ import annotations
 

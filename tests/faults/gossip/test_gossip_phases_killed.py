@@ -1,4 +1,4 @@
-"""The server or a site of a gossip run is killed while sites train, mix or merge: all end where they would have."""
+"""A gossip run ends with the same models after the server or a site is killed in training, mixing or merging."""
 
 from __future__ import annotations
 

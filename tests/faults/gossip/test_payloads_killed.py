@@ -1,4 +1,4 @@
-"""SIGKILL while one site's model is on its way to another, straight or through the relay: it goes on at that byte."""
+"""Direct and relayed model transfers between sites resume at the same byte after SIGKILL."""
 
 from __future__ import annotations
 

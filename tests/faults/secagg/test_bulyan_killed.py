@@ -1,5 +1,7 @@
-"""SIGKILL to the server, or to a site, while groups of those selected are settled and their sums opened: Bulyan over
-shares goes on in the same session, with the same groups."""
+"""Bulyan over secret shares resumes with the same session and groups after SIGKILL to the server or a site.
+
+The process is killed while the selected sites are grouped and the group sums are reconstructed.
+"""
 
 from __future__ import annotations
 

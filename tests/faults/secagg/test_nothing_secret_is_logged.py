@@ -1,5 +1,7 @@
-"""Real processes under every protection, with a site that drops out and a server that is killed: no secret, share,
-update, product of updates or distance between them is in any log, however much is logged."""
+"""Logs contain no secret, share, update, or inner product or distance of updates, at any log level.
+
+Every secure aggregation mode runs in real processes, with a site that drops out and a server that is killed.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""SIGKILL to the server, or to a site, where shares lie in files and travel apart from messages: the same session goes
-on from the same files, and the sum is exact."""
+"""Secure aggregation with out-of-band share files resumes after SIGKILL to the server or a site.
+
+The same session continues from the same files, and the sum is exact.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SIGKILL in every phase of a query: the same session goes on, to the same answer, with the same noise."""
+"""A federated analytics query resumes after SIGKILL in any phase, with the same session, result and noise."""
 
 from __future__ import annotations
 

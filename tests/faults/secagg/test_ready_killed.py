@@ -1,4 +1,4 @@
-"""SIGKILL to the server, or to a site, of a masked asynchronous run: it goes on with what was prepared."""
+"""Asynchronous secure aggregation resumes with the prepared updates after SIGKILL to the server or a site."""
 
 from __future__ import annotations
 

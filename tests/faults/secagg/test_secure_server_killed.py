@@ -1,4 +1,4 @@
-"""SIGKILL to the server in every phase of a masked round: the same session goes on, and the sum is exact."""
+"""A masked round resumes its session and yields the exact sum after SIGKILL to the server in any phase."""
 
 from __future__ import annotations
 

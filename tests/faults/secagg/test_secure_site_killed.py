@@ -1,4 +1,4 @@
-"""A site killed in each phase of a masked round: back again it goes on in that session, or the sum is without it."""
+"""A site killed in any phase of a masked round rejoins its session on restart, or is treated as a dropout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SIGKILL to the server around the end of a spent round: it is marked once, and the next begins from the records."""
+"""SIGKILL to the server as a round aborts after unmasking: the abort is recorded once, and the run resumes."""
 
 from __future__ import annotations
 

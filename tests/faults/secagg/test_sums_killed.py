@@ -1,5 +1,7 @@
-"""SIGKILL to the server, or to a site, in every phase of a round over groups, sketches or shares: the same session goes
-on, and the sum is exact."""
+"""The ``groups``, ``sketch`` and ``shares`` modes resume after SIGKILL to the server or a site in any phase.
+
+The same session continues, and the sum is exact.
+"""
 
 from __future__ import annotations
 

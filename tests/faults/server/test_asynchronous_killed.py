@@ -1,4 +1,4 @@
-"""The server of an asynchronous run is killed while the buffer fills: nothing in it, and nobody's training, is lost."""
+"""An asynchronous run loses no buffered update or local training when the server is killed as the buffer fills."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A full disk, at the server and at a site: nothing is half-written, and room is all it takes to go on."""
+"""A full disk at the server or a site leaves no partial writes, and work resumes once space is available."""
 
 from __future__ import annotations
 

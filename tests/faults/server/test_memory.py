@@ -1,4 +1,4 @@
-"""A long run does not grow."""
+"""The server's memory use does not grow over a long run."""
 
 from __future__ import annotations
 

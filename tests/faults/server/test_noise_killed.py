@@ -1,4 +1,4 @@
-"""SIGKILL to the server between noise and commit: the same updates get the same noise again, and are charged once."""
+"""Central DP: after SIGKILL between adding noise and committing, the noise is identical and is charged once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SIGKILL while a roster is published: signing again ends in the very same roster."""
+"""After SIGKILL during roster publication, signing again produces the same roster."""
 
 from __future__ import annotations
 

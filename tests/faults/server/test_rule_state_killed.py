@@ -1,4 +1,4 @@
-"""SIGKILL between rounds: a rule that carries something on from round to round ends in the same model."""
+"""Stateful aggregation rules produce the same model after SIGKILL to the server between rounds."""
 
 from __future__ import annotations
 

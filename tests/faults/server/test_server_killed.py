@@ -1,4 +1,4 @@
-"""The server is killed, drained or paused in each phase; the sites come back by themselves."""
+"""Sites reconnect automatically after the server is killed, drained or paused in each phase of a round."""
 
 from __future__ import annotations
 

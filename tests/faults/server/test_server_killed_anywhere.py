@@ -1,4 +1,4 @@
-"""SIGKILL between any two writes of the server: the run ends in the same model, byte for byte."""
+"""A run ends with a byte-identical model after SIGKILL between any two of the server's disk writes."""
 
 from __future__ import annotations
 

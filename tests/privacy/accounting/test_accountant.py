@@ -1,4 +1,4 @@
-"""Prices equal the libraries', compose over rounds, never fall, and refuse what would be wrong."""
+"""Privacy accountants match reference libraries, compose monotonically over rounds and reject invalid input."""
 
 from __future__ import annotations
 

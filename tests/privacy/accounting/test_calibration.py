@@ -1,4 +1,4 @@
-"""How much noise a target needs, and how long a budget lasts."""
+"""Calibration of the noise multiplier for a target ε, and of the number of rounds that a budget allows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What noise inside sums costs: the published formulas, numbers worked out by other means, and refusals."""
+"""Distributed DP accounting against published formulas and independently computed values, and its input checks."""
 
 from __future__ import annotations
 

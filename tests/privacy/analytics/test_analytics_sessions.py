@@ -1,4 +1,4 @@
-"""Queries over real messages: exact in 64 bits, noisy as agreed, refused where the server or the cohort is wrong."""
+"""Secure aggregation of analytics queries: exact 64-bit sums, agreed noise, and checks of the server and cohort."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counters and what they come to, against the records themselves."""
+"""Federated analytics counters and the statistics decoded from them, compared with the raw records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exact sums that together give away a few sites are refused."""
+"""Differencing attacks: queries without noise are refused if their sums together would isolate a few sites."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A query's file: what it may hold, and one sentence for what it may not."""
+"""Parsing and validation of federated analytics query files, with one-sentence error messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A site answers what it has allowed, and nothing else."""
+"""Site policy for federated analytics: a site answers only the queries that it allows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a plan's noise at the server comes to, what it costs, and which plans are refused."""
+"""Central (client-level) DP: noise calibration, privacy loss and plan validation."""
 
 from __future__ import annotations
 

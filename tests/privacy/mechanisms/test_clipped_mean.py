@@ -1,4 +1,4 @@
-"""A mean of clipped updates with noise, against what is right by hand."""
+"""DP-FedAvg mean: clipping, noise and the adaptive clip norm, compared with directly computed values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Noise from inverse tables: the right distribution to 2^-64 and beyond, and nothing but the words decides."""
+"""Inverse-CDF sampling of discrete noise is accurate to at least 2^-64 and depends only on its random input words."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Noise is Gaussian, on a grid, apart wherever it must be, and the same again whatever is asked for together."""
+"""Gaussian noise: its distribution, fixed grid, independent streams and reproducibility for any slice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tree over the rounds: whose noise is where, and how much one site can add to all of it."""
+"""Tree aggregation (DP-FTRL): the noise nodes of each round, and the sensitivity to one site."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tree is the one of RFC 6962, and proves what is in it and nothing else."""
+"""Merkle trees match RFC 6962, and inclusion proofs verify only for entries in the tree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Masked models among sites: the mean is everybody's, the summands are nobody's."""
+"""Pairwise masking in a gossip clique: every site learns the mean, and none learns another site's model."""
 
 from __future__ import annotations
 

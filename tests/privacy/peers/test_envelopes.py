@@ -1,4 +1,4 @@
-"""What one site seals for another opens there, whole, and nowhere else."""
+"""End-to-end encryption between sites: only the recipient can decrypt a message, and tampering is detected."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Federation identities, and the issuing and verification of X.509 certificates."""
+
 import contextlib
 from datetime import UTC, datetime, timedelta
 

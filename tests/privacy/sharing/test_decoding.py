@@ -1,3 +1,5 @@
+"""Reed-Solomon decoding of secret shares locates wrong values up to its error bound."""
+
 from __future__ import annotations
 
 import os

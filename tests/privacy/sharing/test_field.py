@@ -1,3 +1,5 @@
+"""Vector arithmetic modulo 2^61 - 1, compared with exact integer arithmetic."""
+
 from __future__ import annotations
 
 import os

@@ -1,4 +1,4 @@
-"""What the server sees is no more than it is told: the products of whole vectors, and the chosen sum."""
+"""Computation on secret shares reveals only the inner products of whole vectors and the selected sum."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Approximate norm proofs for secret-shared vectors."""
+
 from __future__ import annotations
 
 import os

@@ -1,3 +1,5 @@
+"""Packed Shamir secret sharing: reconstruction, privacy threshold and parameter checks."""
+
 from __future__ import annotations
 
 import itertools

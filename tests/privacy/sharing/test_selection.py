@@ -1,3 +1,5 @@
+"""Conversion of a Gram matrix to distances for a robust rule, and of the rule's output to integer weights."""
+
 from __future__ import annotations
 
 import numpy as np

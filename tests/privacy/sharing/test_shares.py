@@ -1,4 +1,4 @@
-"""The whole of the arithmetic on shares: from updates to the Gram matrix, the selection and the sum."""
+"""Computation on secret shares from end to end: from updates to the Gram matrix, the selection and the sum."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Linear sketches of updates: the projection, its consistency with the sum, and the accuracy of distances."""
+
 from __future__ import annotations
 
 import os

@@ -1,4 +1,4 @@
-"""What ranks do in the tests of checkpoints."""
+"""Per-rank functions for the distributed checkpoint tests."""
 
 from __future__ import annotations
 

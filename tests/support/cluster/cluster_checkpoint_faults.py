@@ -1,4 +1,4 @@
-"""What ranks do in the tests of checkpoints when something goes wrong: a death, a full disk, a damaged file."""
+"""Per-rank functions for checkpoint fault tests: a killed rank, a full disk and a corrupt file."""
 
 from __future__ import annotations
 

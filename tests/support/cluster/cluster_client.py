@@ -1,4 +1,4 @@
-"""A site's client that does one round on its cluster: ``python cluster_client.py HOME STEPS``, or in this process."""
+"""Site client that trains one round on its cluster, in process or as ``python cluster_client.py HOME STEPS``."""
 
 from __future__ import annotations
 

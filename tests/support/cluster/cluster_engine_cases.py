@@ -1,4 +1,4 @@
-"""What ranks find out about the cluster engine beside equal weights; run by ``cluster_launching.launch``."""
+"""Per-rank checks of the cluster engine other than weight equality, run by ``cluster_launching.launch``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small torch task whose ranks kill themselves where they are told to, and a client that trains it."""
+"""A small torch task whose ranks kill themselves at configured points."""
 
 from __future__ import annotations
 

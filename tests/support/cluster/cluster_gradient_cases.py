@@ -1,4 +1,4 @@
-"""What ranks do in the tests of gradients that are compressed, not there, or not finite."""
+"""Per-rank functions for tests of compressed, missing and non-finite gradients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ranks do in the tests of the hand-over."""
+"""Per-rank functions for tests that load the global model into shards and write the trained model back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs jobs of ``cluster_toy_rank`` ranks, in this process or in a client of its own that may be killed."""
+"""Run jobs of ``cluster_toy_rank`` ranks, in this process or in a separate client process that tests can kill."""
 
 from __future__ import annotations
 

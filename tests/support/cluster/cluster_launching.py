@@ -1,7 +1,8 @@
-"""Runs a function on several real processes that form one gloo group, and gives back what each returned.
+"""Run a function on several processes that form one gloo process group, and return each rank's result.
 
-All ranks are forked from one process that has imported torch, which costs seconds; a launch costs a part of one. That
-process starts with the first launch and ends with the tests. Programs that would import torch start from it too.
+Importing torch takes seconds, so all ranks are forked from one process that has already imported it, and a launch takes
+under a second. That process starts at the first launch and exits when the tests end. Other programs that need torch are
+forked from it too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What ranks do with a frozen model that has adapters."""
+"""Per-rank functions for tests of a frozen model with LoRA adapters."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""Small models with everything that parallel training gets wrong: a vocabulary of 67, dropout, tied weights, adapters,
-batch normalization, an uneven last batch. Float64, unless said otherwise."""
+"""Small models that exercise the edge cases of parallel training.
+
+They cover a vocabulary of 67, dropout, tied weights, adapters, batch normalization and an uneven last batch. Models use
+float64 unless stated otherwise.
+"""
 
 from __future__ import annotations
 

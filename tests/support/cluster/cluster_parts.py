@@ -1,6 +1,7 @@
-"""A small model and plain ways to spread it over ranks, without the engine: for trying hand-over and checkpoints.
+"""A small model, parallelised without the cluster engine, for tests of model loading, export and checkpoints.
 
-Its shapes go into no number of ranks: 67 words, 3 classes, an odd hidden size; part of it is frozen, part is buffers.
+Its dimensions do not divide evenly among ranks: a vocabulary of 67, 3 classes and an odd hidden size. It has frozen
+parameters and buffers.
 """
 
 from __future__ import annotations

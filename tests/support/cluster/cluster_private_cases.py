@@ -1,4 +1,4 @@
-"""What ranks do in the tests of DP-SGD over several processes."""
+"""Per-rank functions for the multi-process DP-SGD tests."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A rank without a model: the ranks add up numbers together, save what they have, and misbehave when told to.
+"""Toy rank without a model: ranks sum numbers collectively, save checkpoints and inject configured faults.
 
-``parameters`` of the task entry: ``folder`` for what the ranks note, ``steps``, ``pause`` (seconds a step takes),
-``save_every``, and ``faults``: a list of [generation, rank, step, what].
+The task entry's ``parameters`` are ``folder`` (where ranks write their records), ``steps``, ``pause`` (seconds per
+step), ``save_every`` and ``faults``, a list of [generation, rank, step, kind of fault].
 """
 
 from __future__ import annotations

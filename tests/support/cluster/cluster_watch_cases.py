@@ -1,4 +1,4 @@
-"""What ranks do in the tests of observing; run by ``cluster_launching.launch``."""
+"""Per-rank functions for the training monitor tests, run by ``cluster_launching.launch``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members and models for gossip without a network, and deliveries that fail."""
+"""Site names, models and lossy message delivery for gossip tests without a network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real sites of gossip runs at a real server, in one process."""
+"""Helpers for gossip runs with real sites and a real server in one process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sites' merge ledgers as gossip rounds and merges through a leader write them, without models."""
+"""Build the merge ledgers that gossip rounds and leader merges would write, without any models."""
 
 from __future__ import annotations
 

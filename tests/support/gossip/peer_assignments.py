@@ -1,4 +1,4 @@
-"""What a server tells sites that exchange models."""
+"""Build the assignments that a server sends to the sites of a gossip run."""
 
 from __future__ import annotations
 

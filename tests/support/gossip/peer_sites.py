@@ -1,4 +1,4 @@
-"""Real sites that exchange files with each other, in a round that stays open, on a loopback server."""
+"""Real sites on a loopback server that exchange files peer to peer while a round is held open."""
 
 from __future__ import annotations
 

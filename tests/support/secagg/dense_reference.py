@@ -1,6 +1,6 @@
-"""What dealers and holders do with vectors that lie in memory whole; the product goes through them part by part.
+"""In-memory reference for the secret-sharing arithmetic of dealers and holders, which foedus computes in chunks.
 
-Shape suffixes: N dealers, H holders who answered, L columns of a block, B bits, A pairs of dealers, Z dealers of masks.
+Shape suffixes: N dealers, H holders that responded, L columns of a block, B bits, A pairs of dealers, Z mask dealers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whether what is seen in many runs of two worlds tells the worlds apart: runs x quantities, elements of the field."""
+"""Statistical tests that distinguish two samples of protocol views (runs x quantities arrays of field elements)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real sites that spoil secure sums of a real server: their half of the protocol is patched, in this process."""
+"""Patches that make real in-process sites corrupt secure aggregation with a real server."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What products of whole-number vectors give away: LLL on their Gram matrix, in whole numbers (Cohen 1993, 2.6.7).
+"""Lattice attack that recovers integer vectors from their Gram matrix by LLL reduction (Cohen 1993, 2.6.7).
 
-Shape suffixes: N vectors, D values of each.
+Shape suffixes: N vectors, D values per vector.
 """
 
 from __future__ import annotations

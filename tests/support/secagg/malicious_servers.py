@@ -1,4 +1,4 @@
-"""What tests of servers that lie have in common."""
+"""Shared helpers for tests of pairwise masking with a malicious server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A federation of in-memory sites and one honest server that pass real message bytes; tests modify one of them."""
+"""In-memory masking sessions: sites and an honest server exchange real message bytes, and tests modify one party."""
 
 from __future__ import annotations
 

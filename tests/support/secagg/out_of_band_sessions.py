@@ -1,4 +1,4 @@
-"""A session of shares whose boxes travel apart from its messages, between real sites with files in memory."""
+"""Sessions in ``shares`` mode whose real sites send encrypted shares out of band, as in-memory files."""
 
 from __future__ import annotations
 

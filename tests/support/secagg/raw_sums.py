@@ -1,4 +1,4 @@
-"""A site in a secure sum that says by hand what it says: answers are made honestly, and sent if the test sends them."""
+"""A secure aggregation site under test control: it computes honest replies, and the test decides which to send."""
 
 from __future__ import annotations
 

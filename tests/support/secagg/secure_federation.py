@@ -1,4 +1,4 @@
-"""Real sites in secure sums on a loopback server: enrolled with a roster key pinned, and in the roster."""
+"""Enrol real sites for secure aggregation on a loopback server, with a pinned roster key and a signed roster."""
 
 from __future__ import annotations
 

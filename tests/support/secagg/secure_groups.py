@@ -1,4 +1,4 @@
-"""Sessions over groups with an honest server, on real message bytes; tests modify one party."""
+"""Sessions in ``groups`` mode with an honest server and real message bytes. Tests modify one party."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Masked runs of five real sites on a loopback server, whose sum is known, and raw sites beside them."""
+"""Pairwise masking test federation on a loopback server: five real sites with a known sum, and optional raw sites."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tests of attacks on updates in shares have in common."""
+"""Shared helpers for tests of attacks on the ``shares`` mode."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A session of shares between real sites and one honest server; tests reach in between the phases."""
+"""Sessions in ``shares`` mode between real sites and an honest server. Tests can intervene between phases."""
 
 from __future__ import annotations
 

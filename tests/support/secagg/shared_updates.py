@@ -1,4 +1,4 @@
-"""Updates dealt to holders, and what the holders answer, for tests that tamper with either."""
+"""Secret-shared updates and their holders' responses, for tests that tamper with either."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tests of attackers on sketches have in common."""
+"""Shared helpers for tests of attacks on the ``sketch`` mode."""
 
 from __future__ import annotations
 

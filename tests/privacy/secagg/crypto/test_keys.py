@@ -1,4 +1,4 @@
-"""Keys: known answers of every label, and what a sealed share is bound to."""
+"""Key agreement and derivation against known-answer vectors, and the binding of encrypted shares to their context."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Masks: known answers, and that a mask added and subtracted leaves nothing."""
+"""Mask PRG: known-answer tests, and cancellation of a mask that is added and then subtracted."""
 
 from __future__ import annotations
 

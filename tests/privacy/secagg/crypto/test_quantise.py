@@ -1,4 +1,4 @@
-"""Quantised updates: in range, unbiased, no longer than promised, and refused where they are worthless."""
+"""Quantisation of updates is unbiased, respects the range and norm bounds, and rejects invalid updates."""
 
 from __future__ import annotations
 

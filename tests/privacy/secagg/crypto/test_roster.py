@@ -1,4 +1,4 @@
-"""The roster: only the operator's signature counts, and no site goes back to an older one."""
+"""Roster verification: only the operator's signature is accepted, and rollback to an older roster is rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sharing: any t shares give the secret, fewer say nothing, wrong ones are found out."""
+"""Shamir secret sharing: any t shares recover the secret, fewer reveal nothing, and wrong shares are identified."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sealing chunk by chunk: what is dropped, repeated, moved, cut or of another message does not open."""
+"""Streaming encryption detects dropped, repeated, reordered and truncated chunks, and chunks of other messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups and what is wrong with them: a partition that nobody chooses, in whole numbers."""
+"""Secure aggregation in groups: the pseudorandom partition of sites, group thresholds and validation."""
 
 from __future__ import annotations
 

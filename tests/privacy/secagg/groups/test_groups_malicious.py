@@ -1,4 +1,4 @@
-"""Groups under attack: a server with a grouping of its own, and attackers who spoil the groups they are in."""
+"""Secure aggregation in groups against a server that picks the grouping and sites that corrupt their groups."""
 
 from __future__ import annotations
 

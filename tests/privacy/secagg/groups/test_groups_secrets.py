@@ -1,4 +1,4 @@
-"""In sessions over groups, too, no secret and no update shows: in what prints, or on the wire before the reveal."""
+"""Secure aggregation in groups leaks no secret or update in printed output, or on the wire before unmasking."""
 
 from __future__ import annotations
 

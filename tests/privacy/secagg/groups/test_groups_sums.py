@@ -1,4 +1,4 @@
-"""Every group's sum is the plain sum of what its survivors quantised, whoever leaves whenever; a group may be lost."""
+"""Each group's sum equals the plain sum of its survivors' quantised updates, unless dropouts abort that group."""
 
 from __future__ import annotations
 

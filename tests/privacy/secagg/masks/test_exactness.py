@@ -1,4 +1,4 @@
-"""The sum is the plain sum of what the survivors quantised, bit for bit, whoever leaves whenever."""
+"""Pairwise masking yields the bit-exact sum of the survivors' quantised updates under any tolerated dropouts."""
 
 from __future__ import annotations
 

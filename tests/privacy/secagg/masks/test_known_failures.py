@@ -1,4 +1,4 @@
-"""What went wrong in other systems' secure aggregation, each once, here through whole sessions."""
+"""Full-session regression tests for bugs known from other secure aggregation implementations."""
 
 from __future__ import annotations
 

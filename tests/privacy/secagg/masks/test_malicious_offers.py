@@ -1,4 +1,4 @@
-"""A server whose offer or list of keys is not right: no key, or no share, leaves an honest site."""
+"""Honest sites send no key after an invalid session offer, and no share after an invalid key list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that lies: no honest site gives away a share, and the attack works where the defence is taken out."""
+"""Pairwise masking with a malicious server: honest sites leak no share, and attacks succeed without the defences."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Sites that lie: the sum is exact or there is none, nobody honest is blamed, and one site cannot stop the others."""
+"""Pairwise masking with Byzantine sites: the sum is exact or the session aborts.
+
+No honest site is blamed, and a single site cannot block the others.
+"""
 
 from __future__ import annotations
 

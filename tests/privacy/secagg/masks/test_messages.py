@@ -1,4 +1,4 @@
-"""Messages: one encoding each, strict reading, sizes known before anything is made of them."""
+"""Masking protocol messages: canonical encoding, strict parsing, and size checks before allocation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sums of updates that lay ready: each is discounted for its age, and a server cannot use that to lay one bare."""
+"""Asynchronous secure aggregation weights updates by staleness, and the server cannot use that to isolate one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Killed at any point: the same bytes again, or nothing; attempts at one round of which at most one can be opened."""
+"""Pairwise masking after a crash: a party resends identical bytes or nothing, and at most one attempt is unmasked."""
 
 from __future__ import annotations
 

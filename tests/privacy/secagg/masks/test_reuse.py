@@ -1,4 +1,4 @@
-"""A model is trained from again only where no combination of the sums tells of a few sites: against brute force."""
+"""A model is reused only if no combination of sums isolates a few sites. The check is compared with brute force."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No secret shows in a repr, a message of an error, a log or a byte on the wire."""
+"""Pairwise masking leaks no secret in a repr, an error message, a log or on the wire."""
 
 from __future__ import annotations
 

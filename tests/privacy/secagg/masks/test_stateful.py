@@ -1,4 +1,4 @@
-"""Hypothesis drives one session: sites leave, restart, repeat themselves; the server closes whenever it likes."""
+"""Stateful Hypothesis test of a masking session with dropouts, restarts, duplicates and arbitrary phase deadlines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server shows some sites another list than the one that it opens: what these acknowledge is not what is opened."""
+"""A malicious server has some sites acknowledge a survivor list that differs from the one that it unmasks."""
 
 from __future__ import annotations
 

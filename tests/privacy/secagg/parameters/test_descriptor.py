@@ -1,4 +1,4 @@
-"""The descriptor: golden bytes, one encoding, and an id that everything hangs on."""
+"""Session descriptor: golden bytes, canonical encoding, and a session id that depends on every field."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The plan for a round that sites are left out of: smaller numbers, fewer liars, and still a plan or not."""
+"""Fallback plans after sites are excluded: reduced cohort sizes and Byzantine tolerance, and their validation."""
 
 from __future__ import annotations
 

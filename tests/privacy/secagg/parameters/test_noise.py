@@ -1,4 +1,4 @@
-"""Noise inside sums, over real messages: as much as agreed, from the stored seed alone, refused where it is wrong."""
+"""Distributed DP in full sessions: noise has the agreed scale, derives from the stored seed and is validated."""
 
 from __future__ import annotations
 

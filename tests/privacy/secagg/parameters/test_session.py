@@ -1,4 +1,4 @@
-"""What a plan makes of a session: whatever a server takes, sites with the usual policy agree to."""
+"""Session parameters derived from a plan: sites with the default policy accept every plan that the server accepts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Thresholds and the graph: the inequalities by brute force, the published figures, and a ring that nobody chooses."""
+"""Masking thresholds against brute force and published figures, and a masking graph that no party can choose."""
 
 from __future__ import annotations
 

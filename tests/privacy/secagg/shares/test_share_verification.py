@@ -1,4 +1,4 @@
-"""Contradictions between sites: liars cost themselves, and each at most one honest site."""
+"""Disputes over shares: excluding a Byzantine site excludes at most one honest site with it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sites that lie in a session of shares: named, left out, or the round is lost; nothing false is summed."""
+"""Byzantine sites in ``shares`` mode are identified or excluded, or the round aborts. The sum is never wrong."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions of shares between sites that follow the protocol: exact, and selected as in the clear."""
+"""The ``shares`` mode with honest sites gives exact sums and the same selection as plaintext aggregation."""
 
 from __future__ import annotations
 

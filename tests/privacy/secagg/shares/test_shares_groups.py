@@ -1,4 +1,4 @@
-"""Updates in shares, summed in groups of those selected: exact, and no group that a server could look through."""
+"""Group sums of the selected updates in ``shares`` mode are exact, and no group exposes an update to the server."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""Sessions of shares on real messages, of two inputs with the same products and the same sum: what the server has after
-each, what it can decode from it, and what a colluding site holds look the same. 23 of the adversarial tests."""
+"""Indistinguishability in ``shares`` mode of two inputs with the same inner products and the same sum.
+
+Sessions exchange real messages. The tests compare the server's view, the values that it can decode, and the view of a
+colluding site.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that lies about updates in shares, or begins again: no site answers for two sums, or shows an update."""
+"""The ``shares`` mode with a server that cheats or restarts: no site helps to open two sums or reveals an update."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""What sharing a long update keeps in memory: a few copies of the update, however many sites there are, and of each
-box a chunk. Counted in copies of the update as it is trained, four bytes a value."""
+"""Memory use in ``shares`` mode: a few copies of the update for any number of sites, plus a chunk per encrypted share.
+
+Memory is measured in copies of the trained update, at four bytes per value.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shares whose boxes travel apart, as files: the very sums of a session in which they are in messages."""
+"""Encrypted shares sent out of band, as files, give the same sums as shares sent inside messages."""
 
 from __future__ import annotations
 

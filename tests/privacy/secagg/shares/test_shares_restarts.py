@@ -1,4 +1,4 @@
-"""Shares over restarts: killed between any two phases, either side goes on with the very same bytes."""
+"""In ``shares`` mode, a site or server that restarts between any two phases resumes with identical messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Of shared updates nobody sees more than their products and one sum: neither blocks of them, nor in any print."""
+"""The ``shares`` mode reveals only inner products and one sum: no per-block products, and nothing in printed output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What exact products tell the server of short updates: without blinds every one of them."""
+"""Random padding of short updates, which the server could otherwise recover from their exact inner products."""
 
 from __future__ import annotations
 

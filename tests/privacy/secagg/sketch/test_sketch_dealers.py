@@ -1,4 +1,4 @@
-"""Sites that deal something else than shares of one vector, or masks that do not add up: named, or left out."""
+"""In ``sketch`` mode, dealers of inconsistent shares or of masks with a non-zero sum are identified or excluded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is drawn in a session of sketches is drawn as written down, and from what nobody knew before."""
+"""Public randomness in ``sketch`` mode follows the specification and derives from values that no party can predict."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The messages of computing on shares: one encoding each, read strictly, of known sizes."""
+"""Messages of robust secure aggregation: canonical encoding, strict parsing and known sizes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sketches that are proved short: who proves falsely is left out, and no two lists of proofs are answered."""
+"""Norm proofs of sketches: a site with an invalid proof is excluded, and sites never answer two lists of proofs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sketches over restarts: killed between any two phases, either side goes on with the very same bytes."""
+"""In ``sketch`` mode, a site or server that restarts between any two phases resumes with identical messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No share, sketch, product or update of a session of sketches shows in a repr, a log or on the wire."""
+"""The ``sketch`` mode leaks no share, sketch, inner product or update in a repr, a log or on the wire."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a server and the sites that collude with it see of sketches is no more than products and the selected sum."""
+"""In ``sketch`` mode, the server and colluding sites learn only the sketches' inner products and the selected sum."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that lies in a session of sketches: nothing is answered or opened that is not agreed on."""
+"""The ``sketch`` mode with a malicious server: sites answer and unmask only what they have agreed on."""
 
 from __future__ import annotations
 
