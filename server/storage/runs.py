@@ -67,10 +67,8 @@ class RunRecords:
                 append_event(db, self.clock.now(), f"run_{to}", {"run": id, "reason": reason})
         run = self.find(id)
         if not changed:
-            raise RunStateError(
-                f"run {id} is {run.state} and its state cannot be changed to {to}",
-                hint=f"this action needs a run that is {' or '.join(states)}",
-            )
+            state = f"already {to}" if run.state is to else f"{run.state} and its state cannot be changed to {to}"
+            raise RunStateError(f"run {id} is {state}", hint=f"this action needs a run that is {' or '.join(states)}")
         return run
 
     def set_reason(self, id: str, reason: str) -> None:

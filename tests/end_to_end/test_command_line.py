@@ -85,7 +85,7 @@ async def test_a_whole_run(tmp_path):
         order = await a.hear("assignment")
         watching = asyncio.create_task(shell.run("run", "watch", id[:6], "--json"))
         assert (await shell.json("run", "pause", id))["state"] == "paused"
-        assert (await shell.refused(2, "RunStateError", "run", "pause", id))["message"].endswith("cannot become paused")
+        assert (await shell.refused(2, "RunStateError", "run", "pause", id))["message"].endswith("is already paused")
         assert [run["state"] for run in await shell.json("run", "ls")] == ["paused"]
         assert (await shell.json("run", "resume", id))["state"] == "running"
         assert (await a.upload(order, update_bytes(1.0), metrics={"loss": 0.25})).accepted

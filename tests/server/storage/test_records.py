@@ -69,7 +69,8 @@ def test_terminal_states_are_final(moves):
                 assert records.runs.move(run.id, to, allowed=allowed, reason=f"to {to}").reason == f"to {to}"
                 state, journalled = to, journalled + 1
             else:
-                with pytest.raises(RunStateError, match=f"is {state} and its state cannot be changed to {to}"):
+                reason = f"is already {to}" if state is to else f"is {state} .* cannot be changed to {to}"
+                with pytest.raises(RunStateError, match=reason):
                     records.runs.move(run.id, to, allowed=allowed, reason="too late")
             assert records.runs.find(run.id).state is state
             assert records.runs.find(run.id).reason != "too late"
