@@ -28,7 +28,12 @@ class Shell:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
-        out, err = (part.decode() for part in await process.communicate())
+        try:
+            out, err = (part.decode() for part in await process.communicate())
+        finally:
+            if process.returncode is None:  # cancelled: a leaked process would fail a later test with a warning
+                process.kill()
+                await process.communicate()
         assert process.returncode == code, (words, process.returncode, out, err)
         return out, err
 
@@ -40,7 +45,7 @@ class Shell:
         return envelope["data"]
 
     async def refused(self, code, error, *words):
-        """An error: exit status, one sentence and a mend on stderr, the same in the envelope."""
+        """Run a command that must fail, and check that stderr and the JSON envelope give the same error."""
         out, err = await self.run(*words, "--json", code=code)
         fault = json.loads(out)
         assert (fault["schema"], fault["status"], fault["error"]["code"]) == (1, "error", error)
