@@ -219,7 +219,7 @@ async def test_joining_again_changes_no_configuration(federation, home):
         assert home.policy.read_text() == "smallest_cohort = 3\n"
         assert home.config.read_text() == config
         (home.path / "heart.py").write_text(TASK)
-        with pytest.raises(ConfigError, match="does not have the task heart"):
+        with pytest.raises(ConfigError, match="task heart is missing from"):
             await join(fed.invitation(address), home, clock=CLOCK, tasks={"heart": TaskEntry(entry="heart.py:Heart")})
 
 

@@ -54,7 +54,7 @@ def test_what_an_order_does_to_the_data(tmp_path, privacy, protection, events):
 
 
 def test_where_there_is_a_budget_the_policy_itself_must_demand_noise_of_secure_sums(tmp_path):
-    with pytest.raises(BudgetExhausted, match=r"the policy secure\.min_noise_multiplier"):
+    with pytest.raises(BudgetExhausted, match=r"policy\.toml needs secure\.min_noise_multiplier"):
         accounts(tmp_path / "a", BUDGET).plan_use(TASK, job(), Phase.TRAIN, "masks")
     demanding = accounts(tmp_path / "a", BUDGET + "secure.min_noise_multiplier = 1.0\n")
     assert demanding.plan_use(TASK, job(), Phase.TRAIN, "masks").events == ()

@@ -91,7 +91,7 @@ async def test_site_stops_when_a_background_task_ends(tmp_path, monkeypatch, cap
         with caplog.at_level(logging.ERROR, session_module.__name__):
             over.set()
             error = ZeroDivisionError if end == "raises" else RuntimeError
-            with pytest.raises(error, match="an accident" if end == "raises" else f"{part} ended"):
+            with pytest.raises(error, match="an accident" if end == "raises" else f"'{part}' ended"):
                 async with asyncio.timeout(20):
                     await site
         assert "site_broke" in caplog.text

@@ -31,7 +31,7 @@ from sketched_sums import SECRET
 
 pytestmark = pytest.mark.slow
 
-# What a server and a colluding site see: 23 of the adversarial tests.
+# The joint view of the server and a colluding site.
 
 RUNS, LENGTH, WIDTH = 300, 4, 5
 MEMBERS = tuple(bytes([place]) * 16 for place in range(7))
@@ -152,7 +152,7 @@ def pair_products(shares_NL: Elements) -> Elements:
     return np.array([int(rows[a] @ rows[b]) % P for a in range(4) for b in range(a, 4)], np.uint64)
 
 
-# What prints: 27 of the adversarial tests.
+# Secrets in printed representations.
 
 TEN = federation(10)
 
