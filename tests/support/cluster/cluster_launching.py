@@ -277,6 +277,7 @@ def _join(store: Path, rank: int, num_ranks: int) -> None:
 
     timeout = datetime.timedelta(seconds=COLLECTIVE_SECONDS)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=num_ranks, timeout=timeout)
+    dist.barrier()  # otherwise a fast rank can destroy the group while another is still connecting
 
 
 def _die_with_parent() -> None:
