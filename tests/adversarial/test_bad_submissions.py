@@ -121,7 +121,11 @@ async def test_invalid_operator_requests_are_rejected(tmp_path):
             (stub.ShowRun(operations_pb2.RunRequest()), NotFound, "no run"),
             (stub.ShowRun(operations_pb2.RunRequest(run="x" * 100_000)), NotFound, "no run"),
             (stub.ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="explode")), RunStateError, "not one of"),
-            (stub.ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume")), RunStateError, "is running"),
+            (
+                stub.ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume")),
+                RunStateError,
+                "already running",
+            ),
             (stub.ChangeRun(operations_pb2.ChangeRunRequest(run="zz", action="stop")), NotFound, "no run"),
             (stub.ChangeSite(operations_pb2.ChangeSiteRequest(name="x", action="revoke")), NotFound, "no site 'x'"),
             (stub.ChangeSite(operations_pb2.ChangeSiteRequest(name="x", action="y")), RunStateError, "not one of"),
