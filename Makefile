@@ -10,7 +10,7 @@ INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints
 TEST_ENV := PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=0 OMP_NUM_THREADS=1
 PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile
 
-.PHONY: help demo test test-slow test-gpu test-all slurm chromium flower check format docs protos baseline bench wheel clean
+.PHONY: help demo test test-slow test-gpu test-all services slurm chromium flower check format docs protos baseline bench wheel clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -26,6 +26,7 @@ help:
 	@echo 'make test    run the quick tests, which cover every feature; ARGS="-k layout" selects some'
 	@echo '             test-slow: exhaustive sweeps and long runs; test-all: both tiers, Slurm, Chromium and Flower'
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
+	@echo 'make services  install PostgreSQL, SeaweedFS and Helm for their tests; make test also tries to'
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
 	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
 	@echo 'make flower  run the tests that need Flower'
@@ -41,17 +42,22 @@ demo: $(VENV)/.installed-demo
 	$(BIN)/foedus demo $(if $(CLUSTER),shakespeare,heart)
 
 test: $(VENV)/.installed-dev
+	-tests/support/install_services.sh
 	$(PYTEST) --tier=quick $(ARGS)
 
 test-slow: $(VENV)/.installed-dev
+	-tests/support/install_services.sh
 	$(PYTEST) --tier=slow $(ARGS)
 
 test-gpu: $(VENV)/.installed-dev
 	TEST_DEVICE=cuda $(TEST_ENV) $(BIN)/pytest tests/gpu $(ARGS)
 
-test-all: $(VENV)/.installed-dev slurm chromium
-	REQUIRE_SLURM=1 REQUIRE_CHROMIUM=1 $(PYTEST) $(ARGS)
+test-all: $(VENV)/.installed-dev services slurm chromium
+	REQUIRE_SERVICES=1 REQUIRE_SLURM=1 REQUIRE_CHROMIUM=1 $(PYTEST) $(ARGS)
 	$(MAKE) flower ARGS=
+
+services:
+	tests/support/install_services.sh
 
 slurm:
 	tests/support/install_slurm.sh

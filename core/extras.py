@@ -29,6 +29,9 @@ EXTRAS: Final = {
     "uvicorn": "dashboard",
     "mlflow": "mlflow",
     "tensorboard": "tensorboard",
+    "psycopg": "postgres",
+    "sqlalchemy": "postgres",
+    "obstore": "s3",
     "ray": "ray",
     "flwr": "simulation",
 }

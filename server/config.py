@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field, PositiveInt
+from pydantic import Field, PositiveInt, SecretStr
 
 from ..core.configuration import Settings
 from ..core.files import lock_folder
@@ -70,6 +70,7 @@ class ServerConfig(Settings):
         federation: Name of the federation, included in every certificate.
         listen: ``HOST:PORT`` that the gRPC server binds, for both sites and operators.
         address: ``HOST:PORT`` that sites and operators connect to, included in invitations.
+        other_addresses: ``HOST:PORT`` of each other server on the same database, such as a standby.
         hostnames: Additional DNS names or IP addresses for the server's certificate.
         web: ``HOST:PORT`` for ``/livez``, ``/readyz`` and ``/metrics``. These use plain HTTP, so keep it on loopback.
         heartbeat_seconds: Interval between a site's heartbeats.
@@ -77,6 +78,8 @@ class ServerConfig(Settings):
         drain_seconds: Time that a graceful shutdown (SIGTERM) waits for transfers in progress.
         reflection: Enable gRPC server reflection for operators.
         log_level: Minimum severity of logged events.
+        database: ``postgresql://`` URL of the database. If unset, the server uses a SQLite file in its home.
+        storage: ``s3://`` URL of the object store for models and updates. If unset, they are kept in the home.
         limits: Size and rate limits.
         reputation: Automatic suspension of sites whose updates are often rejected.
         aggregation: Compute resources for aggregation.
@@ -85,6 +88,7 @@ class ServerConfig(Settings):
     federation: Name
     listen: str = "0.0.0.0:8443"
     address: str
+    other_addresses: tuple[str, ...] = ()
     hostnames: tuple[str, ...] = ()
     web: str = "127.0.0.1:8444"
     heartbeat_seconds: Annotated[float, Field(gt=0, le=3600)] = 5.0
@@ -92,6 +96,8 @@ class ServerConfig(Settings):
     drain_seconds: Annotated[float, Field(ge=0)] = 20.0
     reflection: bool = False
     log_level: Literal["debug", "info", "warning", "error"] = "info"
+    database: SecretStr | None = None
+    storage: SecretStr | None = None
     limits: Limits = Limits()
     reputation: Reputation = Reputation()
     aggregation: Aggregation = Aggregation()

@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# Install the programs that the tests of PostgreSQL, S3 storage and the Helm chart start. Existing ones are left alone.
+# PostgreSQL comes from Debian, the others from conda-forge into build/services.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+has() { command -v "$1" >/dev/null; }
+missing() {
+    echo "$1" >&2
+    echo "Until then, 'make test' and 'make test-slow' skip the tests that need it." >&2
+    status=2
+}
+status=0
+
+if ! has initdb && ! compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null; then
+    as_root=()
+    [ "$(id -u)" = 0 ] || as_root=(sudo --non-interactive)
+    if has apt-get && "${as_root[@]}" true 2>/dev/null; then
+        apt=("${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -qq)
+        "${apt[@]}" update
+        # The tests start their own server, so keep the package from creating and starting one.
+        "${apt[@]}" install --no-install-recommends postgresql-common
+        "${as_root[@]}" mkdir -p /etc/postgresql-common/createcluster.d
+        echo 'create_main_cluster = false' | "${as_root[@]}" tee /etc/postgresql-common/createcluster.d/foedus.conf >/dev/null
+        "${apt[@]}" install --no-install-recommends postgresql
+        "${as_root[@]}" rm /etc/postgresql-common/createcluster.d/foedus.conf
+    else
+        missing "PostgreSQL is missing. Install it (apt-get install postgresql), or put its initdb on PATH."
+    fi
+fi
+
+prefix=build/services
+if ! { has weed && has helm; } && ! { [ -x $prefix/bin/weed ] && [ -x $prefix/bin/helm ]; }; then
+    if conda=$(command -v micromamba || command -v mamba || command -v conda); then
+        "$conda" create --quiet --yes --prefix "$PWD/$prefix" --override-channels --channel conda-forge \
+            'seaweedfs>=4.18' 'kubernetes-helm>=4'
+    else
+        missing "SeaweedFS or Helm is missing. Install micromamba, which fetches both, or put weed and helm on PATH."
+    fi
+fi
+exit $status
