@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from browser import find_chromium
+from release import has_history
 
 pytestmark = pytest.mark.slow
 
@@ -60,6 +61,15 @@ def test_compressed_runs_are_counted_on_the_wire() -> None:
     measured = rows("slow_links", "--data", "digits", "--sites", "3", "--rounds", "4")
     assert measured["top-k, int8 down"]["up_mb"] < measured["uncompressed"]["up_mb"] / 2
     assert measured["masks, random-k, int8 down"]["up_mb"] < measured["masks"]["up_mb"] / 2
+
+
+def test_server_load_is_measured_beside_the_release() -> None:
+    measured = rows("load", "--sites", "12", "--rounds", "5")
+    current = measured["current, 12 sites"]
+    assert current["open_files"] > 12
+    assert min(current["seconds"], current["peak_mb"]) > 0
+    if has_history():
+        assert current["ratio_to_limit"] == current["seconds"] / measured["0.1.0, 12 sites"]["seconds"]
 
 
 def test_table_readers_agree_and_are_measured() -> None:

@@ -1,0 +1,28 @@
+"""The server's cost per site and round."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from ..report import make_row
+from .federation import LoadFederation
+
+
+def measure_cost(federation: LoadFederation, rounds: int, protection: str = "none") -> dict[str, Any]:
+    """Return a result row for a run of ``rounds`` rounds. An earlier run of one round connects the sites."""
+    num_sites = len(federation.sites)
+    federation.start_sites()
+    federation.finish_run(federation.start_run(1, protection=protection))
+    before, started = federation.read_usage(), time.monotonic()
+    run = federation.start_run(rounds, protection=protection)
+    federation.finish_run(run)
+    after, seconds = federation.read_usage(), time.monotonic() - started
+    federation.check_model(run, rounds)
+    return make_row(
+        f"{federation.server_version.name}, {num_sites} sites",
+        (after.cpu_seconds - before.cpu_seconds) / rounds / num_sites,
+        round_seconds=seconds / rounds,
+        peak_mb=after.peak_mb,
+        open_files=after.open_files,
+    )
