@@ -25,6 +25,7 @@ _PATTERN_RULES = {
     r"^(any|[0-9a-f]{64})$": '"any" or 64 lower-case hexadecimal digits',
     r"\.prom$": "a file name that ends with .prom",
 }
+_CREDENTIALS = re.compile(r":[^:@]*@|password\s*=|secret\w{0,20}\s*=", re.IGNORECASE)  # as in a URL: never shown
 _TYPE_RULES = {
     "model_type": "a table",
     "model_attributes_type": "a table",
@@ -117,8 +118,10 @@ def _explain(model: type[BaseModel], error: ValidationError, source: str, values
         if other["type"] == "literal_error" and other["loc"][:-1] == fault["loc"][:-1] and "[" in str(other["loc"][-1]):
             reason += f", or {other['ctx']['expected']}"
     seen = fault.get("input")
+    if _CREDENTIALS.search(repr(seen)[:10_000]):
+        seen = None
     shown = "" if isinstance(seen, Mapping) or seen is None else f" (got {seen!r:.80})"
-    hint = f'for example "{make_name(str(seen))}"' if rule == _NAME_RULE else ""
+    hint = f'for example "{make_name(str(seen or ""))}"' if rule == _NAME_RULE else ""
     if rule == "a table" and key:
         hint = _suggest_table(model, location, key, seen)
     subject = f"{source}: {key}" if key else source

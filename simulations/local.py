@@ -63,6 +63,9 @@ class LocalFederation:
         name: The federation name.
         settings: Additional keys for ``server.toml``, such as ``{"heartbeat_seconds": 1}``.
         environment: Additional environment variables for every process.
+        database: A ``postgresql://`` URL of an empty database. By default the server uses SQLite.
+        storage: An ``s3://`` URL of an empty prefix. By default the server keeps its files in its home.
+        other_addresses: ``HOST:PORT`` of each standby server.
     """
 
     folder: Path
@@ -72,12 +75,22 @@ class LocalFederation:
     port: int = 0
     web_port: int = 0
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+    database: str | None = field(default=None, kw_only=True, repr=False)
+    storage: str | None = field(default=None, kw_only=True, repr=False)
+    other_addresses: Sequence[str] = field(default=(), kw_only=True)
 
     def __enter__(self) -> LocalFederation:
         self.port, self.web_port = free_port(), free_port()
         address = f"127.0.0.1:{self.port}"
         home = initialise(
-            self.folder / "server", federation=self.name, address=address, listen=address, clock=SystemClock()
+            self.folder / "server",
+            federation=self.name,
+            address=address,
+            listen=address,
+            clock=SystemClock(),
+            database=self.database,
+            storage=self.storage,
+            other_addresses=self.other_addresses,
         )
         make_roster_key(self.roster_key)
         settings = {"web": f"127.0.0.1:{self.web_port}", **self.settings}

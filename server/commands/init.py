@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -24,8 +25,18 @@ AUTHORITY_SECONDS = 20 * 365 * DAY_SECONDS  # lifetime of the root certificate
 OPERATOR = "operator"
 
 
-def initialise(folder: Path, *, federation: str, address: str, listen: str | None, clock: Clock) -> ServerHome:
-    """Create a server home.
+def initialise(
+    folder: Path,
+    *,
+    federation: str,
+    address: str,
+    listen: str | None,
+    clock: Clock,
+    database: str | None = None,
+    storage: str | None = None,
+    other_addresses: Sequence[str] = (),
+) -> ServerHome:
+    """Create a server home. ``database``, ``storage`` and ``other_addresses`` are the keys of ``server.toml``.
 
     Raises:
         ConfigError: The folder is already a server home, or the name or an address is invalid.
@@ -36,10 +47,10 @@ def initialise(folder: Path, *, federation: str, address: str, listen: str | Non
         raise ConfigError(f"{folder} is already a server home", hint="start it with 'foedus server up'")
     _, port = split_address(address)
     listen = listen or f"0.0.0.0:{port}"
-    split_address(listen)
-    config = validate(
-        ServerConfig, {"federation": federation, "address": address, "listen": listen}, "foedus server init"
-    )
+    for other in (listen, *other_addresses):
+        split_address(other)
+    values = {"federation": federation, "address": address, "listen": listen, "other_addresses": other_addresses}
+    config = validate(ServerConfig, values | {"database": database, "storage": storage}, "foedus server init")
     with storage_errors(f"creating {folder}"):
         for part in (home.folder, home.database.parent, home.blobs, home.inbox):
             private_folder(part)
@@ -49,7 +60,7 @@ def initialise(folder: Path, *, federation: str, address: str, listen: str | Non
     write(home.authority, certificate)
     _issue_first_operator(home, config, key, certificate, clock)
     # Write server.toml last: until it exists, an interrupted init can be repeated.
-    write(home.config, _format_config(config))
+    write(home.config, _format_config(config), mode=0o600 if database or storage else 0o644)
     return home
 
 
@@ -115,6 +126,11 @@ def _format_config(config: ServerConfig) -> str:
     lines = ["# Server settings, read by 'foedus server up'. See docs/reference/server-config.md for all keys.\n"]
     for key in ("federation", "listen", "address"):
         lines.append(f"{key} = {json.dumps(getattr(config, key))}\n")
+    if config.other_addresses:
+        lines.append(f"other_addresses = {json.dumps(config.other_addresses)}\n")
+    for key, url in (("database", config.database), ("storage", config.storage)):
+        if url is not None:
+            lines.append(f"{key} = {json.dumps(url.get_secret_value(), ensure_ascii=False)}\n")
     lines.append(f"# web = {json.dumps(config.web)}         # health and metrics, plain HTTP: keep on loopback\n")
     lines.append(
         "# hostnames = []                 # additional DNS names or IP addresses for the server's certificate\n"
