@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import Field, PositiveInt, SecretStr
 
-from ..core.configuration import Settings
+from ..core.configuration import Settings, load
 from ..core.files import lock_folder
+from ..errors import ConfigError
 from ..plan import Decay, Name
 
 DAY_SECONDS = 86_400.0
+URL_VARIABLES = {"database": "FOEDUS_DATABASE_URL", "storage": "FOEDUS_STORAGE_URL"}  # by key of server.toml
 
 
 class Limits(Settings):
@@ -78,8 +82,10 @@ class ServerConfig(Settings):
         drain_seconds: Time that a graceful shutdown (SIGTERM) waits for transfers in progress.
         reflection: Enable gRPC server reflection for operators.
         log_level: Minimum severity of logged events.
-        database: ``postgresql://`` URL of the database. If unset, the server uses a SQLite file in its home.
-        storage: ``s3://`` URL of the object store for models and updates. If unset, they are kept in the home.
+        database: ``postgresql://`` URL of the database. Default: ``FOEDUS_DATABASE_URL``, or else a SQLite file in
+            the home.
+        storage: ``s3://`` URL of the object store for models and updates. Default: ``FOEDUS_STORAGE_URL``, or else
+            the home.
         limits: Size and rate limits.
         reputation: Automatic suspension of sites whose updates are often rejected.
         aggregation: Compute resources for aggregation.
@@ -112,6 +118,19 @@ class ServerHome:
     @property
     def config(self) -> Path:
         return self.folder / "server.toml"
+
+    def read_config(self, *, environment: bool = True) -> ServerConfig:
+        """Read ``server.toml``, or raise ConfigError. ``environment`` fills in unset URLs from ``URL_VARIABLES``."""
+        with suppress(OSError):  # load() reports an unreadable folder
+            if not self.config.exists():
+                raise ConfigError(
+                    f"there is no file {self.config}",
+                    hint="create a server home with 'foedus server init', or pass the folder of an existing one",
+                )
+        config = load(ServerConfig, self.config)
+        urls = {key: os.environ.get(name, "").strip() for key, name in URL_VARIABLES.items() if environment}
+        unset = {key: SecretStr(url) for key, url in urls.items() if url and getattr(config, key) is None}
+        return config.model_copy(update=unset)
 
     def lock(self) -> int:
         """Lock the home until the returned descriptor is closed. Raise StoreError if another process holds the lock."""

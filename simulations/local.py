@@ -43,7 +43,7 @@ from ..server.commands.roster_signing import (
     publish,
     read_roster_key,
 )
-from ..server.config import ServerHome
+from ..server.config import URL_VARIABLES, ServerHome
 from ..server.credentials import OperatorHome
 from ..server.operator import ask, ask_query, fetch, invite, show, submit
 
@@ -303,7 +303,8 @@ class LocalFederation:
         return home
 
     def _spawn(self, name: str, command: list[str]) -> None:
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", **self.environment}
+        inherited = {name: value for name, value in os.environ.items() if name not in URL_VARIABLES.values()}
+        environment = {**inherited, "OMP_NUM_THREADS": "1", **self.environment}
         with (self.folder / f"{name}.log").open("ab") as log:
             self.processes[name] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment

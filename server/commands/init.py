@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from ...core.clock import Clock
-from ...core.configuration import load, validate
+from ...core.configuration import validate
 from ...core.files import private_folder, storage_errors, write, write_private
 from ...core.inputs import read_pem
 from ...errors import ConfigError
@@ -72,7 +72,7 @@ def reissue_operator(folder: Path, clock: Clock) -> OperatorHome:
         StoreError: The server is running.
     """
     home = ServerHome(folder)
-    config = load(ServerConfig, home.config)
+    config = home.read_config()
     lock_fd = home.lock()
     try:
         _issue_first_operator(
@@ -92,7 +92,7 @@ def renew_operator(folder: Path, clock: Clock) -> OperatorHome:
         ConfigError: The folder is not a server home, or the operator's key is missing.
     """
     home = ServerHome(folder)
-    config, operator = load(ServerConfig, home.config), OperatorHome(home.operator)
+    config, operator = home.read_config(), OperatorHome(home.operator)
     certificate = issue(
         read_pem(home.authority_key, "PRIVATE KEY"),
         read_pem(home.authority, "CERTIFICATE"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -36,6 +36,24 @@ def operator_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
+def hosting_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--database``, ``--storage`` and ``--standby-address``."""
+    command = click.option(
+        "--standby-address",
+        multiple=True,
+        metavar="HOST:PORT",
+        help="Address of a standby server, which needs --database and --storage. Repeatable.",
+    )(command)
+    for name, text in (
+        ("storage", "s3:// URL of an empty prefix for models and updates."),
+        ("database", "postgresql:// URL of an empty database."),
+    ):
+        variable = f"FOEDUS_{name.upper()}_URL"
+        text += f" Set {variable} instead to keep credentials off the command line."
+        command = click.option(f"--{name}", metavar="URL", envvar=variable, help=text)(command)
+    return command
+
+
 home_argument = click.argument(
     "home", type=click.Path(path_type=Path, file_okay=False), envvar="FOEDUS_SERVER", default=Path("foedus-server")
 )
@@ -62,15 +80,34 @@ server.add_command(restore)
 @click.option("--federation", required=True, help="Name of the federation, included in every certificate.")
 @click.option("--address", required=True, help="HOST:PORT that sites connect to.")
 @click.option("--listen", help="HOST:PORT to bind. Default: all interfaces, on the port of --address.")
+@hosting_options
 @json_option
-def init(home: Path, federation: str, address: str, listen: str | None, as_json: bool) -> None:
+def init(
+    home: Path,
+    federation: str,
+    address: str,
+    listen: str | None,
+    database: str | None,
+    storage: str | None,
+    standby_address: tuple[str, ...],
+    as_json: bool,
+) -> None:
     """Create a server's HOME folder.
 
     It holds the certificate authority, server.toml and the first operator's credentials.
     """
     from .init import initialise
 
-    created = initialise(home, federation=federation, address=address, listen=listen, clock=SystemClock())
+    created = initialise(
+        home,
+        federation=federation,
+        address=address,
+        listen=listen,
+        clock=SystemClock(),
+        database=database,
+        storage=storage,
+        other_addresses=standby_address,
+    )
     emit(
         {"home": str(created.folder), "operator": str(created.operator)},
         f"{federation} is ready in {created.folder}; keep {created.authority_key.name} secret and back it up.\n"
@@ -93,18 +130,10 @@ def up(home: Path, log_format: Any) -> None:
     SIGTERM shuts it down gracefully. Unfinished runs resume at the next start.
     """
     from ...core import logs
-    from ...core.configuration import load
     from ..app import serve
-    from ..config import ServerConfig, ServerHome
+    from ..config import ServerHome
 
-    path = ServerHome(home).config
-    with suppress(OSError):  # load() reports an unreadable folder
-        if not path.exists():
-            raise ConfigError(
-                f"there is no file {path}",
-                hint="create a server home with 'foedus server init', or pass the folder of an existing one",
-            )
-    config = load(ServerConfig, path)
+    config = ServerHome(home).read_config()
     logs.configure(config.log_level, format=log_format)
     asyncio.run(serve(ServerHome(home), config, SystemClock()))
 
