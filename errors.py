@@ -230,6 +230,12 @@ class Corrupt(StoreError):
     """A stored file is damaged or does not match its checksum."""
 
 
+class DatabaseUnavailable(StoreError):
+    """The server cannot reach its database, or has lost the connection. The open store is no longer usable."""
+
+    grpc_status = "UNAVAILABLE"
+
+
 class SiteStateLost(FoedusError):
     """A site no longer has the state of its last counted update, and the run's algorithm cannot do without it."""
 

@@ -39,6 +39,7 @@ from .analytics.runner import QueryRunner
 from .assembly import build_federation
 from .backup.rollback import RollbackGuard
 from .config import ServerConfig, ServerHome
+from .database import Store
 from .federation import Federation
 from .gossip.relay import Relay
 from .monitoring import systemd as notify
@@ -58,7 +59,6 @@ from .services.session import SessionService
 from .services.site_messages import SessionHandler
 from .services.split_learning import SplitService
 from .services.transfer import TransferService
-from .storage.database import Store
 from .storage.filesystem import warn_if_networked
 
 log = logging.getLogger(__name__)

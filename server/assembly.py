@@ -14,6 +14,7 @@ from .collection import Collector
 from .committee.relay import CommitteeRelay
 from .committee_identity import ServerIdentity
 from .config import ServerConfig, ServerHome
+from .database import Store
 from .federation import Federation
 from .model_update.combine import make_workers
 from .monitoring.events import EventFeed
@@ -24,7 +25,6 @@ from .secagg.sessions import SecAggSessions
 from .sessions import Sessions
 from .storage.blobs import Blobs, Inbox
 from .storage.committee import CommitteeRecords
-from .storage.database import Store
 from .storage.deletion import finish_deletions
 from .storage.gossip import GossipRecords
 from .storage.participations import ParticipationRecords

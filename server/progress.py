@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import sqlite3
 
 from ..protos.assignments import PHASES
 from ..protos.messages import Phase, Work
 from ..protos.v1 import operations_pb2 as pb
 from .activity.queries import parse_activities
 from .collection import Collection
+from .database import Row
 from .federation import Federation
 from .rounds.assignments import list_open_work
 from .rounds.buffer import list_training, make_training_work
@@ -73,7 +73,7 @@ def _find_collection(fed: Federation, run: Run, work: Work) -> object:
     return fed.collector.find(work) or fed.collector.find(other)
 
 
-def _list_latest_work(fed: Federation, run: Run, round: Round) -> dict[str, sqlite3.Row]:
+def _list_latest_work(fed: Federation, run: Run, round: Round) -> dict[str, Row]:
     """Return each site's latest participation in a round. An asynchronous run also has open ones of earlier rounds."""
     sql = (
         "SELECT site, phase, verdict, code, activities FROM participations LEFT JOIN timelines "
@@ -86,7 +86,7 @@ def _list_latest_work(fed: Federation, run: Run, round: Round) -> dict[str, sqli
     return {row["site"]: row for row in rows}
 
 
-def _describe_site(fed: Federation, run: Run, row: sqlite3.Row, awaited: bool) -> pb.SiteProgress:
+def _describe_site(fed: Federation, run: Run, row: Row, awaited: bool) -> pb.SiteProgress:
     site = pb.SiteProgress(site=row["site"], awaited=awaited)
     activities = parse_activities(row["activities"])
     if row["verdict"] != Verdict.ASKED:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
@@ -12,8 +11,8 @@ from ...core.output import rank_metrics
 from ...protos.assignments import PHASES
 from ...protos.messages import Phase
 from ...protos.v1 import operations_pb2 as pb
+from ..database import Row, Store
 from ..storage.audit_log import GENESIS
-from ..storage.database import Store
 from ..storage.records import EXCLUDED
 
 MAX_POINTS = 2000
@@ -168,7 +167,7 @@ def _select(metrics: Mapping[str, float], names: Iterable[str]) -> dict[str, flo
     return {name: metrics[name] for name in names if name in metrics}
 
 
-def _to_pb(row: sqlite3.Row, metrics: Mapping[str, float] | None = None) -> pb.Participation:
+def _to_pb(row: Row, metrics: Mapping[str, float] | None = None) -> pb.Participation:
     return pb.Participation(
         site=row["site"],
         phase=PHASES[Phase(row["phase"])],

@@ -14,7 +14,7 @@ from ...core.clock import Clock
 from ...core.logs import log_event
 from ...errors import StoreError
 from ...protos.messages import Timeline, Work
-from ..storage.database import Store
+from ..database import Store
 
 log = logging.getLogger(__name__)
 

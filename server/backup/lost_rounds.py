@@ -8,7 +8,6 @@ it gets as many new rounds.
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -23,6 +22,7 @@ from ...protos.bounds import MAX_ROUND
 from ...protos.messages import Phase, Work
 from ..coordinators.committee import forget_stages
 from ..coordinators.dp_step import find_secagg_event
+from ..database import Connection
 from ..federation import Federation
 from ..storage.audit_log import append_event
 from ..storage.noise import forget_secrets, load_accounts
@@ -193,7 +193,7 @@ def _list_lost_trees(fed: Federation, run: Run, lost: range, loss: Loss) -> tupl
 
 
 def _insert_rounds(
-    db: sqlite3.Connection, run: Run, last: Round | None, lost: range, accounts: Sequence[str], now: float
+    db: Connection, run: Run, last: Round | None, lost: range, accounts: Sequence[str], now: float
 ) -> None:
     base = last.latest if last else (run.initial_sha256, None, None)
     available = json.dumps(sorted(last.available if last else ()))
@@ -213,7 +213,7 @@ def _insert_rounds(
     db.execute("DELETE FROM noise_secrets WHERE run = ? AND round >= ?", (run.id, lost.start))
 
 
-def _record_exposure(db: sqlite3.Connection, work: Work, last: Round | None, *, allows_repeats: bool) -> None:
+def _record_exposure(db: Connection, work: Work, last: Round | None, *, allows_repeats: bool) -> None:
     """Record the first lost round as unmasked, so that ``repeated_starts`` guards later sums from its model.
 
     If its cohort is unknown, any available site may have been in it. A site is strict unless it has said otherwise.
@@ -229,7 +229,7 @@ def _record_exposure(db: sqlite3.Connection, work: Work, last: Round | None, *, 
     )
 
 
-def _cancel_work(db: sqlite3.Connection, run: Run, first: int) -> None:
+def _cancel_work(db: Connection, run: Run, first: int) -> None:
     """Close the assignments, buffered updates and evaluations that the backup had open. The sites have moved on."""
     db.execute(  # these sites hold a gossip model, and later rounds must not treat them as new
         "UPDATE participations AS mix SET verdict = 'accepted', sha256 = (SELECT sha256 FROM participations WHERE "

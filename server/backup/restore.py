@@ -13,8 +13,8 @@ from ...core.clock import Clock
 from ...core.files import private_folder, sync_file, sync_folder
 from ...errors import ConfigError, DiskFull, SchemaTooNew, StoreError
 from ..config import ServerHome
+from ..database.migrations import MIGRATIONS
 from ..storage.audit_log import append_event
-from ..storage.database import MIGRATIONS
 from .archive import Header, disk_errors, read_archive
 from .snapshot import check_database
 

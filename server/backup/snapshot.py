@@ -22,8 +22,9 @@ from ...core.configuration import load
 from ...core.files import sync_folder
 from ...errors import ConfigError, Corrupt, DiskFull, StoreError
 from ..config import ServerConfig, ServerHome
+from ..database import Store
+from ..database.migrations import MIGRATIONS
 from ..storage.audit_log import verify_audit_log
-from ..storage.database import MIGRATIONS, Store
 from ..storage.records import ALIVE
 from ..storage.runs import RunRecords
 from .archive import BLOBS, DATABASE, REQUIRED, Header, disk_errors, is_archived, read_archive, write_archive

@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import hashlib
 import json
-import sqlite3
 from collections.abc import Mapping
 
 from ...errors import Corrupt
-from .database import Store
+from ..database import Connection, Store
 
 GENESIS = "0" * 64  # the previous digest of the first entry
 
 
-def append_event(db: sqlite3.Connection, unix_seconds: float, name: str, fields: Mapping[str, object]) -> None:
+def append_event(db: Connection, unix_seconds: float, name: str, fields: Mapping[str, object]) -> None:
     """Append an entry. Call this inside the transaction that makes the logged change."""
     last = db.execute("SELECT digest FROM events ORDER BY seq DESC LIMIT 1").fetchone()
     text = json.dumps(dict(fields), sort_keys=True, separators=(",", ":"), default=str)

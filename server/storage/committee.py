@@ -7,7 +7,6 @@ these participations to "asked".
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import lru_cache
@@ -17,8 +16,8 @@ from ...committee.protocol.header import ContributionHeader
 from ...core.clock import Clock
 from ...errors import InvalidUpdate, NotFound
 from ...protos.messages import Phase, Work
+from ..database import Connection, Store
 from .audit_log import append_event
-from .database import Store
 from .participations import mark_absent, mark_rejected
 
 
@@ -178,7 +177,7 @@ class CommitteeRecords:
             fields = {**_describe_stage(descriptor), "members": members, "suspects": suspects or ()}
             append_event(db, self.clock.now(), name, fields)
 
-    def _request_contributions(self, db: sqlite3.Connection, descriptor: RoundDescriptor) -> None:
+    def _request_contributions(self, db: Connection, descriptor: RoundDescriptor) -> None:
         key = (descriptor.run, descriptor.round)
         sites = db.execute("SELECT site FROM participations WHERE run = ? AND round = ? AND phase = 'train'", key)
         _ask_again(db, Work(*key, Phase.TRAIN), [site for (site,) in sites])
@@ -190,7 +189,7 @@ def _describe_stage(descriptor: RoundDescriptor) -> dict[str, object]:
     return {"run": descriptor.run, "round": descriptor.round, "stage": descriptor.stage.name.lower()}
 
 
-def _ask_again(db: sqlite3.Connection, work: Work, sites: Collection[str]) -> None:
+def _ask_again(db: Connection, work: Work, sites: Collection[str]) -> None:
     db.executemany(
         "UPDATE participations SET verdict = 'asked', sha256 = NULL, contribution = NULL "
         "WHERE run = ? AND round = ? AND phase = ? AND site = ? AND verdict = 'accepted'",

@@ -7,7 +7,6 @@ Stored names: the phase "mix" averages neighbours' models, and "unite" is the gl
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -15,8 +14,8 @@ from types import MappingProxyType
 from ...aggregators.gossip.topology import Graph
 from ...core.clock import Clock
 from ...protos.messages import Evaluation, Phase, Work
+from ..database import Connection, Store
 from .audit_log import append_event
-from .database import Store
 from .participations import ask, mark_absent
 from .records import HANDED_ON, Round, round_from
 
@@ -164,7 +163,7 @@ class GossipRecords:
         return round_from(row)
 
 
-def _accept(db: sqlite3.Connection, work: Work, reports: Mapping[str, Evaluation]) -> None:
+def _accept(db: Connection, work: Work, reports: Mapping[str, Evaluation]) -> None:
     """Record the sites' model reports. A site without a model reports the initial digest, which is stored as NULL."""
     db.executemany(
         "UPDATE participations SET verdict = 'accepted', num_examples = ?, metrics = ?, seal = ?, "
@@ -186,13 +185,13 @@ def _accept(db: sqlite3.Connection, work: Work, reports: Mapping[str, Evaluation
     )
 
 
-def _mark_departed(db: sqlite3.Connection, work: Work, left: set[str]) -> None:
+def _mark_departed(db: Connection, work: Work, left: set[str]) -> None:
     """Record the sites that passed their model to neighbours and left, so they need not mix."""
     ask(db, work, left)
     mark_absent(db, work, dict.fromkeys(left, "the site left after passing its model to its neighbours"), HANDED_ON)
 
 
-def _assign_merge(db: sqlite3.Connection, run: str, number: int, members: Iterable[str]) -> None:
+def _assign_merge(db: Connection, run: str, number: int, members: Iterable[str]) -> None:
     """Assign a new global merge attempt to ``members``, and mark the other pending sites absent."""
     sites = set(members)
     db.execute(

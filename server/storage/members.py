@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sqlite3
 from dataclasses import dataclass
 from enum import StrEnum
 
 from ...privacy.pki.identity import Role
+from ..database import Row
 
 
 class MemberState(StrEnum):
@@ -47,7 +47,7 @@ class Member:
     signing_key: bytes = b""
 
 
-def member_from(row: sqlite3.Row) -> Member:
+def member_from(row: Row) -> Member:
     """Convert a row of the ``members`` table."""
     return Member(
         name=row["name"],

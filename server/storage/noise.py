@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sqlite3
-
-from .database import Store
+from ..database import Connection, Store
 from .records import NoisedRelease
 
 
@@ -28,7 +26,7 @@ def count_uncharged_losses(store: Store, run: str) -> int:
     return int(store.query(sql, run)[0][0])
 
 
-def record_release(db: sqlite3.Connection, run: str, number: int, noised: NoisedRelease) -> None:
+def record_release(db: Connection, run: str, number: int, noised: NoisedRelease) -> None:
     """Record a noised release and delete the seeds that are no longer needed. Call this in the round's transaction."""
     db.execute(
         "UPDATE rounds SET account = ?, next_clip_norm = ? WHERE run = ? AND number = ?",
@@ -46,6 +44,6 @@ def to_audit_fields(noised: NoisedRelease | None) -> dict[str, str]:
     return {"account": noised.account} if noised else {}
 
 
-def forget_secrets(db: sqlite3.Connection, run: str) -> None:
+def forget_secrets(db: Connection, run: str) -> None:
     """Delete all noise seeds of a run. Call this in the transaction that ends the run."""
     db.execute("DELETE FROM noise_secrets WHERE run = ?", (run,))

@@ -6,7 +6,6 @@ The module-level functions run inside the caller's transaction.
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -14,8 +13,8 @@ from types import MappingProxyType
 from ...core.clock import Clock
 from ...errors import InvalidUpdate
 from ...protos.messages import CountedUpdate, Phase, UploadHeader, Work
+from ..database import Connection, Store
 from .audit_log import append_event
-from .database import Store
 from .records import EXCLUDED, Participation, UpdateScore, Verdict, participation_from
 
 _NONE: Mapping[str, int] = MappingProxyType({})
@@ -203,7 +202,7 @@ class ParticipationRecords:
             )
 
 
-def ask(db: sqlite3.Connection, work: Work, cohort: Iterable[str], clocks: Mapping[str, int] = _NONE) -> None:
+def ask(db: Connection, work: Work, cohort: Iterable[str], clocks: Mapping[str, int] = _NONE) -> None:
     """Assign ``work`` to a cohort, leaving existing participations unchanged."""
     db.executemany(
         "INSERT INTO participations "
@@ -213,7 +212,7 @@ def ask(db: sqlite3.Connection, work: Work, cohort: Iterable[str], clocks: Mappi
     )
 
 
-def mark_absent(db: sqlite3.Connection, work: Work, absent: Mapping[str, str], code: str = "") -> None:
+def mark_absent(db: Connection, work: Work, absent: Mapping[str, str], code: str = "") -> None:
     """Mark sites absent, each with its reason, unless they have already responded."""
     db.executemany(
         "UPDATE participations SET verdict = 'absent', code = ?, reason = ? "
@@ -222,7 +221,7 @@ def mark_absent(db: sqlite3.Connection, work: Work, absent: Mapping[str, str], c
     )
 
 
-def mark_rejected(db: sqlite3.Connection, work: Work, code: str, rejected: Mapping[str, str]) -> None:
+def mark_rejected(db: Connection, work: Work, code: str, rejected: Mapping[str, str]) -> None:
     """Reject the responses of these sites, each with its reason."""
     db.executemany(
         "UPDATE participations SET verdict = 'rejected', code = ?, reason = ? "
@@ -232,7 +231,7 @@ def mark_rejected(db: sqlite3.Connection, work: Work, code: str, rejected: Mappi
 
 
 def mark_combined(
-    db: sqlite3.Connection, run: str, number: int, updates: Iterable[tuple[int, str]], phase: Phase = Phase.TRAIN
+    db: Connection, run: str, number: int, updates: Iterable[tuple[int, str]], phase: Phase = Phase.TRAIN
 ) -> None:
     """Record that round ``number`` aggregates these buffered updates, given as (round of assignment, site)."""
     db.executemany(
@@ -241,7 +240,7 @@ def mark_combined(
     )
 
 
-def mark_invalid(db: sqlite3.Connection, run: str, number: int) -> None:
+def mark_invalid(db: Connection, run: str, number: int) -> None:
     """Attribute the invalid updates received since the last close to round ``number``, whenever they were assigned."""
     db.execute(
         "UPDATE participations SET combined_in = ? WHERE run = ? AND phase = 'train' AND verdict = 'rejected' "
@@ -251,7 +250,7 @@ def mark_invalid(db: sqlite3.Connection, run: str, number: int) -> None:
 
 
 def mark_aborted(
-    db: sqlite3.Connection, work: Work, code: str, reason: str, summed: Iterable[str], blamed: Iterable[str]
+    db: Connection, work: Work, code: str, reason: str, summed: Iterable[str], blamed: Iterable[str]
 ) -> None:
     """Record the sites in an aggregate that was aborted after unmasking, and reject those that corrupted it."""
     db.executemany(
@@ -262,7 +261,7 @@ def mark_aborted(
     mark_rejected(db, work, code, dict.fromkeys(blamed, reason))
 
 
-def record_counted(db: sqlite3.Connection, run: str, number: int, scores: Mapping[str, UpdateScore]) -> None:
+def record_counted(db: Connection, run: str, number: int, scores: Mapping[str, UpdateScore]) -> None:
     """Record the updates that round ``number`` counts, each under the round in which it was trained.
 
     In asynchronous secure aggregation, that is the round of the ``prepare`` assignment.
@@ -281,7 +280,7 @@ def record_counted(db: sqlite3.Connection, run: str, number: int, scores: Mappin
     )
 
 
-def record_scores(db: sqlite3.Connection, run: str, scores: Mapping[str, UpdateScore]) -> None:
+def record_scores(db: Connection, run: str, scores: Mapping[str, UpdateScore]) -> None:
     """Record each update's weight and score, and reject the updates that the aggregation rule excluded."""
     db.executemany(
         "UPDATE participations SET weight = ?, score = ? WHERE run = ? AND round = ? AND phase = 'train' AND site = ?",

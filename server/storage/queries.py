@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-import sqlite3
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -14,8 +13,8 @@ from ...core.clock import Clock
 from ...errors import RunStateError
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
+from ..database import Connection, Row, Store
 from .audit_log import append_event
-from .database import Store
 from .records import Verdict
 
 
@@ -158,16 +157,16 @@ class QueryRecords:
             self._event(db, "query_failed", query=id, reason=reason)
         return self.find(id)
 
-    def _move(self, db: sqlite3.Connection, id: str, change: str, values: tuple[object, ...]) -> None:
+    def _move(self, db: Connection, id: str, change: str, values: tuple[object, ...]) -> None:
         sql = f"UPDATE queries SET {change} WHERE id = ? AND state IN (?, ?)"  # noqa: S608
         if not db.execute(sql, (*values, id, *UNFINISHED)).rowcount:
             raise RunStateError(f"query {id} has ended")
 
-    def _event(self, db: sqlite3.Connection, event: str, /, **fields: object) -> None:
+    def _event(self, db: Connection, event: str, /, **fields: object) -> None:
         append_event(db, self.clock.now(), event, fields)
 
 
-def _query_from(row: sqlite3.Row) -> StoredQuery:
+def _query_from(row: Row) -> StoredQuery:
     return StoredQuery(
         id=row["id"],
         state=QueryState(row["state"]),
@@ -180,5 +179,5 @@ def _query_from(row: sqlite3.Row) -> StoredQuery:
     )
 
 
-def _asked_site_from(row: sqlite3.Row) -> AskedSite:
+def _asked_site_from(row: Row) -> AskedSite:
     return AskedSite(row["site"], Verdict(row["verdict"]), row["code"], row["reason"])

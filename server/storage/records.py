@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -16,6 +15,7 @@ from typing import Any, Literal
 from ...plan import Plan, Protection
 from ...privacy.secagg.planning.fallback import replace_mode
 from ...protos.messages import Phase
+from ..database import Row
 
 
 class RunState(StrEnum):
@@ -223,7 +223,7 @@ def _parse_plan(text: str) -> Plan:
     return Plan.model_validate_json(text)
 
 
-def run_from(row: sqlite3.Row) -> Run:
+def run_from(row: Row) -> Run:
     """Convert a row of the ``runs`` table."""
     return Run(
         id=row["id"],
@@ -240,7 +240,7 @@ def run_from(row: sqlite3.Row) -> Run:
     )
 
 
-def round_from(row: sqlite3.Row) -> Round:
+def round_from(row: Row) -> Round:
     """Convert a row of the ``rounds`` table."""
     return _parse_round(tuple(row.keys()), tuple(row))
 
@@ -255,7 +255,7 @@ def _parse_round(names: tuple[str, ...], row: tuple[Any, ...]) -> Round:
     return Round(**values | {"available": frozenset(values["available"])})
 
 
-def participation_from(row: sqlite3.Row) -> Participation:
+def participation_from(row: Row) -> Participation:
     """Convert a row of the ``participations`` table."""
     return Participation(
         site=row["site"],

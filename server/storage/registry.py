@@ -6,7 +6,6 @@ certificates remain invalid, because authorisation checks the member's current k
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -16,8 +15,8 @@ from ...privacy.pki.identity import Identity, Role
 from ...privacy.secagg.crypto.keys import KEY_BYTES
 from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.secrets import Secret, matches, new_token, token_hash
+from ..database import Connection, Row, Store
 from .audit_log import append_event
-from .database import Store
 from .members import Member, MemberState, Renewal, member_from
 from .renewals import Renewals
 
@@ -327,7 +326,7 @@ class Registry:
             self._event(db, f"{member.role}_signs", name=member.name, signing_key=signing_key.hex())
         return self.member(member.role, member.name)
 
-    def _find_invitation(self, secret: Secret) -> sqlite3.Row:
+    def _find_invitation(self, secret: Secret) -> Row:
         # Compare with every stored hash in constant time, so that timing reveals nothing about a match.
         found = None
         for row in self._store.query("SELECT * FROM invitations"):
@@ -337,12 +336,12 @@ class Registry:
             raise TokenRefused("the server does not know this invitation", hint="ask the operator for a new one")
         return found
 
-    def _event(self, db: sqlite3.Connection, event: str, /, **fields: object) -> None:
+    def _event(self, db: Connection, event: str, /, **fields: object) -> None:
         self._known.clear()
         append_event(db, self._clock.now(), event, fields)
 
 
-def update_reputations(db: sqlite3.Connection, rejected: Mapping[str, bool], memory: float) -> None:
+def update_reputations(db: Connection, rejected: Mapping[str, bool], memory: float) -> None:
     """Update each scored site's rejection rate, with decay ``memory``. Call this in the round's final transaction."""
     db.executemany(
         "UPDATE members SET rejection_rate = ? * rejection_rate + ?, rounds_judged = rounds_judged + 1 "

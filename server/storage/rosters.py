@@ -18,8 +18,8 @@ from ...errors import (
 )
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.crypto.signing import site_id
+from ..database import Store
 from .audit_log import append_event
-from .database import Store
 from .registry import Registry
 
 MAX_ROSTER_BYTES: Final = 512 << 10  # 16,000 sites; fits in one session message together with a descriptor

@@ -15,6 +15,7 @@ from ...protos.messages import Hello, Receipt, UploadHeader
 from ...server.analytics.runner import QueryRunner
 from ...server.assembly import build_federation
 from ...server.config import ServerConfig, ServerHome
+from ...server.database import Store
 from ...server.federation import Federation
 from ...server.gossip.relay import Relay
 from ...server.rounds.assignments import find_broadcast, may_fetch
@@ -23,7 +24,6 @@ from ...server.rounds.uploads import UploadReceiver
 from ...server.runs import RunManager
 from ...server.services.site_messages import SessionHandler
 from ...server.sessions import LiveSession
-from ...server.storage.database import Store
 
 MODELS_KEPT = 32  # size of the in-memory model cache
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import sqlite3
 import sys
 import threading
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from typing import Any
 
 from foedus.cli import main
 from foedus.server import app
-from foedus.server.storage import database as store
+from foedus.server.database import Connection, store
 from short_messages import shorten
 
 ORDERS = Path(sys.argv[1])
@@ -75,7 +74,7 @@ def count_transactions() -> None:
     real = store.Store.transaction
 
     @contextmanager
-    def counted(self: store.Store, name: str) -> Iterator[sqlite3.Connection]:
+    def counted(self: store.Store, name: str) -> Iterator[Connection]:
         if name == "creating a run":
             STEPS.begin()
         with real(self, name) as db:

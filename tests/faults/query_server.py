@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import sqlite3
 import sys
 import time
 from collections.abc import Iterator
@@ -20,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from foedus.cli import main
-from foedus.server.storage import database as store
+from foedus.server.database import Connection, store
 from foedus.server.storage import queries as query_records
 
 ORDERS = Path(sys.argv[1])
@@ -38,7 +37,7 @@ def watch_transactions() -> None:
     real = store.Store.transaction
 
     @contextmanager
-    def watched(self: store.Store, name: str) -> Iterator[sqlite3.Connection]:
+    def watched(self: store.Store, name: str) -> Iterator[Connection]:
         if name in ("creating a query", "creating a run") and (ORDERS / "kill").exists():
             WANTED[:] = json.loads((ORDERS / "kill").read_text())
             (ORDERS / "kill").unlink()

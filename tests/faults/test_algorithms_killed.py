@@ -27,7 +27,7 @@ EPOCHS = {"epochs": 1, "learning_rate": 0.05}  # 5 to 16 steps
 KILLED_AT_COMMIT = f"""
 import os, runpy, signal
 from contextlib import contextmanager
-from foedus.server.storage.database import Store
+from foedus.server.database import Store
 real = Store.transaction
 
 @contextmanager

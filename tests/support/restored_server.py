@@ -14,7 +14,7 @@ from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.server.backup.restore import restore_backup
 from foedus.server.backup.snapshot import create_backup
-from foedus.server.storage.database import Store
+from foedus.server.database import Store
 from foedus.simulations.local import free_port
 from loopback import loopback
 from real_sites import enrolled, serving

@@ -24,8 +24,8 @@ from foedus.server.backup.restore import restore_backup
 from foedus.server.backup.snapshot import create_backup
 from foedus.server.commands.init import initialise
 from foedus.server.config import ServerHome
+from foedus.server.database import Store
 from foedus.server.storage.audit_log import verify_audit_log
-from foedus.server.storage.database import Store
 from foedus.server.storage.records import ALIVE, RunState
 from foedus.server.storage.registry import Registry
 from foedus.server.storage.runs import RunRecords

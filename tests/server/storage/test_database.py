@@ -7,9 +7,9 @@ import sqlite3
 import pytest
 from foedus.core.clock import ManualClock
 from foedus.errors import Corrupt, SchemaTooNew, StoreError
-from foedus.server.storage import database as store_module
+from foedus.server.database import Store, migrations
+from foedus.server.database.migrations import MIGRATIONS
 from foedus.server.storage.audit_log import append_event, verify_audit_log
-from foedus.server.storage.database import MIGRATIONS, Store
 
 
 @pytest.fixture
@@ -44,10 +44,10 @@ def test_an_older_file_is_migrated_and_a_broken_migration_changes_nothing(tmp_pa
     path = tmp_path / "foedus.db"
     Store(path).close()
     newer = (*MIGRATIONS, "CREATE TABLE extra (x TEXT) STRICT;")
-    monkeypatch.setattr(store_module, "MIGRATIONS", (*newer, "CREATE TABLE half (x TEXT); THIS IS NOT SQL;"))
+    monkeypatch.setattr(migrations, "MIGRATIONS", (*newer, "CREATE TABLE half (x TEXT); THIS IS NOT SQL;"))
     with pytest.raises(StoreError):
         Store(path)
-    monkeypatch.setattr(store_module, "MIGRATIONS", newer)
+    monkeypatch.setattr(migrations, "MIGRATIONS", newer)
     store = Store(path)
     assert store.query("SELECT * FROM extra") == []
     assert store.query("SELECT name FROM sqlite_master WHERE name = 'half'") == []

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from foedus.core.clock import ManualClock
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
+from foedus.server.database import Store
+from foedus.server.database.migrations import MIGRATIONS
 from foedus.server.storage.audit_log import verify_audit_log
-from foedus.server.storage.database import MIGRATIONS, Store
 from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.queries import QueryRecords
 from foedus.server.storage.runs import RunRecords

@@ -9,8 +9,8 @@ import pytest
 from foedus.core.clock import ManualClock
 from foedus.plan import Plan
 from foedus.protos.messages import Phase, UploadHeader, Work
-from foedus.server.storage import database as store_module
-from foedus.server.storage.database import MIGRATIONS, Store
+from foedus.server.database import Store, migrations
+from foedus.server.database.migrations import MIGRATIONS
 from foedus.server.storage.participations import ParticipationRecords
 from foedus.server.storage.records import RoundState, Verdict, with_protection
 from foedus.server.storage.registry import Registry
@@ -130,7 +130,7 @@ def test_a_run_under_another_protection_has_no_fallback_left(records):
 
 def test_rounds_of_an_older_file_have_the_protection_of_their_plan(tmp_path, monkeypatch):
     path = tmp_path / "foedus.db"
-    monkeypatch.setattr(store_module, "MIGRATIONS", MIGRATIONS[:3])
+    monkeypatch.setattr(migrations, "MIGRATIONS", MIGRATIONS[:3])
     Store(path).close()
     run = "0123456789ab"
     with sqlite3.connect(path) as db:
@@ -149,7 +149,7 @@ def test_rounds_of_an_older_file_have_the_protection_of_their_plan(tmp_path, mon
             (run,),
         )
     db.close()
-    monkeypatch.setattr(store_module, "MIGRATIONS", MIGRATIONS)
+    monkeypatch.setattr(migrations, "MIGRATIONS", MIGRATIONS)
     store = Store(path)
     assert RoundRecords(store, ManualClock()).last(run).protection == "masks"
     (part,) = ParticipationRecords(store, ManualClock()).in_phase(run, 1, Phase.TRAIN)

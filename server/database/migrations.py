@@ -1,18 +1,14 @@
-"""SQLite database of the server: schema migrations and named transactions on one connection in WAL mode.
+"""Schema of the server's database, as a sequence of migrations that serve both back ends.
+
+To change the schema, append a script. Write it for SQLite, with the types TEXT, INTEGER, REAL and BLOB and the portable
+SQL of ``dialect``, which translates it for PostgreSQL. Give each table a primary key, and create it after the tables
+that it refers to. PostgreSQL does not fill in an ``INTEGER PRIMARY KEY``, so each INSERT supplies it.
 
 ``storage.records`` explains the columns of runs, rounds and participations. ``events`` is the audit log, ``verdict`` a
 participation status, ``words`` a masked vector, and ``peer_card`` a site's signed peer record for gossip.
 """
 
 from __future__ import annotations
-
-import sqlite3
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
-
-from ...core.files import is_fsync_enabled
-from ...errors import Corrupt, DiskFull, NotFound, SchemaTooNew, StoreError
 
 MIGRATIONS: tuple[str, ...] = (
     """
@@ -288,94 +284,3 @@ MIGRATIONS: tuple[str, ...] = (
     ) STRICT;
     """,
 )
-
-
-class Store:
-    """An open database. Use it only on the event loop's thread, and keep transactions short.
-
-    ``read_only`` skips migrations and is safe while a server is running.
-
-    Raises:
-        SchemaTooNew: A newer version of foedus wrote the file.
-        Corrupt: The file is not a valid database.
-    """
-
-    def __init__(self, path: Path, *, read_only: bool = False) -> None:
-        self.path = path
-        with _translate_errors("opening the database"):
-            mode = "ro" if read_only else "rwc"
-            uri = f"{path.absolute().as_uri()}?mode={mode}"
-            self._connection = sqlite3.connect(uri, uri=True, isolation_level=None)
-            try:
-                self._connection.row_factory = sqlite3.Row
-                if read_only:
-                    return
-                # Applies to a new database. A commit changes a few short rows, but writes whole pages.
-                self._connection.execute("PRAGMA page_size = 1024")
-                self._connection.execute("PRAGMA journal_mode = WAL")
-                self._connection.execute(f"PRAGMA synchronous = {'FULL' if is_fsync_enabled() else 'OFF'}")
-                self._connection.execute("PRAGMA foreign_keys = ON")
-                self._connection.execute("PRAGMA secure_delete = ON")
-                self._connection.execute("PRAGMA busy_timeout = 5000")
-                self._migrate()
-            except BaseException:
-                self._connection.close()
-                raise
-
-    def close(self) -> None:
-        self._connection.close()
-
-    def query(self, sql: str, *values: object) -> list[sqlite3.Row]:
-        """Return the rows of a SELECT statement."""
-        with _translate_errors("reading the database"):
-            return self._connection.execute(sql, values).fetchall()
-
-    def find_by_prefix(self, id: str, table: str, kind: str, hint: str) -> sqlite3.Row:
-        """Return the only row whose id starts with ``id``, or raise NotFound. ``kind`` names a row in the error."""
-        sql = f"SELECT * FROM {table} WHERE substr(id, 1, ?) = ?"  # noqa: S608  (our own tables)
-        rows = self.query(sql, len(id), id) if id else []
-        if len(rows) != 1:
-            found = f"more than one {kind}" if rows else f"no {kind}"
-            raise NotFound(f"{found} has an id beginning with {id[:64]!r}", hint=hint)
-        return rows[0]
-
-    @contextmanager
-    def transaction(self, name: str) -> Iterator[sqlite3.Connection]:
-        """Run the block as one transaction, which is durable when the block exits.
-
-        Raises:
-            DiskFull, StoreError: The transaction was rolled back. The message starts with ``name``.
-        """
-        with _translate_errors(name):
-            self._connection.execute("BEGIN IMMEDIATE")
-            try:
-                yield self._connection
-                self._connection.execute("COMMIT")
-            except BaseException:
-                if self._connection.in_transaction:
-                    self._connection.execute("ROLLBACK")
-                raise
-
-    def _migrate(self) -> None:
-        version = self._connection.execute("PRAGMA user_version").fetchone()[0]
-        newest = len(MIGRATIONS)
-        if version > newest:
-            raise SchemaTooNew(
-                f"{self.path} has schema version {version}, but this foedus supports up to {newest}",
-                hint="start the foedus version that wrote it, or a newer one",
-            )
-        for number, script in enumerate(MIGRATIONS[version:], version + 1):
-            self._connection.executescript(f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {number}; COMMIT;")
-
-
-@contextmanager
-def _translate_errors(action: str) -> Iterator[None]:
-    try:
-        yield
-    except sqlite3.Error as error:
-        text = str(error)
-        if "full" in text or "disk I/O" in text:
-            raise DiskFull(f"{action}: {text}", hint="free some space; the run can then be resumed") from error
-        if isinstance(error, sqlite3.DatabaseError) and ("not a database" in text or "malformed" in text):
-            raise Corrupt(f"{action}: {text}", hint="restore the home directory from a backup") from error
-        raise StoreError(f"{action}: {text}") from error

@@ -1,0 +1,6 @@
+"""The server's database: one schema and one set of queries, on SQLite or PostgreSQL."""
+
+from .backend import Backend, Connection, Cursor, Row
+from .store import Store, open_backend, open_store
+
+__all__ = ["Backend", "Connection", "Cursor", "Row", "Store", "open_backend", "open_store"]
