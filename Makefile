@@ -26,7 +26,7 @@ help:
 	@echo 'make test    run the quick tests, which cover every feature; ARGS="-k layout" selects some'
 	@echo '             test-slow: exhaustive sweeps and long runs; test-all: both tiers, Slurm, Chromium and Flower'
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
-	@echo 'make services  install PostgreSQL, SeaweedFS and Helm for their tests; make test also tries to'
+	@echo 'make services  install PostgreSQL, SeaweedFS, Helm and Kubernetes for tests; make test also tries to'
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
 	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
 	@echo 'make flower  run the tests that need Flower'

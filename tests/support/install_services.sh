@@ -29,13 +29,17 @@ if ! has initdb && ! compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null; t
     fi
 fi
 
-prefix=build/services
-if ! { has weed && has helm; } && ! { [ -x $prefix/bin/weed ] && [ -x $prefix/bin/helm ]; }; then
+prefix=$PWD/build/services
+lacking=()
+for program in weed helm kubectl kube-apiserver etcd; do
+    PATH=$prefix/bin:$PATH has $program || lacking+=("$program")
+done
+if [ ${#lacking[@]} != 0 ]; then
     if conda=$(command -v micromamba || command -v mamba || command -v conda); then
-        "$conda" create --quiet --yes --prefix "$PWD/$prefix" --override-channels --channel conda-forge \
-            'seaweedfs>=4.18' 'kubernetes-helm>=4'
+        "$conda" create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
+            'seaweedfs>=4.18' 'kubernetes-helm>=4' 'kubernetes-server>=1.34' 'kubernetes-client>=1.34' etcd
     else
-        missing "SeaweedFS or Helm is missing. Install micromamba, which fetches both, or put weed and helm on PATH."
+        missing "Missing: ${lacking[*]}. Install micromamba, which fetches them, or put them on PATH."
     fi
 fi
 exit $status

@@ -1,0 +1,58 @@
+# Required: the name given to 'foedus server init'.
+federation: ""
+
+# Required: HOST:PORT of the two servers as sites reach them. The first must lead to the Service RELEASE-0, the second
+# to RELEASE-1. Each Service listens on the port of its address.
+addresses: []
+
+# Required: an existing Secret with the keys authority.key, authority.pem, database-url and storage-url.
+secret: ""
+
+image:
+  # Required: an image built from deploy/Dockerfile.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+service:
+  # A load balancer must pass TCP through, because the server terminates mutual TLS itself.
+  type: LoadBalancer
+  # Annotations of the first and of the second Service.
+  annotations: [{}, {}]
+
+# Further lines of server.toml. See docs/reference/server-config.md.
+extraConfig: ""
+
+# Time that a server waits for transfers in progress when its pod is stopped.
+drainSeconds: 20
+
+# Size limit of each pod's cache of models and updates. See docs/operations/sizing.md.
+cacheSize: 50Gi
+
+resources:
+  requests:
+    cpu: "1"
+    memory: 1Gi
+  limits:
+    memory: 4Gi
+
+# Keep the two servers on different nodes. Turn this off only for a trial on one node.
+separateNodes: true
+
+networkPolicy:
+  enabled: true
+  # Peers, such as Prometheus, that may read /metrics. That port uses plain HTTP.
+  metricsFrom: []
+
+# An existing service account, for storage credentials from a workload identity.
+serviceAccountName: ""
+
+# Additions to the pods, for example to mount the CA certificate of the database.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []

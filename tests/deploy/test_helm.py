@@ -1,0 +1,130 @@
+"""The Helm chart, rendered by Helm and validated by a real Kubernetes API server."""
+
+import json
+import subprocess
+import tomllib
+from pathlib import Path
+
+import foedus
+import pytest
+import yaml
+from api_server import ApiServer, Etcd
+from foedus.server.config import ServerConfig
+from services import find_program
+
+CHART = Path(__file__).resolve().parents[2] / "deploy" / "helm" / "foedus"
+REQUIRED = {
+    "federation": "hospitals",
+    "addresses": ["a.example.org:8443", "b.example.org:443"],
+    "secret": "foedus-home",
+    "image": {"repository": "registry.example.org/foedus"},
+}
+EVERYTHING = {
+    **REQUIRED,
+    "addresses": ["192.0.2.1:30443", "[2001:db8::1]:30444"],
+    "image": {"repository": "foedus", "tag": "1.10", "pullPolicy": "Always", "pullSecrets": [{"name": "registry"}]},
+    "service": {"type": "NodePort", "annotations": [{"example.org/zone": "a"}, {"example.org/zone": "b"}]},
+    "extraConfig": 'log_level = "debug"\n[limits]\nburst = 500\n',
+    "drainSeconds": 300,
+    "separateNodes": False,
+    "networkPolicy": {"metricsFrom": [{"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}]},
+    "serviceAccountName": "storage",
+    "extraEnv": [{"name": "PGSSLROOTCERT", "value": "/etc/database/ca.pem"}],
+    "extraVolumes": [{"name": "database", "configMap": {"name": "database-ca"}}],
+    "extraVolumeMounts": [{"name": "database", "mountPath": "/etc/database"}],
+    "podAnnotations": {"prometheus.io/scrape": "true"},
+    "nodeSelector": {"pool": "servers"},
+    "tolerations": [{"key": "dedicated", "operator": "Exists"}],
+}
+INTERNAL = {**REQUIRED, "service": {"type": "ClusterIP"}, "networkPolicy": {"enabled": False}}
+
+
+def run_template(values):
+    command = [find_program("helm"), "template", "fed", CHART, "--values=-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
+
+
+def render(values):
+    """Return the chart's objects by kind and name."""
+    done = run_template(values)
+    assert done.returncode == 0, done.stderr
+    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout) if one}
+
+
+@pytest.mark.parametrize("values", [REQUIRED, EVERYTHING], ids=["required", "everything"])
+def test_each_address_leads_to_the_listening_port_of_its_own_pod(values):
+    objects = render(values)
+    config = ServerConfig.model_validate(tomllib.loads(objects["ConfigMap", "fed"]["data"]["server.toml"]))
+    pod = objects["StatefulSet", "fed"]["spec"]["template"]
+    ports = {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
+    assert [config.address, *config.other_addresses] == values["addresses"]
+    assert (config.listen, config.web) == (f"0.0.0.0:{ports['grpc']}", f"0.0.0.0:{ports['web']}")
+    assert pod["spec"]["terminationGracePeriodSeconds"] > config.drain_seconds == values.get("drainSeconds", 20)
+    for index, address in enumerate(values["addresses"]):
+        service = objects["Service", f"fed-{index}"]["spec"]
+        assert service["selector"].pop("statefulset.kubernetes.io/pod-name") == f"fed-{index}"
+        assert service["selector"].items() <= pod["metadata"]["labels"].items()
+        assert [(str(p["port"]), p["targetPort"]) for p in service["ports"]] == [(address.rpartition(":")[2], "grpc")]
+
+
+def test_by_default_only_the_mutual_tls_port_is_open():
+    objects = render(REQUIRED)
+    assert objects["NetworkPolicy", "fed"]["spec"]["ingress"] == [{"ports": [{"port": 8443}]}]
+    (container,) = objects["StatefulSet", "fed"]["spec"]["template"]["spec"]["containers"]
+    assert container["image"] == f"registry.example.org/foedus:{foedus.__version__}"
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ({"federation": ""}, "federation"),
+        ({"addresses": ["a.example.org:8443"]}, "addresses"),
+        ({"addresses": ["a.example.org", "b.example.org"]}, "addresses"),
+        ({"secret": ""}, "secret"),
+        ({"replicas": 3}, "replicas"),
+    ],
+)
+def test_invalid_values_are_refused_by_name(change, named):
+    done = run_template(REQUIRED | change)
+    assert done.returncode != 0
+    assert named in done.stderr
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Etcd() as etcd, ApiServer(etcd) as server:
+        yield server
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "values"), [("required", REQUIRED), ("all", EVERYTHING), ("internal", INTERNAL)])
+def test_kubernetes_accepts_the_chart_under_the_restricted_policy(cluster, name, values):
+    def run(*command, input=None):
+        done = cluster.run(*command, f"--namespace={name}", input=input)
+        assert (done.returncode, done.stderr) == (0, "")  # a policy violation is only a warning
+        return done.stdout
+
+    run("kubectl", "create", "namespace", name)
+    run("kubectl", "label", "namespace", name, "pod-security.kubernetes.io/warn=restricted")
+    run("helm", "lint", "--strict", CHART, "--values=-", input=json.dumps(values))
+    run("kubectl", "create", "--dry-run=server", "--validate=strict", "--filename=-", input=run_template(values).stdout)
+    run("helm", "install", "fed", CHART, "--values=-", input=json.dumps(values))
+    read = ("kubectl", "get", "statefulset", "fed", "--output=jsonpath={.spec.template.metadata.annotations}")
+    before = run(*read)
+    run("helm", "upgrade", "fed", CHART, "--values=-", input=json.dumps(values | {"extraConfig": "reflection = true"}))
+    assert run(*read) != before, "a change of settings must restart the pods"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("readOnlyRootFilesystem", "readOnlyRoot", "unknown field"),
+        ("allowPrivilegeEscalation: false", "allowPrivilegeEscalation: true", "would violate PodSecurity"),
+    ],
+)
+def test_the_validation_detects_a_broken_manifest(cluster, old, new, message):
+    cluster.run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/warn=restricted")
+    broken = run_template(REQUIRED).stdout.replace(old, new)
+    done = cluster.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--filename=-", input=broken)
+    assert message in done.stderr
