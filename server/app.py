@@ -90,14 +90,18 @@ async def open_server(home: ServerHome, config: ServerConfig, clock: Clock) -> A
     Raises:
         ConfigError: An address cannot be bound.
         StoreError: The state cannot be opened, or another server holds its lock.
+        DatabaseUnavailable: A commit could not be made durable, which also requests a drain.
     """
     lock_fd = home.lock()
     try:
         warn_if_networked(home.database)
         with closing(Store(home.database)) as store:
-            fed = build_federation(home, config, clock, store)
-            async with _serving(home, fed) as server:
-                yield server
+            draining = asyncio.Event()
+            async with store.group_commit(on_failure=lambda _error: draining.set()):
+                fed = build_federation(home, config, clock, store)
+                await store.flush()  # runs the deletions that recovery has deferred
+                async with _serving(home, fed, draining) as server:
+                    yield server
     finally:
         os.close(lock_fd)
 
@@ -120,19 +124,14 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
 
 
 @asynccontextmanager
-async def _serving(home: ServerHome, fed: Federation) -> AsyncIterator[Server]:
+async def _serving(home: ServerHome, fed: Federation, draining: asyncio.Event) -> AsyncIterator[Server]:
     config, clock = fed.config, fed.clock
     authority = Authority(home, config, clock, fed.registry, fed.metrics)
     access = AccessControl(fed.registry, config.federation, authority.certificate_pem, config.limits)
-    runs, queries, intake, relay, draining = (
-        RunManager(fed),
-        QueryRunner(fed),
-        UploadReceiver(fed),
-        Relay(fed),
-        asyncio.Event(),
-    )
+    runs, queries, intake, relay = RunManager(fed), QueryRunner(fed), UploadReceiver(fed), Relay(fed)
     operations = OperationsService(fed, runs, queries, authority, draining.set)
-    grpc_server = grpc.aio.server(interceptors=[AccessInterceptor(access, fed.metrics)], options=list(SERVER_OPTIONS))
+    interceptor = AccessInterceptor(access, fed.metrics, fed.runs.store.flush)
+    grpc_server = grpc.aio.server(interceptors=[interceptor], options=list(SERVER_OPTIONS))
     enrolment_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(fed, authority), grpc_server)
     handler = SessionHandler(fed, queries, relay, RollbackGuard(fed, runs, read_pem(home.authority_key, "PRIVATE KEY")))
     session_pb2_grpc.add_SessionServicer_to_server(SessionService(handler, access), grpc_server)

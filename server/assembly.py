@@ -67,7 +67,7 @@ def build_federation(home: ServerHome, config: ServerConfig, clock: Clock, store
         sessions=Sessions(),
         secagg=SecAggSessions(SecAggRecords(store), rosters, registry, choose, Inbox(home.inbox)),
         collector=Collector(clock),
-        feed=EventFeed(clock),
+        feed=EventFeed(clock, store.after_flush),
         metrics=new_metrics(__version__),
         activity=ActivityRecorder(store, clock),
         workers=make_workers(config.aggregation),

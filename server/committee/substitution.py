@@ -116,6 +116,7 @@ async def _run_committee(
     locked: dict[int, bytes],
 ) -> Result:
     """Run one job. ``locked`` collects each candidate's first report of a lock, by index, over the stage's jobs."""
+    await fed.runs.store.flush()  # as a member, the server locks the stage to these uploads in a file of its own
     descriptor, committee = stage.descriptor, fed.rosters.committee(stage.roster_version)
     assert committee is not None and stage.uploads is not None  # noqa: S101, PT018  (the stage was opened and fixed)
     job = CommitteeJob(

@@ -2,7 +2,7 @@
 
     open -> COLLECTING -collect-> CLOSED -combine-> COMMITTED -evaluate-> EVALUATED
 
-Each state is stored before the next step begins. A server that is killed at any point resumes the round with the
+Each state is durable before the next step begins. A server that is killed at any point resumes the round with the
 updates it already has, and produces a byte-identical model.
 """
 
@@ -92,6 +92,7 @@ async def run_round(fed: Federation, run: Run) -> Round:
         (RoundState.COMMITTED, "evaluate", coordinator.evaluate),
     ):
         if round.state is state:
+            await fed.runs.store.flush()
             started = fed.clock.monotonic()
             round = await step(fed, run, round)
             if round.state is state and state is not RoundState.COMMITTED:  # the step must be retried

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from ...errors import SchemaTooNew
+from ..durability.group_commit import WriteAheadLog
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -99,6 +101,13 @@ class Backend(Connection, ABC):
     @abstractmethod
     def open_reader(self) -> Backend:
         """Open another, read-only connection to the database, for use in the calling thread."""
+
+    @abstractmethod
+    def open_log(self, write_lock: AbstractContextManager[object]) -> WriteAheadLog:
+        """Stop commits from waiting for the disk, and return the log that syncs them.
+
+        The caller holds ``write_lock`` during each transaction.
+        """
 
     @abstractmethod
     def close(self) -> None:

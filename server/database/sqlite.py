@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 from ...core.files import is_fsync_enabled
 from ...errors import Corrupt, DiskFull, StoreError
+from ..durability.sqlite_log import SqliteLog
 from .backend import Backend, Cursor, replace_surrogates
 
 
@@ -70,6 +72,9 @@ class SQLiteBackend(Backend):
 
     def open_reader(self) -> SQLiteBackend:
         return SQLiteBackend(self.path, read_only=True)
+
+    def open_log(self, write_lock: AbstractContextManager[object]) -> SqliteLog:
+        return SqliteLog(self.path, self._connection, write_lock)
 
     def close(self) -> None:
         self._connection.close()

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
+from ...core.files import is_fsync_enabled
 from ...errors import NotFound, StoreError
 from ..config import ServerConfig, ServerHome
+from ..durability.group_commit import GroupCommit
 from . import migrations
 from .backend import Backend, Connection, Row
 from .sqlite import SQLiteBackend
@@ -28,6 +31,7 @@ class Store:
 
     def __init__(self, path: Path | Backend, *, read_only: bool = False) -> None:
         self.backend = path if isinstance(path, Backend) else SQLiteBackend(path, read_only=read_only)
+        self._commits, self._write_lock = GroupCommit(), threading.RLock()
         try:
             if not self.backend.read_only:
                 with self._translate_errors("opening the database"):
@@ -76,21 +80,52 @@ class Store:
     def transaction(self, name: str) -> Iterator[Connection]:
         """Run the block as one transaction, which is durable when the block exits.
 
+        Inside ``group_commit``, it is only visible by then, and durable after the next ``flush``.
+
         Raises:
             DiskFull, StoreError: The transaction was rolled back. The message starts with ``name``.
             DatabaseUnavailable: The connection is lost, and the transaction may or may not have been committed.
         """
         backend = self.backend
+        self._commits.check()
         try:
-            backend.begin()
-            try:
-                yield backend
-                backend.commit()
-            except BaseException:
-                backend.rollback()
-                raise
+            with self._write_lock:
+                backend.begin()
+                try:
+                    yield backend
+                    backend.commit()
+                except BaseException:
+                    backend.rollback()
+                    raise
         except backend.driver_error as error:
             raise backend.translate(error, name) from error
+        self._commits.record_commit()
+
+    @asynccontextmanager
+    async def group_commit(self, on_failure: Callable[[StoreError], object]) -> AsyncIterator[None]:
+        """Let transactions in this block commit without waiting for the disk, and sync them in a thread.
+
+        If a sync fails, ``on_failure`` is called, and every later transaction and flush raises DatabaseUnavailable. So
+        does the block's exit.
+        """
+        if not is_fsync_enabled():
+            yield
+            return
+        with self._translate_errors("opening the database's log"):
+            wal = self.backend.open_log(self._write_lock)
+        async with self._commits.running(wal, on_failure):
+            yield
+
+    async def flush(self) -> None:
+        """Wait until every earlier transaction is durable, or raise DatabaseUnavailable. It is free if all are."""
+        await self._commits.flush()
+
+    def after_flush(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once every earlier transaction is durable: possibly at once, and never if a sync fails.
+
+        Callbacks run in order, before later calls of ``flush`` return. The error of a deferred one is only logged.
+        """
+        self._commits.after_flush(callback)
 
     @contextmanager
     def snapshot(self) -> Iterator[Store]:

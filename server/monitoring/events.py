@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,10 +30,14 @@ class RunEvent:
 
 
 class EventFeed:
-    """Event broadcaster. A watcher that falls ``MAX_BEHIND`` events behind loses the oldest ones."""
+    """Event broadcaster. A watcher that falls ``MAX_BEHIND`` events behind loses the oldest ones.
 
-    def __init__(self, clock: Clock) -> None:
+    An event is logged through ``after_flush``, so that the log reports no commit that a power failure could undo.
+    """
+
+    def __init__(self, clock: Clock, after_flush: Callable[[Callable[[], None]], None] = lambda call: call()) -> None:
         self._clock = clock
+        self._after_flush = after_flush
         self._watchers: set[asyncio.Queue[RunEvent | None]] = set()
 
     def publish(
@@ -49,7 +53,7 @@ class EventFeed:
         """Log an event and send it to every watcher."""
         event = RunEvent(self._clock.now(), name, run, round, site, detail, dict(metrics or {}))
         fields: dict[str, Any] = {"run": run, "round": round, "site": site, "detail": detail, "metrics": metrics}
-        log_event(log, name, **{key: value for key, value in fields.items() if value})
+        self._after_flush(lambda: log_event(log, name, **{key: value for key, value in fields.items() if value}))
         self._broadcast(event)
 
     async def watch(self) -> AsyncGenerator[RunEvent, None]:

@@ -1,4 +1,7 @@
-"""gRPC interceptor that authorises and times each call, and converts errors to statuses."""
+"""gRPC interceptor that authorises and times each call, and converts errors to statuses.
+
+It is also the output barrier: no reply, stream message or status leaves before all earlier commits are durable.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +9,14 @@ import inspect
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
 
 from ...core.logs import log_event
-from ...errors import AccessDenied, FoedusError, ProtocolError
+from ...errors import AccessDenied, DatabaseUnavailable, FoedusError, ProtocolError, ServerUnreachable
 from ...protos.status import TIME_KEY, to_status
 from ..monitoring.metrics import Metrics
 from .access import AccessControl, Context, caller
@@ -26,9 +29,10 @@ Handler = Any  # grpc.RpcMethodHandler: the library gives its attributes no type
 class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # takes none at run time
     """Interceptor that denies every method unless ``AccessControl`` allows it."""
 
-    def __init__(self, access: AccessControl, metrics: Metrics) -> None:
+    def __init__(self, access: AccessControl, metrics: Metrics, flush: Callable[[], Awaitable[None]]) -> None:
         self._access = access
         self._metrics = metrics
+        self._flush = flush
 
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Handler]], details: grpc.HandlerCallDetails
@@ -49,8 +53,10 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
                     if inspect.isawaitable(replies):  # it writes its replies to the context, as Health.Watch does
                         await replies
                         return
-                    async for reply in replies:
-                        yield reply
+                    async with aclosing(replies):
+                        async for reply in replies:
+                            await self._flush()
+                            yield reply
 
             make = (
                 grpc.stream_stream_rpc_method_handler
@@ -84,7 +90,14 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
             caller.set(who)
             context.set_trailing_metadata(((TIME_KEY, f"{self._access.now():.3f}"),))
             with self._access.open_call(who):
-                yield
+                try:
+                    yield
+                except FoedusError:
+                    await self._flush()
+                    raise
+                await self._flush()
+        except DatabaseUnavailable:  # the caller retries, as after a crash
+            await context.abort(*to_status(ServerUnreachable("the server has lost its database and is restarting")))
         except FoedusError as error:
             status, message, metadata = to_status(error)
             if status is grpc.StatusCode.INTERNAL:
