@@ -10,6 +10,7 @@ import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -33,12 +34,13 @@ from ..privacy.pki.identity import Identity
 from ..privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from ..protos.channel import secure_channel
 from ..protos.invitation import Invitation
+from ..protos.locator import SEARCH_SECONDS, ServerLocator, write_addresses
 from ..protos.v1 import enrolment_pb2, enrolment_pb2_grpc
 from .config import SiteConfig, TaskEntry, format_site_toml, validate_tasks
 from .home import Credentials, SiteHome
 from .loading import load_tasks
 from .policy import format_policy_toml
-from .transport.endpoint import find_cause
+from .transport.endpoint import find_first_cause
 from .transport.rpc import translate_rpc_errors
 from .transport.transfer import DOWNLOADS
 
@@ -94,7 +96,8 @@ async def join(
     try:
         certificate = await _poll_certificate(invitation, key, signing_key, clock, pending, sleep, connect)
     except ConnectionFailed as error:
-        cause = await find_cause(error, invitation.address, invitation.authority_pem, clock.now())
+        addresses = (invitation.address, *invitation.other_addresses)
+        cause = await find_first_cause(error, addresses, invitation.authority_pem, clock.now())
         if cause is None:
             raise
         raise cause.error from None
@@ -104,6 +107,7 @@ async def join(
             f"the server certified {identity.role} {identity.name!r}, but "
             f"the invitation is for {invitation.role} {invitation.name!r}"
         )
+    write_addresses(home.other_addresses, invitation.other_addresses)
     write(home.certificate, certificate)
     if identity.role == "operator":
         write(home.address, f"{invitation.address}\n")
@@ -161,7 +165,8 @@ async def recover(
     if not status_only:
         request.request_pem = new_request(current.key_pem, read_identity(current.certificate_pem).name).decode()
     _, anonymous = anonymous_certificate(now, current.key_pem)
-    async with replace(current, certificate_pem=anonymous).channel(address) as channel:
+    locator = home.locate(address, replace(current, certificate_pem=anonymous))
+    async with await locator.connect(min(seconds, SEARCH_SECONDS)) as channel:
         with translate_rpc_errors():
             stub = enrolment_pb2_grpc.EnrolmentStub(channel)
             reply: enrolment_pb2.RecoverReply = await stub.Recover(request, timeout=seconds)
@@ -200,7 +205,8 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
             raise other
     if home.config.exists():
         configured = load(SiteConfig, home.config)
-        if (configured.name, configured.server) != (invitation.name, invitation.address):
+        addresses = (invitation.address, *invitation.other_addresses)
+        if configured.name != invitation.name or configured.server not in addresses:
             raise other
         missing = [name for name, entry in tasks.items() if configured.tasks.get(name) != entry]
         if missing:
@@ -256,12 +262,10 @@ async def _request_certificate(
     invitation: Invitation, request: enrolment_pb2.JoinRequest, clock: Clock, connect: ChannelFactory
 ) -> bytes:
     own_key, own_certificate = anonymous_certificate(clock.now())
-    async with connect(
-        invitation.address,
-        authority_pem=invitation.authority_pem,
-        key_pem=own_key,
-        certificate_pem=own_certificate,
-    ) as channel:
+    open_channel = partial(
+        connect, authority_pem=invitation.authority_pem, key_pem=own_key, certificate_pem=own_certificate
+    )
+    async with await ServerLocator(invitation.address, open_channel, invitation.other_addresses).connect() as channel:
         with translate_rpc_errors():
             stub = enrolment_pb2_grpc.EnrolmentStub(channel)
             reply = await stub.Join(request, timeout=CALL_SECONDS)

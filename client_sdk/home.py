@@ -18,6 +18,7 @@ from ..errors import ConfigError
 from ..modelfile import STORE_NAME
 from ..privacy.pki.signing_keys import parse_public_key, read_signing_key
 from ..protos.channel import SERVER_NAME, secure_channel
+from ..protos.locator import ServerLocator, read_addresses
 
 PIN_ROSTER_KEY = "get the output of 'foedus roster key' from the operator and run 'foedus site pin-roster-key KEY'"
 
@@ -86,6 +87,23 @@ class SiteHome:
     def address(self) -> Path:
         """The file with the server's address in an operator's home, which has no ``site.toml``."""
         return self.path / "address"
+
+    @property
+    def other_addresses(self) -> Path:
+        """The addresses of the server's standbys, as last reported by the server."""
+        return self.path / "other-addresses"
+
+    def locate(self, address: str, credentials: Credentials | None = None) -> ServerLocator:
+        """Return a locator of the active server, given the configured address.
+
+        By default it uses the home's latest credentials, and stores the addresses that the server reports.
+        """
+        return ServerLocator(
+            address,
+            lambda target: (credentials or self.credentials()).channel(target),
+            read_addresses(self.other_addresses),
+            None if credentials else self.other_addresses,
+        )
 
     @property
     def outbox(self) -> Path:

@@ -19,10 +19,11 @@ from ..core.logs import log_event
 from ..core.output import format_time
 from ..errors import AccessDenied, CertificateExpired, ConnectionFailed, FoedusError, VersionMismatch
 from ..privacy.pki.certificates import expires, key_sha256, read_identity, renew_at, serves_peers
+from ..protos.locator import ServerLocator
 from .enrolment import POLL_SECONDS, recover, renew
 from .home import Credentials, SiteHome
 from .transport.backoff import Backoff
-from .transport.endpoint import find_cause
+from .transport.endpoint import find_first_cause
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class CertificateKeeper:
     """
 
     home: SiteHome
-    address: str
+    server: ServerLocator
     channel: Callable[[], grpc.aio.Channel]
     connected: asyncio.Event
     change_channel: Callable[[], Awaitable[None]]
@@ -95,11 +96,11 @@ class CertificateKeeper:
         try:
             renewal = ""
             if self.home.credentials() == credentials:  # otherwise 'foedus site join' has replaced the certificate
-                renewal = (await recover(self.address, self.home, time.time())).renewal
+                renewal = (await recover(self.server.address, self.home, time.time())).renewal
             if self.home.credentials() != credentials:
                 await self._use_new_certificate()
         except FoedusError as error:
-            if cause := await find_cause(error, self.address, credentials.authority_pem, time.time()):
+            if cause := await find_first_cause(error, self.server.addresses, credentials.authority_pem, time.time()):
                 self._report("connection_diagnosed", cause.error)
             elif expires(credentials.certificate_pem) <= time.time():
                 self._report("certificate_expired", describe_expiry(credentials, error))

@@ -200,7 +200,7 @@ async def _read_received(home: SiteHome, source: Path, folder: Path) -> Model:
 
 async def _download(home: SiteHome, run: str, folder: Path, *, best: bool) -> tuple[transfer_pb2.Result, Model]:
     credentials, config = home.credentials(), load(SiteConfig, home.config)
-    async with credentials.channel(config.server) as channel:
+    async with await home.locate(config.server, credentials).connect() as channel:
         with translate_rpc_errors():
             request = transfer_pb2.ResultRequest(run=run, best=best)
             result = await transfer_pb2_grpc.TransferStub(channel).FindResult(request, timeout=WAIT_SECONDS)

@@ -18,8 +18,9 @@ import numpy.typing as npt
 from .. import __version__
 from ..core.clock import SystemClock
 from ..core.logs import log_event
-from ..errors import AccessDenied, ConfigError, FoedusError, StaleRound, VersionMismatch
+from ..errors import AccessDenied, ConfigError, ConnectionFailed, FoedusError, StaleRound, VersionMismatch
 from ..privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, SessionDescriptor
+from ..protos.locator import ServerLocator
 from ..protos.messages import (
     COMMITTEE_VERSION,
     SPLIT_WORKER,
@@ -103,14 +104,16 @@ class ServerConnection:
     member: CommitteeMember = field(init=False)
     certificate: CertificateKeeper = field(init=False)
     connected: asyncio.Event = field(default_factory=asyncio.Event)
+    _server: ServerLocator = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
     _outgoing: asyncio.Queue[SiteMessage | None] | None = field(init=False, default=None)
-    _closing: set[asyncio.Task[None]] = field(default_factory=set)
+    _closing: dict[asyncio.Task[None], grpc.aio.Channel] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        self._server = self.home.locate(self.address)
         self.certificate = CertificateKeeper(
-            self.home, self.address, lambda: self._channel, self.connected, self._change_channel, self.peers is not None
+            self.home, self._server, lambda: self._channel, self.connected, self._change_channel, self.peers is not None
         )
         self.peer_transport = GrpcPeerTransport(
             self.home, self.peers, self.sum_store, SystemClock(), lambda: self._channel, self._send, self._add_progress
@@ -168,7 +171,7 @@ class ServerConnection:
         renewal = asyncio.create_task(self.certificate.run(), name="certificate")
         try:
             while True:
-                failure = await self._run_session({worker, secagg, peers, renewal})
+                failure = await self._find_server() or await self._run_session({worker, secagg, peers, renewal})
                 _require_running(worker, secagg, peers, renewal)
                 if isinstance(failure, FATAL_ERRORS):
                     raise failure
@@ -195,6 +198,21 @@ class ServerConnection:
             await self.member.interrupt()
             await self.split_worker.interrupt()
             await self._channel.close(None)
+
+    async def _find_server(self) -> FoedusError | None:
+        """Move the channel to the active server if there are several; return the error if none answers."""
+        if not self._server.has_standby or self._renewed.is_set():
+            return None
+        left = self._server.current
+        try:
+            channel = await self._server.connect()
+        except (ConnectionFailed, ConfigError) as error:
+            return error
+        if self._server.current == left:
+            self._retire_channel(channel)
+        else:
+            await self._abandon_channels(channel)
+        return None
 
     async def _run_session(self, background: set[asyncio.Task[None]]) -> FoedusError | None:
         """Run one session until it or a background task ends; return the session's error, if any."""
@@ -225,11 +243,15 @@ class ServerConnection:
         renewed = asyncio.create_task(self._renewed.wait())
         outdated = asyncio.create_task(self.member.wait_for_new_record(record))
         registered = asyncio.create_task(self._wait_for_tables(not has_tables))
+        replaced = asyncio.create_task(self._server.wait_for_takeover())
         try:
             await asyncio.wait(
-                {listening, renewed, outdated, registered, *background}, return_when=asyncio.FIRST_COMPLETED
+                {listening, renewed, outdated, registered, replaced, *background}, return_when=asyncio.FIRST_COMPLETED
             )
-            if listening.done():
+            if replaced.done():
+                await self._abandon_channels(self._open_channel())
+                self._renewed.set()  # reconnect at once
+            elif listening.done():
                 listening.result()
             if outdated.done() or registered.done():
                 self._renewed.set()  # reconnect at once, with a new Hello
@@ -244,6 +266,7 @@ class ServerConnection:
             renewed.cancel()
             outdated.cancel()
             registered.cancel()
+            replaced.cancel()
         return None
 
     def _has_tables(self, default: bool = False) -> bool:
@@ -309,6 +332,7 @@ class ServerConnection:
             server_version=welcome.version,
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
+        self._server.learn(welcome.addresses, welcome.instance)
         self.worker.resume_reports(enabled=welcome.accepts_privacy_reports)
         self.backoff.reset()
         self.connected.set()
@@ -349,14 +373,26 @@ class ServerConnection:
     async def _change_channel(self) -> None:
         # Running transfers finish on the old channel. The session moves now, because the server closes it when its
         # original certificate expires.
-        retired, self._channel = self._channel, self._open_channel()
+        self._retire_channel(self._open_channel())
         self._renewed.set()
+
+    def _retire_channel(self, successor: grpc.aio.Channel) -> None:
+        retired, self._channel = self._channel, successor
         closing = asyncio.create_task(retired.close(RETIRED_CHANNEL_SECONDS))
-        self._closing.add(closing)  # the event loop holds only weak references to tasks
-        closing.add_done_callback(self._closing.discard)
+        self._closing[closing] = retired  # the event loop holds only weak references to tasks
+        closing.add_done_callback(self._closing.pop)
+
+    async def _abandon_channels(self, successor: grpc.aio.Channel) -> None:
+        """Move to another server. Calls to the old one may hang, so they are aborted, and their callers repeat them."""
+        log_event(log, "server_changed", address=self._server.current)
+        abandoned, self._channel = [self._channel, *self._closing.values()], successor
+        for closing in self._closing:
+            closing.cancel()  # gRPC must not close a channel twice
+        for channel in abandoned:
+            await channel.close(None)
 
     def _open_channel(self) -> grpc.aio.Channel:
-        return self.home.credentials().channel(self.address)
+        return self.home.credentials().channel(self._server.current)
 
 
 def _require_running(*tasks: asyncio.Task[None]) -> None:

@@ -11,6 +11,7 @@ from urllib.parse import SplitResult, urlsplit
 from ..errors import ConfigError
 
 MAX_ADDRESS_LENGTH = 320
+MAX_ADDRESSES = 8  # of a federation's servers
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?\.?|\[[0-9A-Fa-f:.]+\]")
 
 

@@ -1,6 +1,8 @@
 """Invitations: one line of text with everything that a site needs to enrol.
 
 An invitation carries the whole CA certificate, so the site authenticates the server from the first handshake.
+Release 0.1.0 rejects unknown JSON keys but reads the last value of a repeated one, so each further address is an
+earlier repetition of the key "address".
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from typing import Any, Final
 
 from ..core.inputs import read_text
 from ..errors import ConfigError
-from .address import split_address
+from .address import MAX_ADDRESSES, split_address
 
 PREFIX: Final = "foedus1."
 MAX_TEXT_LENGTH: Final = 8 * 1024
@@ -43,6 +45,7 @@ class Invitation:
         expires: The expiry time in Unix seconds.
         roster_key: The operator's 32-byte Ed25519 public key, which verifies the list of the sites' signing keys (the
             roster), or empty. The operator's machine adds it, never the server.
+        other_addresses: The ``host:port`` of each standby.
     """
 
     address: str
@@ -52,6 +55,7 @@ class Invitation:
     secret: str = field(repr=False)
     expires: float
     roster_key: bytes = b""
+    other_addresses: tuple[str, ...] = ()
 
     def encode(self) -> str:
         """Encode the invitation as one line without spaces."""
@@ -64,7 +68,9 @@ class Invitation:
             "expires": self.expires,
             **({"roster_key": self.roster_key.hex()} if self.roster_key else {}),
         }
-        packed = zlib.compress(json.dumps(values, separators=(",", ":")).encode(), 9)
+        pairs = [*(("address", other) for other in self.other_addresses), *values.items()]
+        content = ",".join(f"{json.dumps(key)}:{json.dumps(value)}" for key, value in pairs)
+        packed = zlib.compress(f"{{{content}}}".encode(), 9)
         return PREFIX + base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
     @staticmethod
@@ -80,7 +86,8 @@ class Invitation:
         if not text.startswith(PREFIX):
             raise ConfigError(f"this is not an invitation: it does not start with {PREFIX!r}", hint=_HINT)
         values = _unpack(text.removeprefix(PREFIX))
-        split_address(values["address"])
+        for address in values["addresses"]:
+            split_address(address)
         if values["role"] not in ("site", "operator"):
             raise ConfigError(f"the invitation is for the unknown role {values['role']!r:.80}", hint=_HINT)
         return Invitation(
@@ -91,6 +98,7 @@ class Invitation:
             values["secret"],
             values["expires"],
             bytes.fromhex(values["roster_key"]),
+            values["addresses"][:-1],
         )
 
 
@@ -145,7 +153,7 @@ def _unpack(text: str) -> dict[str, Any]:
         packed = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
         inflater = zlib.decompressobj()
         content = inflater.decompress(packed, MAX_JSON_BYTES)
-        values = json.loads(content)
+        values, pairs = json.loads(content), json.loads(content, object_pairs_hook=list)
     except (ValueError, binascii.Error, zlib.error, RecursionError):
         raise damaged from None
     if not inflater.eof or inflater.unused_data or not isinstance(values, dict):
@@ -161,4 +169,7 @@ def _unpack(text: str) -> dict[str, Any]:
     # Compare exact types, because ``bool`` is a subclass of ``int``.
     if type(values["expires"]) not in (int, float) or not abs(values["expires"]) < MAX_EXPIRY:
         raise damaged
-    return {**values, "expires": float(values["expires"])}
+    addresses = tuple(value for key, value in pairs if key == "address")
+    if len(addresses) > MAX_ADDRESSES or not all(isinstance(address, str) for address in addresses):
+        raise damaged
+    return {**values, "expires": float(values["expires"]), "addresses": addresses}

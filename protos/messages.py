@@ -202,13 +202,15 @@ class SecureMessage:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The server's answer to Hello."""
+    """The server's answer to Hello. ``LocateReply`` in ``enrolment.proto`` describes the last two fields."""
 
     version: str
     federation: str
     unix_seconds: float
     heartbeat_seconds: float
     accepts_privacy_reports: bool = False
+    addresses: tuple[str, ...] = ()
+    instance: int = 0
 
 
 @dataclass(frozen=True, slots=True)

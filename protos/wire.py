@@ -12,6 +12,7 @@ import math
 from dataclasses import asdict
 
 from ..errors import ProtocolError
+from .address import MAX_ADDRESSES
 from .assignments import assignment_from_pb, assignment_to_pb, counted_from_pb, counted_to_pb, work_from_pb, work_to_pb
 from .bounds import (
     MAX_COMMITTEE_BYTES,
@@ -201,6 +202,8 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
                 unix_seconds=message.unix_seconds,
                 heartbeat_seconds=message.heartbeat_seconds,
                 accepts_privacy_reports=message.accepts_privacy_reports,
+                addresses=message.addresses,
+                instance=message.instance,
             )
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
@@ -254,6 +257,8 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
                 welcome.unix_seconds,
                 beat,
                 welcome.accepts_privacy_reports,
+                tuple(map(printable, welcome.addresses[:MAX_ADDRESSES])),
+                welcome.instance,
             )
         case "assignment":
             return assignment_from_pb(message.assignment)

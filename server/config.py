@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field, PositiveInt, SecretStr
+from pydantic import Field, PositiveInt, SecretStr, field_validator
 
 from ..core.configuration import Settings, load
 from ..core.files import lock_folder
 from ..errors import ConfigError
 from ..plan import Decay, Name
+from ..protos.address import MAX_ADDRESSES, split_address
 
 DAY_SECONDS = 86_400.0
 URL_VARIABLES = {"database": "FOEDUS_DATABASE_URL", "storage": "FOEDUS_STORAGE_URL"}  # by key of server.toml
@@ -74,7 +75,7 @@ class ServerConfig(Settings):
         federation: Name of the federation, included in every certificate.
         listen: ``HOST:PORT`` that the gRPC server binds, for both sites and operators.
         address: ``HOST:PORT`` that sites and operators connect to, included in invitations.
-        other_addresses: ``HOST:PORT`` of each other server on the same database, such as a standby.
+        other_addresses: ``HOST:PORT`` of each standby. Sites and operators learn them from the server.
         hostnames: Additional DNS names or IP addresses for the server's certificate.
         web: ``HOST:PORT`` for ``/livez``, ``/readyz`` and ``/metrics``. These use plain HTTP, so keep it on loopback.
         heartbeat_seconds: Interval between a site's heartbeats.
@@ -107,6 +108,23 @@ class ServerConfig(Settings):
     limits: Limits = Limits()
     reputation: Reputation = Reputation()
     aggregation: Aggregation = Aggregation()
+
+    @field_validator("other_addresses")
+    @classmethod
+    def _check_addresses(cls, addresses: tuple[str, ...]) -> tuple[str, ...]:
+        if len(addresses) >= MAX_ADDRESSES:
+            raise ValueError(f"expected at most {MAX_ADDRESSES - 1} addresses, got {len(addresses)}")
+        for address in addresses:
+            try:
+                split_address(address)
+            except ConfigError as error:
+                raise ValueError(f"{error}; {error.hint}") from None
+        return addresses
+
+    @property
+    def announced_addresses(self) -> tuple[str, ...]:
+        """The addresses that members are told to try. Without a standby there are none."""
+        return (self.address, *self.other_addresses) if self.other_addresses else ()
 
 
 @dataclass(frozen=True, slots=True)

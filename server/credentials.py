@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -15,6 +17,7 @@ from ..errors import AccessDenied, CertificateExpired, ConfigError, ConnectionFa
 from ..privacy.pki.anonymous import anonymous_certificate
 from ..privacy.pki.certificates import expires, new_request, read_identity
 from ..protos.channel import secure_channel
+from ..protos.locator import ServerLocator, read_addresses, write_addresses
 from ..protos.status import from_rpc_error
 from ..protos.v1 import enrolment_pb2, enrolment_pb2_grpc
 
@@ -53,17 +56,31 @@ class OperatorHome:
         return self.folder / "address"
 
     @property
+    def other_addresses(self) -> Path:
+        """Path of the file that lists the addresses of standbys. The server keeps it up to date."""
+        return self.folder / "other-addresses"
+
+    @property
     def roster_key(self) -> Path:
         """Default path of the Ed25519 key that signs rosters."""
         return self.folder / "roster.key"
 
-    def write(self, *, address: str, authority_pem: bytes, key_pem: bytes, certificate_pem: bytes) -> None:
-        """Create the folder and store the server's address and the PEM-encoded credentials."""
+    def write(
+        self,
+        *,
+        address: str,
+        authority_pem: bytes,
+        key_pem: bytes,
+        certificate_pem: bytes,
+        other_addresses: Sequence[str] = (),
+    ) -> None:
+        """Create the folder and store the servers' addresses and the PEM-encoded credentials."""
         private_folder(self.folder)
         write_private(self.key, key_pem)
         write(self.authority, authority_pem)
         write(self.certificate, certificate_pem)
         write(self.address, f"{address}\n")
+        write_addresses(self.other_addresses, other_addresses)
 
     def read_certificate(self) -> bytes:
         """Read the operator's certificate, or raise ConfigError."""
@@ -80,7 +97,17 @@ class OperatorHome:
         )
 
     def channel(self) -> grpc.aio.Channel:
-        """Open a mutual TLS channel to the server as this operator.
+        """Open a mutual TLS channel to the server's first address as this operator.
+
+        Raises:
+            ConfigError: The credentials are missing or malformed.
+            CertificateExpired: The operator's certificate has expired.
+        """
+        locator = self.locate()
+        return locator.open_channel(locator.address)
+
+    def locate(self) -> ServerLocator:
+        """Return a locator that connects to the active server as this operator.
 
         Raises:
             ConfigError: The credentials are missing or malformed.
@@ -89,7 +116,7 @@ class OperatorHome:
         certificate = self.read_certificate()
         if expires(certificate) <= time.time():
             raise self._expired_error(RENEW_LOCALLY)
-        return self._open_channel(certificate)
+        return self._locate(certificate, self.other_addresses)
 
     async def recover(self) -> None:
         """Renew an expired certificate if another operator has approved that. Do nothing if it is valid.
@@ -106,10 +133,10 @@ class OperatorHome:
             certificate_pem=certificate.decode(), request_pem=new_request(key, name).decode()
         )
         try:
-            async with self._open_channel(anonymous_certificate(time.time(), key)[1]) as channel:
+            async with await self._locate(anonymous_certificate(time.time(), key)[1]).connect() as channel:
                 reply = await enrolment_pb2_grpc.EnrolmentStub(channel).Recover(request, timeout=CALL_SECONDS)
-        except grpc.aio.AioRpcError as error:
-            failure = from_rpc_error(error)
+        except (grpc.aio.AioRpcError, ConnectionFailed) as error:
+            failure = error if isinstance(error, ConnectionFailed) else from_rpc_error(error)
             if isinstance(failure, ConnectionFailed | AccessDenied):  # the latter from a server without this call
                 raise self._expired_error(f"check the clock; if it is right, {RENEW_LOCALLY}") from None
             raise failure from None
@@ -128,7 +155,8 @@ class OperatorHome:
         ended = format_time(expires(self.read_certificate()))
         return CertificateExpired(f"the operator certificate in {self.folder} expired on {ended}", hint=hint)
 
-    def _open_channel(self, certificate: bytes) -> grpc.aio.Channel:
+    def _locate(self, certificate: bytes, file: Path | None = None) -> ServerLocator:
         address = read_text(self.address, missing=self._missing_error(self.address)).strip()
         authority = read_pem(self.authority, "CERTIFICATE", missing=self._missing_error(self.authority))
-        return secure_channel(address, authority_pem=authority, key_pem=self.read_key(), certificate_pem=certificate)
+        connect = partial(secure_channel, authority_pem=authority, key_pem=self.read_key(), certificate_pem=certificate)
+        return ServerLocator(address, connect, read_addresses(self.other_addresses), file)

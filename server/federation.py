@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -57,6 +58,7 @@ class Federation:
         permanent_codes: Further error codes of refusals that are not worth waiting for.
         whole_digests: The digests of the whole files of recent round files, computed for older sites.
         started: Start time of the server, in monotonic seconds.
+        instance: A number that differs for every start of a server, by which clients notice a takeover.
     """
 
     config: ServerConfig
@@ -88,6 +90,7 @@ class Federation:
     permanent_codes: frozenset[str] = frozenset()
     whole_digests: dict[str, asyncio.Future[str]] = field(default_factory=dict)
     started: float = field(init=False)
+    instance: int = field(default_factory=time.time_ns)
 
     def __post_init__(self) -> None:
         self.started = self.clock.monotonic()

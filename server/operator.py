@@ -26,6 +26,7 @@ from ..errors import (
     FoedusError,
     PolicyRefused,
     RoundFailed,
+    ServerUnreachable,
     error_classes,
 )
 from ..modelfile import ModelFile
@@ -35,6 +36,7 @@ from ..privacy.analytics.query import Query
 from ..privacy.pki.certificates import new_request, renew_at
 from ..protos.channel import CHUNK_BYTES
 from ..protos.invitation import Invitation
+from ..protos.locator import ServerLocator
 from ..protos.status import from_rpc_error
 from ..protos.v1 import common_pb2, enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
@@ -47,6 +49,9 @@ T = TypeVar("T")
 WRITE_FAILED = "Internal error from Core"  # grpc.aio reports this in place of the server's status
 WAIT_SECONDS = 30.0  # timeout of one long poll for a query
 MAX_LISTED_REFUSALS = 3  # per error message
+REFRESH_SECONDS = 60.0  # between a process's requests for the servers' addresses, which count against the rate limit
+
+_refreshed: dict[Path, float] = {}  # operator's folder -> monotonic time of the last such request
 
 
 @asynccontextmanager
@@ -57,17 +62,51 @@ async def operations(home: OperatorHome) -> AsyncIterator[operations_pb2_grpc.Op
         home: The operator's credentials. The certificate is renewed if it is due.
 
     Raises:
-        ServerUnreachable: The server does not respond.
+        ServerUnreachable: No server responds, or another server has taken over during the block.
     """
     await home.recover()
-    channel = home.channel()
+    locator = home.locate()
+    channel = await locator.connect()
     try:
-        await _renew_if_due(home, channel)
-        yield operations_pb2_grpc.OperationsStub(channel)
+        async with _track_servers(home, locator, channel):
+            await _renew_if_due(home, channel)
+            yield operations_pb2_grpc.OperationsStub(channel)
     except grpc.aio.AioRpcError as error:
         raise from_rpc_error(error) from None
     finally:
         await channel.close(None)
+
+
+@asynccontextmanager
+async def _track_servers(home: OperatorHome, locator: ServerLocator, channel: grpc.aio.Channel) -> AsyncIterator[None]:
+    """Interrupt the block if a standby takes over. If none is known, ask alongside the block whether there is one."""
+    left, refreshed = locator.current, _refreshed.get(home.folder, -REFRESH_SECONDS)
+    is_due = not locator.has_standby and time.monotonic() - refreshed >= REFRESH_SECONDS
+    refresh = asyncio.create_task(locator.refresh(channel) if is_due else asyncio.sleep(0))
+
+    async def watch() -> None:
+        await asyncio.wait([refresh])
+        await locator.wait_for_takeover()
+        interruption.reschedule(0)
+
+    watcher = asyncio.create_task(watch())
+    try:
+        async with asyncio.timeout(None) as interruption:
+            yield
+        watcher.cancel()
+        if is_due:
+            await refresh
+            _refreshed[home.folder] = time.monotonic()
+    except TimeoutError:
+        if not interruption.expired():
+            raise
+        raise ServerUnreachable(
+            f"the server at {left} stopped answering, and the one at {locator.current} has taken over",
+            hint="check whether the request took effect, and repeat it otherwise",
+        ) from None
+    finally:
+        watcher.cancel()
+        refresh.cancel()
 
 
 def ask(folder: Path, question: Callable[[operations_pb2_grpc.OperationsStub], Awaitable[T]]) -> T:

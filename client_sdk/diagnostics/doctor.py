@@ -10,7 +10,7 @@ import socket
 import stat
 from collections.abc import Collection, Mapping, Sized
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,7 @@ from ...core.configuration import load
 from ...errors import ConnectionFailed, FoedusError, PeerUntrusted
 from ...layout import Layout
 from ...modelfile import model_bytes, round_bytes
+from ...privacy.pki.anonymous import anonymous_certificate
 from ...privacy.pki.certificates import certifies, expires, read_identity, starts, verify_issued
 from ...privacy.secagg.crypto.signing import site_id
 from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, is_proxy_set, split_address
@@ -87,12 +88,31 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
     findings += await examine_peers(home, config.peers, credentials)
     if ignored := describe_ignored_proxy():
         findings.append(Finding("proxy", True, f"warning: {ignored}"))
+    try:
+        address, servers = await find_active_server(home, config.server, credentials, clock)
+    except FoedusError as error:
+        return [*findings, fail_check("addresses", error)]
+    findings += servers
     if not is_proxy_set():
-        findings.append(await check_port(config.server))
-    connection = await examine_connection(home, config.server, credentials, clock)
+        findings.append(await check_port(address))
+    connection = await examine_connection(home, address, credentials, clock)
     if all(finding.ok for finding in connection):
-        findings += await examine_committee(home, config.server, credentials)
+        findings += await examine_committee(home, address, credentials)
     return [*findings, *connection]
+
+
+async def find_active_server(
+    home: SiteHome, address: str, credentials: Credentials, clock: Clock
+) -> tuple[str, list[Finding]]:
+    """Return the address to examine, and a finding that lists the others if there is a standby."""
+    _, anonymous = anonymous_certificate(clock.now(), credentials.key_pem)  # the site's own may have expired
+    locator = home.locate(address, replace(credentials, certificate_pem=anonymous))
+    if not locator.has_standby:
+        return address, []
+    with suppress(ConnectionFailed):  # the later checks diagnose the configured address
+        await (await locator.connect(WAIT_SECONDS)).close(None)
+    others = ", ".join(locator.addresses[1:])
+    return locator.current, [Finding("addresses", True, f"checking {locator.current}; the site also tries {others}")]
 
 
 async def examine_connection(home: SiteHome, address: str, credentials: Credentials, clock: Clock) -> list[Finding]:

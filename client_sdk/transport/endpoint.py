@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import ssl
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal
 from urllib.parse import SplitResult, unquote
@@ -55,6 +56,14 @@ async def find_cause(failure: FoedusError, address: str, authority_pem: bytes, n
     """Return the cause of a failed call that used an anonymous certificate, if it is a proxy or the clock."""
     endpoint = await probe(address) if isinstance(failure, ConnectionFailed) else None
     return None if endpoint is None else diagnose(endpoint, failure, address, authority_pem, now)
+
+
+async def find_first_cause(
+    failure: FoedusError, addresses: Iterable[str], authority_pem: bytes, now: float
+) -> Cause | None:
+    """Apply ``find_cause`` to the addresses of a server and its standbys, and return the first cause."""
+    causes = await asyncio.gather(*(find_cause(failure, address, authority_pem, now) for address in addresses))
+    return next(filter(None, causes), None)
 
 
 def diagnose(endpoint: Endpoint, failure: FoedusError, address: str, authority_pem: bytes, now: float) -> Cause | None:

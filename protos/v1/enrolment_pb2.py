@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n foedus/protos/v1/enrolment.proto\x12\tfoedus.v1\"G\n\x0bJoinRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\x12\x13\n\x0bsigning_key\x18\x03 \x01(\x0c\"$\n\tJoinReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\"#\n\x0cRenewRequest\x12\x13\n\x0brequest_pem\x18\x01 \x01(\t\"%\n\nRenewReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\">\n\x0eRecoverRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\"N\n\x0cRecoverReply\x12\x0f\n\x07renewal\x18\x01 \x01(\t\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x02 \x01(\t\x12\x14\n\x0cunix_seconds\x18\x03 \x01(\x01\"\x13\n\x11\x43\x61ndidatesRequest\";\n\x0f\x43\x61ndidatesReply\x12\x0e\n\x06roster\x18\x01 \x01(\x0c\x12\x18\n\x10\x63ommittee_roster\x18\x02 \x01(\x0c\x32\x84\x02\n\tEnrolment\x12\x34\n\x04Join\x12\x16.foedus.v1.JoinRequest\x1a\x14.foedus.v1.JoinReply\x12\x37\n\x05Renew\x12\x17.foedus.v1.RenewRequest\x1a\x15.foedus.v1.RenewReply\x12=\n\x07Recover\x12\x19.foedus.v1.RecoverRequest\x1a\x17.foedus.v1.RecoverReply\x12I\n\rGetCandidates\x12\x1c.foedus.v1.CandidatesRequest\x1a\x1a.foedus.v1.CandidatesReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n foedus/protos/v1/enrolment.proto\x12\tfoedus.v1\"G\n\x0bJoinRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\x12\x13\n\x0bsigning_key\x18\x03 \x01(\x0c\"$\n\tJoinReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\"#\n\x0cRenewRequest\x12\x13\n\x0brequest_pem\x18\x01 \x01(\t\"%\n\nRenewReply\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\">\n\x0eRecoverRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x13\n\x0brequest_pem\x18\x02 \x01(\t\"N\n\x0cRecoverReply\x12\x0f\n\x07renewal\x18\x01 \x01(\t\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x02 \x01(\t\x12\x14\n\x0cunix_seconds\x18\x03 \x01(\x01\"\x0f\n\rLocateRequest\"2\n\x0bLocateReply\x12\x11\n\taddresses\x18\x01 \x03(\t\x12\x10\n\x08instance\x18\x02 \x01(\x04\"\x13\n\x11\x43\x61ndidatesRequest\";\n\x0f\x43\x61ndidatesReply\x12\x0e\n\x06roster\x18\x01 \x01(\x0c\x12\x18\n\x10\x63ommittee_roster\x18\x02 \x01(\x0c\x32\xc0\x02\n\tEnrolment\x12\x34\n\x04Join\x12\x16.foedus.v1.JoinRequest\x1a\x14.foedus.v1.JoinReply\x12\x37\n\x05Renew\x12\x17.foedus.v1.RenewRequest\x1a\x15.foedus.v1.RenewReply\x12=\n\x07Recover\x12\x19.foedus.v1.RecoverRequest\x1a\x17.foedus.v1.RecoverReply\x12I\n\rGetCandidates\x12\x1c.foedus.v1.CandidatesRequest\x1a\x1a.foedus.v1.CandidatesReply\x12:\n\x06Locate\x12\x18.foedus.v1.LocateRequest\x1a\x16.foedus.v1.LocateReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,10 +33,14 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_RECOVERREQUEST']._serialized_end=296
   _globals['_RECOVERREPLY']._serialized_start=298
   _globals['_RECOVERREPLY']._serialized_end=376
-  _globals['_CANDIDATESREQUEST']._serialized_start=378
-  _globals['_CANDIDATESREQUEST']._serialized_end=397
-  _globals['_CANDIDATESREPLY']._serialized_start=399
-  _globals['_CANDIDATESREPLY']._serialized_end=458
-  _globals['_ENROLMENT']._serialized_start=461
-  _globals['_ENROLMENT']._serialized_end=721
+  _globals['_LOCATEREQUEST']._serialized_start=378
+  _globals['_LOCATEREQUEST']._serialized_end=393
+  _globals['_LOCATEREPLY']._serialized_start=395
+  _globals['_LOCATEREPLY']._serialized_end=445
+  _globals['_CANDIDATESREQUEST']._serialized_start=447
+  _globals['_CANDIDATESREQUEST']._serialized_end=466
+  _globals['_CANDIDATESREPLY']._serialized_start=468
+  _globals['_CANDIDATESREPLY']._serialized_end=527
+  _globals['_ENROLMENT']._serialized_start=530
+  _globals['_ENROLMENT']._serialized_end=850
 # @@protoc_insertion_point(module_scope)

@@ -1,6 +1,7 @@
+from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Optional as _Optional
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Optional as _Optional
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -49,6 +50,18 @@ class RecoverReply(_message.Message):
     certificate_pem: str
     unix_seconds: float
     def __init__(self, renewal: _Optional[str] = ..., certificate_pem: _Optional[str] = ..., unix_seconds: _Optional[float] = ...) -> None: ...
+
+class LocateRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class LocateReply(_message.Message):
+    __slots__ = ("addresses", "instance")
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    instance: int
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ...) -> None: ...
 
 class CandidatesRequest(_message.Message):
     __slots__ = ()

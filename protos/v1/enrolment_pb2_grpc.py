@@ -34,6 +34,11 @@ class EnrolmentStub(object):
                 request_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.CandidatesRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.CandidatesReply.FromString,
                 )
+        self.Locate = channel.unary_unary(
+                '/foedus.v1.Enrolment/Locate',
+                request_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateRequest.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateReply.FromString,
+                )
 
 
 class EnrolmentServicer(object):
@@ -69,6 +74,13 @@ class EnrolmentServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Locate(self, request, context):
+        """Returns the addresses of the federation's servers. Only the active server listens, so clients use this call to find it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_EnrolmentServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -91,6 +103,11 @@ def add_EnrolmentServicer_to_server(servicer, server):
                     servicer.GetCandidates,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.CandidatesRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.CandidatesReply.SerializeToString,
+            ),
+            'Locate': grpc.unary_unary_rpc_method_handler(
+                    servicer.Locate,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateRequest.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -167,5 +184,22 @@ class Enrolment(object):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Enrolment/GetCandidates',
             foedus_dot_protos_dot_v1_dot_enrolment__pb2.CandidatesRequest.SerializeToString,
             foedus_dot_protos_dot_v1_dot_enrolment__pb2.CandidatesReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Locate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Enrolment/Locate',
+            foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateRequest.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -276,18 +276,22 @@ class ParcelTaken(_message.Message):
     def __init__(self, sealed_sha256: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports")
+    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_PRIVACY_REPORTS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     unix_seconds: float
     heartbeat_seconds: float
     accepts_privacy_reports: bool
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ...) -> None: ...
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    instance: int
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "patches")

@@ -114,7 +114,11 @@ def _issue_first_operator(
         authority_key, authority, new_request(key, OPERATOR), identity, clock.now(), config.certificate_seconds
     )
     OperatorHome(home.operator).write(
-        address=config.address, authority_pem=authority, key_pem=key, certificate_pem=certificate
+        address=config.address,
+        authority_pem=authority,
+        key_pem=key,
+        certificate_pem=certificate,
+        other_addresses=config.other_addresses,
     )
     with closing(Store(home.database)) as store:
         Registry(store, clock).add(

@@ -19,7 +19,7 @@ from rich.text import Text
 
 from ...core.blocking import BackgroundCall
 from ...core.output import escape, format_metrics
-from ...errors import FoedusError
+from ...errors import FoedusError, ServerUnreachable
 from ...protos.v1 import common_pb2, operations_pb2
 from ..api.results import Event, RunSummary
 from ..credentials import OperatorHome
@@ -131,16 +131,24 @@ def show_live(operator: Path, id: str) -> Iterator[tuple[RunView, Console]]:
 
 
 async def _poll(operator: Path, id: str, view: RunView) -> None:
-    with suppress(FoedusError):  # the event stream reports a lost server, and an older server only lacks these calls
-        async with operations(OperatorHome(operator)) as stub:
-            for point in (await stub.ShowCurves(operations_pb2.CurvesRequest(run=id))).points:
-                view.note_start(point.round, point.started_unix_seconds)
-                view.metrics = dict(point.evaluation_metrics) or view.metrics
-            while True:
-                view.progress = progress = await stub.ShowProgress(operations_pb2.RunRequest(run=id))
-                view.note_start(progress.round.number, progress.round.started_unix_seconds)
-                await asyncio.sleep(POLL_SECONDS)
+    with suppress(FoedusError):  # an older server lacks these calls
+        while True:
+            with suppress(ServerUnreachable):  # the event stream reports a lost server, or follows it to a standby
+                await _poll_server(operator, id, view)
+            view.progress = None
+            await asyncio.sleep(POLL_SECONDS)
     view.progress = None
+
+
+async def _poll_server(operator: Path, id: str, view: RunView) -> None:
+    async with operations(OperatorHome(operator)) as stub:
+        for point in (await stub.ShowCurves(operations_pb2.CurvesRequest(run=id))).points:
+            view.note_start(point.round, point.started_unix_seconds)
+            view.metrics = dict(point.evaluation_metrics) or view.metrics
+        while True:
+            view.progress = progress = await stub.ShowProgress(operations_pb2.RunRequest(run=id))
+            view.note_start(progress.round.number, progress.round.started_unix_seconds)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 def _describe_phase(progress: operations_pb2.RunProgress) -> str:

@@ -60,9 +60,10 @@ def follow(operator: Path, id: str, as_json: bool, trackers: Sequence[Tracker] =
 
     Raises:
         RoundFailed: The run failed or was stopped.
-        ConnectionFailed: The server stopped.
+        ConnectionFailed: The server stopped, and no standby took over.
     """
-    from ..api.client import raise_if_failed
+    from ..api.client import RECONNECT_SECONDS, raise_if_failed
+    from ..credentials import OperatorHome
 
     shown: set[str] = set()
     refusals = RefusalFilter()
@@ -73,7 +74,8 @@ def follow(operator: Path, id: str, as_json: bool, trackers: Sequence[Tracker] =
 
             view, console = stack.enter_context(show_live(operator, id))
             print_line, warn = partial(_print_above, console, ""), partial(_print_above, console, "warning: ")
-        events = open_client(operator).watch(id, trackers=trackers, reconnect_seconds=0, warn=warn)
+        seconds = RECONNECT_SECONDS if OperatorHome(operator).other_addresses.exists() else 0
+        events = open_client(operator).watch(id, trackers=trackers, reconnect_seconds=seconds, warn=warn)
         for event in stack.enter_context(closing(events)):
             last = event.run
             notices = describe_notices(notice for notice in last.notices if notice.code not in shown)

@@ -30,7 +30,13 @@ OPERATOR: frozenset[Role] = frozenset({"operator"})
 MEMBER: frozenset[Role] = SITE | OPERATOR
 
 _SERVICES: dict[str, dict[str, frozenset[Role]]] = {
-    "foedus.v1.Enrolment": {"Join": ANYBODY, "Renew": MEMBER, "Recover": ANYBODY, "GetCandidates": SITE},
+    "foedus.v1.Enrolment": {
+        "Join": ANYBODY,
+        "Renew": MEMBER,
+        "Recover": ANYBODY,
+        "GetCandidates": SITE,
+        "Locate": ANYBODY,
+    },
     "foedus.v1.Session": {"Open": SITE},
     "foedus.v1.Transfer": {"Download": SITE, "FindResult": SITE, "Upload": SITE},
     "foedus.v1.PeerExchange": {"Deliver": SITE},

@@ -76,7 +76,8 @@ class Authority:
 
     def _issue_server_certificate(self) -> tuple[bytes, bytes]:
         key_pem = new_key_pem()
-        hosts = dict.fromkeys([split_address(self.config.address)[0], *self.config.hostnames])
+        addresses = (self.config.address, *self.config.other_addresses)
+        hosts = dict.fromkeys([*(split_address(address)[0] for address in addresses), *self.config.hostnames])
         identity = Identity(self.config.federation, "server", "server")
         return key_pem, self._issue(identity, new_request(key_pem, "server"), tuple(hosts))
 

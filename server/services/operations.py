@@ -247,6 +247,7 @@ class OperationsService(HistoryMethods):
             authority_pem=self._authority.certificate_pem,
             secret=secret.reveal(),
             expires=expires,
+            other_addresses=self._fed.config.other_addresses,
         )
         return operations_pb2.InviteReply(invitation=invitation.encode(), expires_unix_seconds=expires)
 

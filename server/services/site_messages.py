@@ -61,7 +61,15 @@ class SessionHandler:
         if hello.peer_card and (roster := fed.rosters.latest()) is not None:
             session.send(PublishedRoster(roster.to_bytes()))  # before Welcome, so the site can verify its peers
         session.send(
-            Welcome(__version__, fed.config.federation, now, fed.config.heartbeat_seconds, accepts_privacy_reports=True)
+            Welcome(
+                __version__,
+                fed.config.federation,
+                now,
+                fed.config.heartbeat_seconds,
+                accepts_privacy_reports=True,
+                addresses=fed.config.announced_addresses,
+                instance=fed.instance,
+            )
         )
         if self.rollbacks is not None:
             self.rollbacks.greet(session)

@@ -1,0 +1,196 @@
+"""Selection of the active server among the addresses of a server and its standbys.
+
+A standby keeps its gRPC port closed, so the server that answers a call is the active one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import grpc
+
+from ..core.files import storage_errors, write
+from ..core.inputs import read_text
+from ..core.logs import log_event
+from ..errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted, ServerUnreachable, StoreError
+from .address import MAX_ADDRESSES, split_address
+from .status import from_rpc_error
+from .v1 import enrolment_pb2, enrolment_pb2_grpc
+
+log = logging.getLogger(__name__)
+
+SEARCH_SECONDS: Final = 20.0  # longer than a takeover, and as long as gRPC's connection timeout
+HEAD_START_SECONDS: Final = 0.5  # of the preferred address over the others
+RETRY_SECONDS: Final = 1.0  # mean interval between a search's calls to one address
+WATCH_SECONDS: Final = 2.0  # interval between the calls that look for a takeover
+WATCH_CALL_SECONDS: Final = 5.0
+
+
+def read_addresses(file: Path) -> tuple[str, ...]:
+    """Read a home's list of server addresses, which may be absent. Raise ConfigError if it is malformed."""
+    addresses = tuple(read_text(file).split()) if file.exists() else ()
+    for address in addresses:
+        try:
+            split_address(address)
+        except ConfigError as error:
+            raise ConfigError(f"{file}: {error}", hint="delete the file; the server sends the list again") from None
+    return addresses
+
+
+def write_addresses(file: Path, addresses: Sequence[str]) -> None:
+    """Store a home's list of server addresses, or remove it if it is empty. Raise StoreError on failure."""
+    if addresses:
+        write(file, "".join(f"{address}\n" for address in addresses))
+    else:
+        with storage_errors(f"removing {file}"):
+            file.unlink(missing_ok=True)
+
+
+@dataclass(slots=True)
+class ServerLocator:
+    """A client's view of which server is active. With one address, it makes no calls.
+
+    Attributes:
+        address: The configured address.
+        open_channel: Opens a channel to an address, with the client's current credentials.
+        others: The further addresses.
+        file: Stores ``others`` when the server reports a change. Without it, ``others`` stays as it is.
+        current: The address that answered last, which the next search prefers.
+    """
+
+    address: str
+    open_channel: Callable[[str], grpc.aio.Channel]
+    others: tuple[str, ...] = ()
+    file: Path | None = None
+    current: str = field(init=False)
+    _instance: int = field(init=False, default=0)  # of the server at ``current``; 0 if unknown
+
+    def __post_init__(self) -> None:
+        self.current = self.address
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """All addresses, starting with the preferred one."""
+        return tuple(dict.fromkeys((self.current, self.address, *self.others)))
+
+    @property
+    def has_standby(self) -> bool:
+        """Whether there is more than one address."""
+        return len(self.addresses) > 1
+
+    def learn(self, addresses: Iterable[str], instance: int) -> None:
+        """Record what the server at ``current`` reports about itself. Unusable addresses are ignored."""
+        self._instance = instance
+        others = tuple(address for address in addresses if address != self.address and _is_valid(address))
+        if self.file is None or (others := others[:MAX_ADDRESSES]) == self.others:
+            return
+        self.others = others
+        log_event(log, "server_addresses_changed", addresses=", ".join((self.address, *others)))
+        try:
+            write_addresses(self.file, others)
+        except StoreError as error:  # a read-only home still works with the addresses that it has
+            log_event(log, "server_addresses_not_stored", reason=str(error))
+
+    async def refresh(self, channel: grpc.aio.Channel) -> None:
+        """Ask the server on ``channel`` for its addresses. Failures are ignored, as older servers lack the call."""
+        if not isinstance(reply := await _locate(channel, WATCH_CALL_SECONDS), FoedusError):
+            self.learn(reply.addresses, reply.instance)
+
+    async def connect(self, seconds: float = SEARCH_SECONDS) -> grpc.aio.Channel:
+        """Return a channel to the active server, waiting up to ``seconds`` for a takeover. The caller closes it.
+
+        Raises:
+            ConnectionFailed: There are several addresses, and no server answered.
+        """
+        if not self.has_standby:
+            return self.open_channel(self.address)
+        failures: dict[str, FoedusError] = dict.fromkeys(self.addresses, ServerUnreachable(f"silent for {seconds:g} s"))
+        found: asyncio.Future[grpc.aio.Channel] = asyncio.get_running_loop().create_future()
+        has_failed = asyncio.Event()
+
+        async def search(address: str, head_start: float) -> None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(has_failed.wait(), head_start)
+            while not found.done():
+                channel = self.open_channel(address)
+                try:
+                    reply = await _locate(channel, None)
+                    if isinstance(reply, ConnectionFailed):
+                        failures[address] = reply
+                    elif not found.done():  # a refusal also comes from the active server
+                        self.current, self._instance = address, 0
+                        if not isinstance(reply, FoedusError):
+                            self.learn(reply.addresses, reply.instance)
+                        found.set_result(channel)
+                        return
+                finally:
+                    if not found.done() or found.result() is not channel:
+                        await channel.close(None)
+                has_failed.set()
+                await asyncio.sleep(RETRY_SECONDS * random.uniform(0.5, 1.5))
+
+        searches = [
+            asyncio.create_task(search(address, HEAD_START_SECONDS * (address != self.current))) for address in failures
+        ]
+        try:
+            done, _ = await asyncio.wait(searches, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in searches:
+                task.cancel()
+        if found.done():
+            return found.result()
+        for task in done:
+            task.result()  # the credentials cannot be read
+        raise _combine(failures)
+
+    async def wait_for_takeover(self) -> None:
+        """Return once another server answers at another address, which becomes ``current``.
+
+        A frozen server keeps its connections open, and keepalive pings take much longer than a takeover to notice.
+        """
+        aliases: set[str] = set()  # addresses that lead to the current server
+        while True:
+            await asyncio.sleep(WATCH_SECONDS)
+            for address in self.addresses[1:] if self._instance else ():
+                if address in aliases:
+                    continue
+                with suppress(ConfigError):  # the credentials cannot be read at the moment
+                    async with self.open_channel(address) as channel:
+                        reply = await _locate(channel, WATCH_CALL_SECONDS)
+                    if isinstance(reply, FoedusError):
+                        continue
+                    if reply.instance != self._instance:
+                        self.current = address
+                        return
+                    aliases.add(address)
+
+
+async def _locate(channel: grpc.aio.Channel, seconds: float | None) -> enrolment_pb2.LocateReply | FoedusError:
+    try:
+        stub = enrolment_pb2_grpc.EnrolmentStub(channel)
+        reply: enrolment_pb2.LocateReply = await stub.Locate(enrolment_pb2.LocateRequest(), timeout=seconds)
+    except grpc.RpcError as error:
+        return from_rpc_error(error)
+    return reply
+
+
+def _is_valid(address: str) -> bool:
+    try:
+        split_address(address)
+    except ConfigError:
+        return False
+    return True
+
+
+def _combine(failures: dict[str, FoedusError]) -> FoedusError:
+    """Describe a failed search. Its class and hint come from the failure that is least like a standby's closed port."""
+    main = max(failures.values(), key=lambda error: (isinstance(error, PeerUntrusted), "refused" not in str(error)))
+    causes = "; ".join(f"{address}: {error}" for address, error in failures.items())
+    return type(main)(f"no server is active. {causes}", hint=main.hint or "check the servers and their database")
