@@ -79,7 +79,7 @@ class SiteRound(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """What a site sends in a round.
+    """A site's contribution to a round.
 
     Attributes:
         model: The site's update is this model minus the received one.

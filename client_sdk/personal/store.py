@@ -22,7 +22,7 @@ from ..home import SiteHome
 
 
 class PersonalRun(Settings):
-    """What a site remembers of a personalised run."""
+    """A site's record of a personalised run."""
 
     task: str
     algorithm: AlgorithmPlan

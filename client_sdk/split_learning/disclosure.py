@@ -39,7 +39,7 @@ _CONVERSIONS = (Tensor.tolist, Tensor.numpy, Tensor.__array__)  # these read val
 
 @dataclass(frozen=True, slots=True)
 class Disclosure:
-    """What the worker needs for a forward pass besides the activations.
+    """The inputs of the split worker's forward pass, other than the activations.
 
     Attributes:
         sent: The names of the inputs whose values are sent, by their index among the leaves.

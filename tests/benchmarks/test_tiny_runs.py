@@ -186,3 +186,9 @@ def test_private_lora_rounds_are_measured(tmp_path: Path) -> None:
     trained, later = measured["submission and first round"]["trained_bytes"], measured["later round"]
     assert trained == later["up"] <= later["down"] <= trained + 1000
     assert measured["site"]["peak_mb"] > measured["server"]["peak_mb"] > 0
+
+
+def test_a_masked_round_with_dropouts_gives_the_mean_of_the_survivors() -> None:
+    (row,) = rows("load_masks", "--sites", "20", "--deadline-seconds", "15").values()
+    assert row["name"] == "masks, 20 sites, 2 dropouts"
+    assert row["relative_error"] < 1e-4  # omitting one of the 18 survivors would give about 0.2

@@ -56,6 +56,7 @@ class LoadFederation(LocalFederation):
         homes: The folder of the sites' homes.
         sites: The names of the enrolled sites.
         values: The number of float32 values of the model.
+        task: The file in this folder that defines the sites' ``make_task``. It is not part of a cache's key.
         server_version, site_version: The code that the server and the hosts run.
         backend: The keys ``database`` and ``storage`` of ``server.toml``, if set.
     """
@@ -63,6 +64,7 @@ class LoadFederation(LocalFederation):
     homes: Path = Path()
     sites: list[str] = field(default_factory=list)
     values: int = 1000
+    task: str = "task.py"
     server_version: Version = CURRENT
     site_version: Version = CURRENT
     backend: dict[str, str] = field(default_factory=dict)
@@ -88,7 +90,7 @@ class LoadFederation(LocalFederation):
         make_roster_key(self.roster_key)
         self.configure(limits={"calls_per_second": 1e6, "burst": 1_000_000})
         self.start_server()
-        task = TaskEntry(entry=f"{HERE / 'task.py'}:make_task", parameters={"values": self.values})
+        task = TaskEntry(entry=f"{HERE / self.task}:make_task", parameters={"values": self.values})
         roster_key = read_roster_key(self.roster_key).public_key().public_bytes_raw()
         asyncio.run(enrol_sites(self.operator, [self.homes / site for site in self.sites], {"echo": task}, roster_key))
         self.sign_roster()
