@@ -236,6 +236,12 @@ class DatabaseUnavailable(StoreError):
     grpc_status = "UNAVAILABLE"
 
 
+class StorageUnavailable(StoreError):
+    """The object store cannot be reached, or fails its requests."""
+
+    grpc_status = "UNAVAILABLE"
+
+
 class SiteStateLost(FoedusError):
     """A site no longer has the state of its last counted update, and the run's algorithm cannot do without it."""
 

@@ -283,4 +283,17 @@ MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (run, round)
     ) STRICT;
     """,
+    """
+    CREATE TABLE objects (
+        name TEXT PRIMARY KEY,
+        object_key TEXT,
+        num_bytes INTEGER NOT NULL,
+        sha256 TEXT NOT NULL,
+        content BLOB
+    ) STRICT;
+    CREATE TABLE object_namespace (
+        namespace TEXT PRIMARY KEY,
+        generation INTEGER NOT NULL
+    ) STRICT;
+    """,
 )
