@@ -79,7 +79,8 @@ def _list_latest_work(fed: Federation, run: Run, round: Round) -> dict[str, Row]
         "SELECT site, phase, verdict, code, activities FROM participations LEFT JOIN timelines "
         "USING (run, round, phase, site) WHERE run = ? AND round = ?"
     )
-    rows = sorted(fed.runs.store.query(sql, run.id, round.number), key=lambda row: _ORDER.index(row["phase"]))
+    rows = fed.runs.store.query(f"{sql} ORDER BY site", run.id, round.number)
+    rows.sort(key=lambda row: _ORDER.index(row["phase"]))
     if run.plan.buffer is not None and not run.state.terminal:
         for number, part in list_training(fed, run):
             rows += fed.runs.store.query(f"{sql} AND phase = ? AND site = ?", run.id, number, part.phase, part.site)

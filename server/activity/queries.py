@@ -41,20 +41,22 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
     """Return a run's curves, with ``metric`` first. See ``Curves`` in ``operations.proto``."""
     ((last,),) = store.query("SELECT coalesce(max(number), 0) FROM rounds WHERE run = ?", run)
     stride = max(1, -(-last // MAX_POINTS))
-    # SQLite takes the bare columns from the row that holds the maximum.
+    # Each point is the last evaluated round of its stride, or else the last round.
     rounds = store.query(
         "SELECT number, started, finished, training_metrics, evaluation_metrics, "
-        "json_extract(nullif(account, ''), '$.epsilon') AS epsilon, max(number + ?2 * (evaluation_metrics <> '{}')) "
-        "FROM rounds WHERE run = ?1 GROUP BY (number - 1) / ?2 ORDER BY number",
+        "CASE WHEN account <> '' THEN CAST(json_extract(account, '$.epsilon') AS DOUBLE PRECISION) END AS epsilon "
+        "FROM rounds WHERE run = ?1 AND number IN (SELECT coalesce(max(number) FILTER "
+        "(WHERE evaluation_metrics <> '{}'), max(number)) FROM rounds WHERE run = ?1 GROUP BY (number - 1) / ?2) "
+        "ORDER BY number",
         run,
         stride,
     )
     training, evaluation = ([json.loads(row[key]) for row in rounds] for key in (3, 4))
     latest = [one for results in (training, evaluation) for one in list(filter(None, results))[-1:]]
     names = rank_metrics({name for results in latest for name in results}, metric)
-    shown, numbers = names[:MAX_CURVES], json.dumps([row["number"] for row in rounds])
+    shown, numbers = names[:MAX_CURVES], ", ".join(str(row["number"]) for row in rounds) or "NULL"
     ranges = _read_ranges(store, run, numbers, names[0]) if names and with_range else {}
-    traffic = _sum_traffic(store, "round", "AND round IN (SELECT value FROM json_each(?))", run, numbers)
+    traffic = _sum_traffic(store, run, "round", f"AND round IN ({numbers})")
     points = [
         pb.CurvePoint(
             round=row["number"],
@@ -87,7 +89,7 @@ def read_site_totals(store: Store, run: str) -> list[pb.SiteTotals]:
         site: [pb.Tally(count=row["count"], latest_round=row["latest"], latest=_to_pb(row)) for row in group]
         for site, group in groupby(rows, itemgetter("site"))
     }
-    traffic = _sum_traffic(store, "site", "", run)
+    traffic = _sum_traffic(store, run, "site")
     sites = sorted(map(str, {*tallies, *traffic}))
     return [pb.SiteTotals(site=site, tallies=tallies.get(site), traffic=traffic.get(site)) for site in sites]
 
@@ -97,10 +99,11 @@ def read_site_work(
 ) -> list[pb.SiteWork]:
     """Return the participations of rounds ``first`` to ``last`` with their activities and these ``metrics``."""
     rows = store.query(
-        f"SELECT p.round, {_PARTICIPATION}, iif(?5, p.metrics, NULL) AS metrics, "  # noqa: S608
-        "iif(?4, NULL, (SELECT activities FROM timelines t WHERE "
-        "(t.run, t.round, t.phase, t.site) = (p.run, p.round, p.phase, p.site))) AS activities FROM participations p "
-        "WHERE run = ?1 AND round BETWEEN ?2 AND ?3 AND (phase = 'train' OR NOT ?4) ORDER BY round, site, phase",
+        f"SELECT p.round, {_PARTICIPATION}, CASE WHEN ?5 = 1 THEN p.metrics END AS metrics, "  # noqa: S608
+        "CASE WHEN ?4 = 0 THEN (SELECT activities FROM timelines t WHERE "
+        "(t.run, t.round, t.phase, t.site) = (p.run, p.round, p.phase, p.site)) END AS activities "
+        "FROM participations p WHERE run = ?1 AND round BETWEEN ?2 AND ?3 AND (phase = 'train' OR ?4 = 0) "
+        "ORDER BY round, site, phase",
         run,
         first,
         last,
@@ -128,15 +131,15 @@ def parse_activities(text: str | None) -> list[pb.Activity]:
 def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.AuditPage:
     """Return the newest audit entries before the number ``before``, or before the end if it is 0."""
     head, digest = next(iter(store.query("SELECT seq, digest FROM events ORDER BY seq DESC LIMIT 1")), (0, GENESIS))
-    hidden = () if with_rounds else ROUTINE
     rows = store.query(
-        "SELECT seq, unix_seconds, name, substr(fields, 1, ?1), length(fields) > ?1, digest FROM events "  # noqa: S608
-        f"WHERE seq < ?2 AND (name NOT IN ({', '.join(map(repr, hidden))}) OR instr(fields, ?4)) "
-        "ORDER BY seq DESC LIMIT ?3",
+        "SELECT seq, unix_seconds, name, substr(fields, 1, CAST(?1 AS INTEGER)), length(fields) > ?1, digest "  # noqa: S608
+        f"FROM events WHERE seq < ?2 AND (?5 = 1 OR name NOT IN {ROUTINE} OR "
+        "replace(fields, ?4, '') <> fields) ORDER BY seq DESC LIMIT ?3",
         MAX_FIELDS_LENGTH,
         min(before or head + 1, head + 1),
         MAX_ENTRIES + 1,
         '"suspects":["',
+        with_rounds,
     )
     entries = [
         pb.AuditEntry(number=seq, unix_seconds=time, name=name, fields_json=text, truncated=bool(cut), sha256=sha256)
@@ -148,19 +151,18 @@ def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.Audit
 
 def _read_ranges(store: Store, run: str, numbers: str, metric: str) -> dict[int, dict[str, float]]:
     rows = store.query(
-        "SELECT round, min(m.value), max(m.value) FROM participations, json_each(metrics) AS m WHERE run = ? "
-        "AND round IN (SELECT value FROM json_each(?)) AND phase = 'evaluate' AND verdict = 'accepted' AND m.key = ? "
-        "GROUP BY round",
+        "SELECT round, min(CAST(m.value AS DOUBLE PRECISION)), max(CAST(m.value AS DOUBLE PRECISION)) "  # noqa: S608
+        f"FROM participations, json_each(metrics) AS m WHERE run = ? AND round IN ({numbers}) "
+        "AND phase = 'evaluate' AND verdict = 'accepted' AND m.key = ? GROUP BY round",
         run,
-        numbers,
         metric,
     )
     return {number: {"lowest": lowest, "highest": highest} for number, lowest, highest in rows}
 
 
-def _sum_traffic(store: Store, key: str, condition: str, *values: str) -> dict[int | str, pb.Traffic]:
+def _sum_traffic(store: Store, run: str, key: str, condition: str = "") -> dict[int | str, pb.Traffic]:
     sql = f"SELECT {key}, sum(download_bytes), sum(upload_bytes) FROM traffic WHERE run = ? {condition} GROUP BY {key}"  # noqa: S608
-    return {row[0]: pb.Traffic(download_bytes=row[1], upload_bytes=row[2]) for row in store.query(sql, *values)}
+    return {row[0]: pb.Traffic(download_bytes=row[1], upload_bytes=row[2]) for row in store.query(sql, run)}
 
 
 def _select(metrics: Mapping[str, float], names: Iterable[str]) -> dict[str, float]:

@@ -73,10 +73,15 @@ class ActivityRecorder:
         self._traffic.clear()
         try:
             with self._store.transaction("recording timelines and traffic") as db:
-                db.executemany(f"INSERT OR REPLACE INTO timelines SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED}", timelines)
                 db.executemany(
-                    f"INSERT INTO traffic SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED} ON CONFLICT DO UPDATE "
-                    "SET download_bytes = download_bytes + ?4, upload_bytes = upload_bytes + ?5",
+                    f"INSERT INTO timelines SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED} "
+                    "ON CONFLICT (run, round, phase, site) DO UPDATE SET activities = ?5",
+                    timelines,
+                )
+                db.executemany(
+                    f"INSERT INTO traffic SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED} ON CONFLICT (run, round, site) "
+                    "DO UPDATE SET download_bytes = traffic.download_bytes + ?4, "
+                    "upload_bytes = traffic.upload_bytes + ?5",
                     traffic,
                 )
         except StoreError as error:

@@ -203,8 +203,8 @@ def _insert_rounds(
         "INSERT INTO rounds (run, number, state, reason, attempt, target, quorum, available, protection, base_sha256, "
         "base_optimizer_sha256, base_aggregator_sha256, started, finished, account, next_clip_norm, training_metrics, "
         "evaluation_metrics) VALUES (?, ?, 'lost', ?, 1, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?, ?, '{}', '{}') "
-        "ON CONFLICT DO UPDATE SET state = 'lost', reason = excluded.reason, finished = excluded.finished, "
-        "account = excluded.account, next_clip_norm = excluded.next_clip_norm",
+        "ON CONFLICT (run, number) DO UPDATE SET state = 'lost', reason = excluded.reason, "
+        "finished = excluded.finished, account = excluded.account, next_clip_norm = excluded.next_clip_norm",
         [
             (run.id, number, LOST, available, run.plan.protection, *base, now, now, account, clip_norm)
             for number, account in zip(lost, accounts, strict=True)
@@ -222,9 +222,9 @@ def _record_exposure(db: Connection, work: Work, last: Round | None, *, allows_r
     if last is not None and db.execute(sql, (work.run, work.round)).fetchone() is None:
         ask(db, work, last.available)
     db.execute(
-        "UPDATE participations AS lost SET summed = 1, allows_repeats = ? OR coalesce((SELECT allows_repeats FROM "
-        "participations WHERE run = lost.run AND site = lost.site AND phase = 'train' AND sha256 IS NOT NULL "
-        "ORDER BY round DESC LIMIT 1), 0) WHERE run = ? AND round = ? AND phase = 'train'",
+        "UPDATE participations AS lost SET summed = 1, allows_repeats = CASE WHEN ? = 1 THEN 1 ELSE coalesce(("
+        "SELECT allows_repeats FROM participations WHERE run = lost.run AND site = lost.site AND phase = 'train' "
+        "AND sha256 IS NOT NULL ORDER BY round DESC LIMIT 1), 0) END WHERE run = ? AND round = ? AND phase = 'train'",
         (allows_repeats, work.run, work.round),
     )
 

@@ -21,14 +21,15 @@ _TAG_BYTES = 32
 # The steps of a run are its round events and its masked uploads, which a site cannot repeat once it has acknowledged.
 # A stop is one too, since sites then discard the open round, except where it would only cost a round of central DP.
 _NEW_EVENTS = """
-    SELECT json_extract(fields, '$.run'), max(seq), max(name LIKE 'round%') FROM events
-    WHERE seq > ? AND (name LIKE 'round%' OR name = 'work_accepted' AND json_extract(fields, '$.phase') = 'train'
-        AND (SELECT protection FROM rounds
-            WHERE run = json_extract(fields, '$.run') AND number = json_extract(fields, '$.round')) <> 'none'
+    SELECT json_extract(fields, '$.run'), max(seq), count(*) FILTER (WHERE substr(name, 1, 5) = 'round') FROM events
+    WHERE seq > ? AND (substr(name, 1, 5) = 'round'
+        OR name = 'work_accepted' AND json_extract(fields, '$.phase') = 'train'
+        AND (SELECT protection FROM rounds WHERE run = json_extract(fields, '$.run')
+            AND number = CAST(json_extract(fields, '$.round') AS BIGINT)) <> 'none'
         OR name = 'run_stopped' AND (SELECT json_extract(plan_json, '$.protection') <> 'none'
-            OR json_extract(plan_json, '$.privacy.unit') IS NOT 'site'
+            OR coalesce(json_extract(plan_json, '$.privacy.unit'), '') <> 'site'
             FROM runs WHERE id = json_extract(fields, '$.run')))
-    GROUP BY 1
+    GROUP BY 1 ORDER BY 2
 """
 
 
@@ -109,12 +110,12 @@ class Watermarks:
         """
         fed, store = self._fed, self._fed.runs.store
         scanned, self._scanned = self._scanned, store.query("SELECT coalesce(max(seq), 0) FROM events")[0][0]
-        for run, seq, has_round_event in store.query(_NEW_EVENTS, scanned) if self._scanned > scanned else ():
+        for run, seq, num_round_events in store.query(_NEW_EVENTS, scanned) if self._scanned > scanned else ():
             self._latest[run] = seq
             if (outdated := self._tokens.pop(run, None)) is not None:
                 for held in self._held.values():
                     held.discard(outdated)
-            round = fed.rounds.last(run) if has_round_event else None
+            round = fed.rounds.last(run) if num_round_events else None
             for session in filter(None, map(fed.sessions.get, round.available if round else ())):
                 self.send(session, run)
 

@@ -55,8 +55,9 @@ async def compress_step(fed: Federation, run: Run, round: Round, step: StepFiles
         fed.blobs.adopt_all((patched.patch, patched.residual))
         digests = (round.base_sha256, patched.model.sha256, patched.patch.sha256, patched.residual.sha256)
         with fed.runs.store.transaction(f"recording the patch of round {round.number} of run {run.id}") as db:
+            db.execute("DELETE FROM model_patches WHERE run = ? AND round = ?", (run.id, round.number))
             db.execute(
-                "INSERT OR REPLACE INTO model_patches VALUES (?, ?, ?, ?, ?, ?, ?)",
+                "INSERT INTO model_patches VALUES (?, ?, ?, ?, ?, ?, ?)",
                 (run.id, round.number, *digests, num_bytes),
             )
             db.execute(

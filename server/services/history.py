@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from typing import TypeVar
 
 from ...errors import ConfigError
@@ -77,8 +76,7 @@ class HistoryMethods(operations_pb2_grpc.OperationsServicer):
 
     async def _read(self, query: Callable[[Store], T]) -> T:
         def read() -> T:
-            with closing(Store(self._fed.runs.store.path, read_only=True)) as store:
-                store.query("BEGIN")  # all statements see the same state
+            with self._fed.runs.store.snapshot() as store:
                 return query(store)
 
         self._fed.activity.flush()

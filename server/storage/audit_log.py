@@ -18,13 +18,10 @@ GENESIS = "0" * 64  # the previous digest of the first entry
 
 def append_event(db: Connection, unix_seconds: float, name: str, fields: Mapping[str, object]) -> None:
     """Append an entry. Call this inside the transaction that makes the logged change."""
-    last = db.execute("SELECT digest FROM events ORDER BY seq DESC LIMIT 1").fetchone()
+    seq, previous = db.execute("SELECT seq, digest FROM events ORDER BY seq DESC LIMIT 1").fetchone() or (0, GENESIS)
     text = json.dumps(dict(fields), sort_keys=True, separators=(",", ":"), default=str)
-    digest = _digest(last["digest"] if last else GENESIS, unix_seconds, name, text)
-    db.execute(
-        "INSERT INTO events (unix_seconds, name, fields, digest) VALUES (?, ?, ?, ?)",
-        (unix_seconds, name, text, digest),
-    )
+    digest = _digest(previous, unix_seconds, name, text)
+    db.execute("INSERT INTO events VALUES (?, ?, ?, ?, ?)", (seq + 1, unix_seconds, name, text, digest))
 
 
 def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:

@@ -74,8 +74,8 @@ class CommitteeRecords:
         before = self.find(run, number)
         with self.store.transaction(f"opening a committee stage in round {number} of run {run}") as db:
             db.execute(
-                "INSERT INTO committee_stages VALUES (?, ?, ?, ?, ?, NULL, 0, '[]') ON CONFLICT DO UPDATE SET "
-                "descriptor = excluded.descriptor, roster_version = excluded.roster_version, "
+                "INSERT INTO committee_stages VALUES (?, ?, ?, ?, ?, NULL, 0, '[]') ON CONFLICT (run, round) "
+                "DO UPDATE SET descriptor = excluded.descriptor, roster_version = excluded.roster_version, "
                 "attempt = excluded.attempt",
                 (run, number, descriptor.to_bytes(), roster_version, attempt),
             )
@@ -87,7 +87,7 @@ class CommitteeRecords:
         """Return the headers of the current stage's accepted contributions, sorted by site name."""
         rows = self.store.query(
             "SELECT site, contribution FROM participations WHERE run = ? AND round = ? AND phase = 'train' "
-            "AND verdict = 'accepted' AND contribution NOT NULL ORDER BY site",
+            "AND verdict = 'accepted' AND contribution IS NOT NULL ORDER BY site",
             run,
             number,
         )
@@ -168,7 +168,8 @@ class CommitteeRecords:
         """Replace a run's failed jobs."""
         with self.store.transaction(f"recording the committee failures of run {run}") as db:
             text = json.dumps([asdict(failure) for failure in failures])
-            db.execute("INSERT OR REPLACE INTO committee_failures VALUES (?, ?)", (run, text))
+            sql = "INSERT INTO committee_failures VALUES (?1, ?2) ON CONFLICT (run) DO UPDATE SET failures = ?2"
+            db.execute(sql, (run, text))
 
     def audit_job(self, descriptor: RoundDescriptor, members: Sequence[str], suspects: Sequence[str] | None) -> None:
         """Add a job to the audit log. ``suspects`` is None if it succeeded."""

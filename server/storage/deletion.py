@@ -4,8 +4,8 @@ One transaction hides the run, deletes its history and marks the deletion as pen
 at the next start-up if the server crashes first. A few rows remain, without metrics:
 
 - the rounds and training participations under secure aggregation, for the checks against repeated starts;
-- the last round, and each site's last participation and counted update, so that a site that was offline is told to
-  delete its update and which state to keep.
+- the last round, each site's last counted update and one participation of its last round, so that a site that was
+  offline is told to delete its update and which state to keep.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from .runs import RunRecords
 
 # Each statement takes the run's id. The sessions of masked evaluations are named "<run>.evaluation.<round>".
 _STATEMENTS = (
-    "DELETE FROM secure_messages WHERE run = ?1 OR run GLOB ?1 || '.evaluation.*'",
-    "DELETE FROM secure_sessions WHERE run = ?1 OR run GLOB ?1 || '.evaluation.*'",
+    "DELETE FROM secure_messages WHERE run = ?1 OR substr(run, 1, length(?1) + 12) = ?1 || '.evaluation.'",
+    "DELETE FROM secure_sessions WHERE run = ?1 OR substr(run, 1, length(?1) + 12) = ?1 || '.evaluation.'",
     "DELETE FROM committee_stages WHERE run = ?1",
     "DELETE FROM committee_failures WHERE run = ?1",
     "DELETE FROM noise_secrets WHERE run = ?1",
@@ -36,7 +36,8 @@ _STATEMENTS = (
     "DELETE FROM privacy_reports WHERE run = ?1",
     "DELETE FROM participations WHERE run = ?1 "
     "AND NOT (phase = 'train' AND round IN (SELECT number FROM rounds WHERE run = ?1 AND protection != 'none')) "
-    "AND rowid NOT IN (SELECT max(rowid) FROM participations WHERE run = ?1 GROUP BY site)",
+    "AND (site, round, phase) NOT IN (SELECT site, round, min(phase) FROM participations WHERE run = ?1 AND "
+    "(site, round) IN (SELECT site, max(round) FROM participations WHERE run = ?1 GROUP BY site) GROUP BY site, round)",
     "DELETE FROM rounds WHERE run = ?1 AND number < (SELECT max(number) FROM rounds WHERE run = ?1) "
     "AND number NOT IN (SELECT round FROM participations WHERE run = ?1)",
     "UPDATE participations SET metrics = '{}', num_examples = 0, num_steps = 0, weight = NULL, score = NULL, "

@@ -56,8 +56,9 @@ class ParticipationRecords:
     def last_asked(self, first: Work) -> dict[str, tuple[int, int]]:
         """Return the round and logical clock of each site's latest assignment, from ``first`` on and in its phase."""
         rows = self.store.query(
-            "SELECT site, max(round) AS round, clock FROM participations "  # SQLite takes clock from the max() row
-            "WHERE run = ? AND round >= ? AND phase = ? GROUP BY site",
+            "SELECT site, round, (SELECT clock FROM participations WHERE run = ?1 AND round = latest.round "
+            "AND phase = ?3 AND site = latest.site) AS clock FROM (SELECT site, max(round) AS round "
+            "FROM participations WHERE run = ?1 AND round >= ?2 AND phase = ?3 GROUP BY site) AS latest ORDER BY site",
             first.run,
             first.round,
             first.phase,
@@ -134,9 +135,10 @@ class ParticipationRecords:
             "JOIN participations p ON p.run = r.run AND p.round = r.number "
             "WHERE r.base_sha256 = ? AND (r.run != ? OR r.state = 'lost') AND r.protection != 'none' "
             "AND p.phase = 'train' "
-            "AND (p.verdict = 'accepted' OR p.summed) AND (r.state != 'collecting' OR r.reason = '' AND NOT EXISTS ("
+            "AND (p.verdict = 'accepted' OR p.summed = 1) "
+            "AND (r.state != 'collecting' OR r.reason = '' AND NOT EXISTS ("
             "SELECT 1 FROM participations WHERE run = r.run AND round = r.number AND phase = 'train' "
-            "AND verdict = 'asked')) ORDER BY r.started",
+            "AND verdict = 'asked')) ORDER BY r.started, r.run, r.number",
             base_sha256,
             except_run,
         )
@@ -147,7 +149,7 @@ class ParticipationRecords:
 
     def find_allowing_repeats(self, work: Work) -> set[str]:
         """Return the sites whose upload allowed other cohorts to start from the same model."""
-        sql = "SELECT site FROM participations WHERE run = ? AND round = ? AND phase = ? AND allows_repeats"
+        sql = "SELECT site FROM participations WHERE run = ? AND round = ? AND phase = ? AND allows_repeats = 1"
         return {row["site"] for row in self.store.query(sql, work.run, work.round, work.phase)}
 
     def settle(
@@ -266,16 +268,16 @@ def record_counted(db: Connection, run: str, number: int, scores: Mapping[str, U
 
     In asynchronous secure aggregation, that is the round of the ``prepare`` assignment.
     """
-    prepared = dict(
-        db.execute(
-            "SELECT site, round FROM participations WHERE run = ? AND combined_in = ? AND phase = 'prepare' "
-            "AND verdict = 'accepted' ORDER BY round",
-            (run, number),
-        ).fetchall()
+    rows = db.execute(
+        "SELECT site, round FROM participations WHERE run = ? AND combined_in = ? AND phase = 'prepare' "
+        "AND verdict = 'accepted' ORDER BY round",
+        (run, number),
     )
+    prepared = {row["site"]: row["round"] for row in rows}
     db.executemany(
-        "INSERT OR REPLACE INTO counted_updates SELECT run, ?, number, base_sha256, ? FROM rounds "
-        "WHERE run = ? AND number = ?",
+        "INSERT INTO counted_updates SELECT run, ?, number, base_sha256, ? FROM rounds WHERE run = ? AND number = ? "
+        "ON CONFLICT (run, site) DO UPDATE SET round = excluded.round, model_sha256 = excluded.model_sha256, "
+        "counted_in = excluded.counted_in",
         [(site, number, run, prepared.get(site, score.round)) for site, score in scores.items() if score.counted],
     )
 

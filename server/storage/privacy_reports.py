@@ -12,7 +12,8 @@ def save_report(store: Store, site: str, report: PrivacyReport) -> None:
     figures = (report.training_epsilon, report.held_out_epsilon, report.delta, report.disjoint)
     with store.transaction(f"recording the privacy report of {site}") as db:
         db.execute(
-            "INSERT OR REPLACE INTO privacy_reports VALUES (?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO privacy_reports VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (run, site) DO UPDATE "
+            "SET round = ?3, training_epsilon = ?4, held_out_epsilon = ?5, delta = ?6, disjoint = ?7",
             (report.run, site, report.round, *figures),
         )
 

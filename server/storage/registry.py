@@ -75,7 +75,7 @@ class Registry:
         known = [member_from(row) for row in rows]
         names = {(member.role, member.name) for member in known}
         invited = self._store.query(
-            "SELECT * FROM invitations WHERE key_sha256 IS NULL AND expires > ? ORDER BY name", self._clock.now()
+            "SELECT * FROM invitations WHERE key_sha256 IS NULL AND expires > ? ORDER BY name, role", self._clock.now()
         )
         waiting = {(row["role"], row["name"]): row for row in invited if (row["role"], row["name"]) not in names}
         return known + [
@@ -99,7 +99,7 @@ class Registry:
 
     def hosts(self) -> set[str]:
         """Return the names of the sites that had neither a task nor records when they last connected."""
-        return {row["name"] for row in self._store.query("SELECT name FROM members WHERE without_data")}
+        return {row["name"] for row in self._store.query("SELECT name FROM members WHERE without_data = 1")}
 
     def set_without_data(self, name: str, without_data: bool) -> None:
         """Record whether a site is a host without data. Nothing is written unless that has changed."""
@@ -177,8 +177,9 @@ class Registry:
                 db.execute(
                     "UPDATE invitations SET key_sha256 = ? WHERE secret_sha256 = ?", (key_sha256, token_hash(secret))
                 )
+                db.execute("DELETE FROM members WHERE role = ? AND name = ?", (role, name))
                 db.execute(
-                    "INSERT OR REPLACE INTO members (name, role, state, request_pem, key_sha256, origin, signing_key) "
+                    "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, signing_key) "
                     "VALUES (?, ?, ?, ?, ?, ?, ?)",
                     (name, role, state, request_pem, key_sha256, origin, signing_key or None),
                 )
@@ -288,8 +289,9 @@ class Registry:
     def add(self, name: str, role: Role, *, key_sha256: str, expires: float, signing_key: bytes | None = None) -> None:
         """Add an active member without an invitation, such as the first operator."""
         with self._store.transaction(f"adding {name}") as db:
+            db.execute("DELETE FROM members WHERE role = ? AND name = ?", (role, name))
             db.execute(
-                "INSERT OR REPLACE INTO members (name, role, state, request_pem, key_sha256, origin, "
+                "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, "
                 "certificate_expires, signing_key) VALUES (?, ?, 'active', '', ?, 'this machine', ?, ?)",
                 (name, role, key_sha256, expires, signing_key),
             )
@@ -343,8 +345,8 @@ class Registry:
 
 def update_reputations(db: Connection, rejected: Mapping[str, bool], memory: float) -> None:
     """Update each scored site's rejection rate, with decay ``memory``. Call this in the round's final transaction."""
-    db.executemany(
-        "UPDATE members SET rejection_rate = ? * rejection_rate + ?, rounds_judged = rounds_judged + 1 "
-        "WHERE role = 'site' AND name = ?",
+    db.executemany(  # PostgreSQL raises an error if a product underflows
+        "UPDATE members SET rejection_rate = ? * CASE WHEN rejection_rate < 1e-100 THEN 0 ELSE rejection_rate END + ?, "
+        "rounds_judged = rounds_judged + 1 WHERE role = 'site' AND name = ?",
         [(memory, (1 - memory) * was_rejected, site) for site, was_rejected in rejected.items()],
     )

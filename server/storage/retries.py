@@ -57,7 +57,8 @@ def list_culprits(store: Store, run: str, number: int) -> list[tuple[str, ...]]:
     """Return the sites that caused each failure of a round, newest first."""
     rows = store.query(
         "SELECT json_extract(fields, '$.sites') FROM events WHERE name = 'round_delayed' "
-        "AND json_extract(fields, '$.run') = ? AND json_extract(fields, '$.round') = ? ORDER BY seq DESC",
+        "AND json_extract(fields, '$.run') = ? AND CAST(json_extract(fields, '$.round') AS BIGINT) = ? "
+        "ORDER BY seq DESC",
         run,
         number,
     )
@@ -68,7 +69,7 @@ def list_past_uploaders(store: Store, work: Work) -> set[str]:
     """Return the sites whose response to ``work`` was accepted in any attempt."""
     rows = store.query(
         "SELECT fields FROM events WHERE name = 'work_accepted' AND json_extract(fields, '$.run') = ? "
-        "AND json_extract(fields, '$.round') = ? AND json_extract(fields, '$.phase') = ?",
+        "AND CAST(json_extract(fields, '$.round') AS BIGINT) = ? AND json_extract(fields, '$.phase') = ?",
         work.run,
         work.round,
         work.phase,

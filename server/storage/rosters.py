@@ -52,7 +52,7 @@ class Rosters:
 
     def committee(self, version: int) -> CommitteeRoster | None:
         """Return the committee roster that was signed with a roster version, if any. It may have no candidates."""
-        rows = self._store.query("SELECT committee FROM rosters WHERE version = ? AND committee NOT NULL", version)
+        rows = self._store.query("SELECT committee FROM rosters WHERE version = ? AND committee IS NOT NULL", version)
         return CommitteeRoster.from_bytes(rows[0]["committee"]) if rows else None
 
     def latest_committee(self) -> CommitteeRoster | None:

@@ -52,7 +52,10 @@ class RoundRecords:
 
     def list_losses(self, run: str) -> list[float]:
         """Return the evaluation metric "loss" of the rounds that have one, in order."""
-        query = "SELECT json_extract(evaluation_metrics, '$.loss') FROM rounds WHERE run = ? ORDER BY number"
+        query = (
+            "SELECT CAST(json_extract(evaluation_metrics, '$.loss') AS DOUBLE PRECISION) FROM rounds "
+            "WHERE run = ? ORDER BY number"
+        )
         return [loss for (loss,) in self.store.query(query, run) if loss is not None]
 
     def num_done(self, run: str) -> int:
@@ -106,7 +109,7 @@ class RoundRecords:
                 "INSERT INTO rounds (run, number, state, reason, attempt, target, quorum, available, protection, "
                 "base_sha256, base_optimizer_sha256, base_aggregator_sha256, started, training_metrics, "
                 "evaluation_metrics) VALUES (?, ?, 'collecting', '', 1, ?, ?, ?, ?, ?, ?, ?, ?, '{}', '{}') "
-                "ON CONFLICT DO UPDATE SET attempt = attempt + 1, target = excluded.target, "
+                "ON CONFLICT (run, number) DO UPDATE SET attempt = rounds.attempt + 1, target = excluded.target, "
                 "quorum = excluded.quorum, available = excluded.available, reason = ''",
                 (
                     run,
@@ -123,7 +126,7 @@ class RoundRecords:
             )
             db.execute(
                 "DELETE FROM participations WHERE run = ? AND round = ? AND phase = 'train' "
-                "AND NOT (? AND verdict = 'accepted')",
+                "AND NOT (? = 1 AND verdict = 'accepted')",
                 (run, number, protection == "none" or (protection == "committee" and bool(cohort))),
             )
             db.execute(
@@ -228,7 +231,8 @@ class RoundRecords:
                 (run, number),
             ).rowcount
             if changed and noise_secret is not None:
-                db.execute("INSERT OR REPLACE INTO noise_secrets VALUES (?, ?, ?)", (run, number, noise_secret))
+                sql = "INSERT INTO noise_secrets VALUES (?1, ?2, ?3) ON CONFLICT (run, round) DO UPDATE SET secret = ?3"
+                db.execute(sql, (run, number, noise_secret))
             append_event(db, self.clock.now(), "round_closed", {"run": run, "round": number, "absent": sorted(absent)})
         return self._existing_round(run, number)
 

@@ -119,29 +119,31 @@ class RunRecords:
         with self.store.transaction(f"recording a notice of run {id}") as db:
             known = db.execute("SELECT 1 FROM notices WHERE run = ? AND code = ?", (id, notice.code)).fetchone()
             db.execute(
-                "INSERT OR IGNORE INTO notices VALUES (?, ?, ?, ?, ?)",
+                "INSERT INTO notices VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
                 (id, notice.code, round, notice.level, notice.text),
             )
         return known is None
 
     def list_notices(self, id: str) -> list[Notice]:
         """Return a run's recorded notices, one per code, oldest first."""
-        # SQLite takes the bare columns from the row that holds the minimum.
         rows = self.store.query(
-            "SELECT code, text, level, min(round) AS first, sum(round > 0) FROM notices"
-            " WHERE run = ? GROUP BY code ORDER BY first, code",
+            "SELECT code, text, level, round, num_rounds FROM (SELECT run, code, min(round) AS round, "
+            "count(*) FILTER (WHERE round > 0) AS num_rounds FROM notices WHERE run = ? GROUP BY run, code) "
+            "AS earliest JOIN notices USING (run, code, round) ORDER BY round, code",
             id,
         )
         return [Notice(*row) for row in rows]
 
     def list_metrics(self, id: str) -> list[str]:
-        """Return the names of the evaluation metrics reported in any round of a run."""
+        """Return the sorted names of the evaluation metrics reported in any round of a run."""
         rows = self.store.query("SELECT DISTINCT key FROM rounds, json_each(evaluation_metrics) WHERE run = ?", id)
-        return [row["key"] for row in rows]
+        return sorted(row["key"] for row in rows)
 
     def list_maximised(self) -> list[Run]:
         """Return the runs from schema 9 whose metric was maximised by default and that await ``correct_best``."""
-        rows = self.store.query("SELECT runs.* FROM runs JOIN maximised_runs ON run = id WHERE NOT corrected")
+        rows = self.store.query(
+            "SELECT runs.* FROM runs JOIN maximised_runs ON run = id WHERE corrected = 0 ORDER BY id"
+        )
         return [run_from(row) for row in rows]
 
     def correct_best(self, id: str, best: tuple[str, float] | None) -> None:
@@ -186,7 +188,7 @@ class RunRecords:
             UNION SELECT base_sha256 FROM resumable JOIN rounds ON rounds.run = id
                 JOIN participations p ON p.run = id AND p.round = rounds.number
                 WHERE json_extract(plan_json, '$.coordinator') = 'asynchronous'
-                AND p.phase = iif(rounds.protection = 'none', 'train', 'prepare')
+                AND p.phase = CASE rounds.protection WHEN 'none' THEN 'train' ELSE 'prepare' END
                 AND (p.verdict = 'asked' OR (p.verdict = 'accepted' AND (p.combined_in IS NULL OR p.combined_in IN
                     (SELECT number FROM rounds WHERE run = id AND state IN ('collecting', 'closed')))))
             """,

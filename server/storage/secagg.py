@@ -35,8 +35,8 @@ class SecAggRecords:
         """Record a session. Call this before announcing it to any site."""
         with self.store.transaction(f"opening secure aggregation for {work}") as db:
             db.execute(
-                "INSERT INTO secure_sessions VALUES (?, ?, ?, ?, ?, ?, x'', 0)",
-                (work.run, work.round, attempt, descriptor, roster_version, secret.reveal_bytes()),
+                "INSERT INTO secure_sessions VALUES (?, ?, ?, ?, ?, ?, ?, 0)",
+                (work.run, work.round, attempt, descriptor, roster_version, secret.reveal_bytes(), b""),
             )
 
     def blame(self, work: Work, attempt: int, sites: Collection[bytes]) -> None:
@@ -65,7 +65,8 @@ class SecAggRecords:
         """
         with self.store.transaction(f"recording a message of {work}") as db:
             db.execute(
-                "INSERT INTO secure_messages (run, round, attempt, message, words) VALUES (?, ?, ?, ?, ?)",
+                "INSERT INTO secure_messages "
+                "VALUES ((SELECT coalesce(max(seq), 0) + 1 FROM secure_messages), ?, ?, ?, ?, ?)",
                 (work.run, work.round, attempt, message, words),
             )
 
@@ -83,7 +84,7 @@ class SecAggRecords:
     def newest(self, work: Work) -> StoredSession | None:
         """Return the latest session of a round, if any."""
         rows = self.store.query(
-            "SELECT * FROM secure_sessions WHERE run = ? AND round = ? AND NOT over ORDER BY attempt DESC LIMIT 1",
+            "SELECT * FROM secure_sessions WHERE run = ? AND round = ? AND over = 0 ORDER BY attempt DESC LIMIT 1",
             work.run,
             work.round,
         )
@@ -117,6 +118,6 @@ class SecAggRecords:
                 (run, through),
             )
             db.execute(
-                "UPDATE secure_sessions SET over = 1, secret = x'', blamed = x'' WHERE run = ? AND round <= ?",
-                (run, through),
+                "UPDATE secure_sessions SET over = 1, secret = ?, blamed = ? WHERE run = ? AND round <= ?",
+                (b"", b"", run, through),
             )
