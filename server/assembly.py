@@ -42,6 +42,7 @@ def build_federation(home: ServerHome, config: ServerConfig, clock: Clock, store
     Raises:
         StoreError: A folder cannot be created, or the database cannot be read.
     """
+    store.cache.enabled = True  # a running server is the only writer
     registry = Registry(store, clock)
     rosters = Rosters(store, clock, registry, config.federation)
     runs = RunRecords(store, clock)

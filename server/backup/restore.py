@@ -13,6 +13,7 @@ from ...core.clock import Clock
 from ...core.files import private_folder, sync_file, sync_folder
 from ...errors import ConfigError, DiskFull, SchemaTooNew, StoreError
 from ..config import ServerHome
+from ..database import Connection
 from ..database.migrations import MIGRATIONS
 from ..storage.audit_log import append_event
 from .archive import Header, disk_errors, read_archive
@@ -125,7 +126,7 @@ def _record_restore(database: Path, header: Header, now: float) -> Restored:
                 (_QUERY_LOST, now),
             )
             fields = {"backup": header.created, "invitations": restored.invitations, "queries": restored.queries}
-            append_event(db, now, RESTORED, fields)
+            append_event(Connection(db), now, RESTORED, fields)
             return restored
     except sqlite3.Error as error:
         full = error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)

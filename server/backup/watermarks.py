@@ -15,6 +15,7 @@ from dataclasses import astuple, dataclass
 from ...protos.messages import CommitteeRequest, ServerMessage, Watermark
 from ..federation import Federation
 from ..sessions import LiveSession
+from ..storage.audit_log import read_head
 
 _KEY_LABEL = b"foedus/watermark/v1"
 _TAG_BYTES = 32
@@ -109,7 +110,7 @@ class Watermarks:
         A round's watermarks go to all sites that could have been sampled, so that any one of them can report a loss.
         """
         fed, store = self._fed, self._fed.runs.store
-        scanned, self._scanned = self._scanned, store.query("SELECT coalesce(max(seq), 0) FROM events")[0][0]
+        scanned, self._scanned = self._scanned, read_head(store)[0]
         for run, seq, num_round_events in store.query(_NEW_EVENTS, scanned) if self._scanned > scanned else ():
             self._latest[run] = seq
             if (outdated := self._tokens.pop(run, None)) is not None:

@@ -43,21 +43,7 @@ class Cursor(Protocol):
         """Return the remaining rows."""
 
 
-class Connection(Protocol):
-    """An open transaction, which runs the portable SQL of ``dialect``.
-
-    A back end may delay a statement until a result is read or the transaction ends. Its error is raised then, so do not
-    catch database errors inside a transaction.
-    """
-
-    def execute(self, sql: str, values: Sequence[object] = (), /) -> Cursor:
-        """Run a statement."""
-
-    def executemany(self, sql: str, rows: Iterable[Sequence[object]], /) -> None:
-        """Run a statement once for each row of values."""
-
-
-class Backend(Connection, ABC):
+class Backend(ABC):
     """One connection to a database. It never reconnects, and only ``open_reader`` is thread-safe.
 
     Attributes:
@@ -69,6 +55,14 @@ class Backend(Connection, ABC):
     name: str
     read_only: bool
     driver_error: type[Exception]
+
+    @abstractmethod
+    def execute(self, sql: str, values: Sequence[object] = (), /) -> Cursor:
+        """Run a statement."""
+
+    @abstractmethod
+    def executemany(self, sql: str, rows: Iterable[Sequence[object]], /) -> None:
+        """Run a statement once for each row of values."""
 
     @abstractmethod
     def begin(self) -> None:

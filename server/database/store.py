@@ -12,7 +12,9 @@ from ...errors import NotFound, StoreError
 from ..config import ServerConfig, ServerHome
 from ..durability.group_commit import GroupCommit
 from . import migrations
-from .backend import Backend, Connection, Row
+from .backend import Backend, Row
+from .cache import TableCache
+from .connection import Connection
 from .sqlite import SQLiteBackend
 
 
@@ -31,6 +33,7 @@ class Store:
 
     def __init__(self, path: Path | Backend, *, read_only: bool = False) -> None:
         self.backend = path if isinstance(path, Backend) else SQLiteBackend(path, read_only=read_only)
+        self.cache = TableCache()
         self._commits, self._write_lock = GroupCommit(), threading.RLock()
         try:
             if not self.backend.read_only:
@@ -48,6 +51,7 @@ class Store:
         return self.backend.path
 
     def close(self) -> None:
+        self.cache.clear()
         self.backend.close()
 
     def read_version(self) -> int:
@@ -92,9 +96,10 @@ class Store:
             with self._write_lock:
                 backend.begin()
                 try:
-                    yield backend
+                    yield Connection(backend, self.cache)
                     backend.commit()
                 except BaseException:
+                    self.cache.clear()
                     backend.rollback()
                     raise
         except backend.driver_error as error:

@@ -18,10 +18,22 @@ GENESIS = "0" * 64  # the previous digest of the first entry
 
 def append_event(db: Connection, unix_seconds: float, name: str, fields: Mapping[str, object]) -> None:
     """Append an entry. Call this inside the transaction that makes the logged change."""
-    seq, previous = db.execute("SELECT seq, digest FROM events ORDER BY seq DESC LIMIT 1").fetchone() or (0, GENESIS)
+    seq, previous = read_head(db)
     text = json.dumps(dict(fields), sort_keys=True, separators=(",", ":"), default=str)
     digest = _digest(previous, unix_seconds, name, text)
     db.execute("INSERT INTO events VALUES (?, ?, ?, ?, ?)", (seq + 1, unix_seconds, name, text, digest))
+    db.cache.put("events", {"head": (seq + 1, digest)})
+
+
+def read_head(db: Connection | Store) -> tuple[int, str]:
+    """Return the number and digest of the last entry."""
+
+    def load() -> tuple[int, str]:
+        sql = "SELECT seq, digest FROM events ORDER BY seq DESC LIMIT 1"
+        rows = db.query(sql) if isinstance(db, Store) else db.execute(sql).fetchall()
+        return (rows[0]["seq"], rows[0]["digest"]) if rows else (0, GENESIS)
+
+    return db.cache.get("events", "head", load)
 
 
 def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:

@@ -22,7 +22,7 @@ _NONE: Mapping[str, int] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class ParticipationRecords:
-    """Database access for participations."""
+    """Database access for participations. They are cached row by row, under their primary keys."""
 
     store: Store
     clock: Clock
@@ -32,7 +32,9 @@ class ParticipationRecords:
         rows = self.store.query(
             "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? ORDER BY site", run, round, phase
         )
-        return [participation_from(row) for row in rows]
+        parts = [participation_from(row) for row in rows]
+        self.store.cache.put("participations", {(run, round, phase, part.site): part for part in parts})
+        return parts
 
     def num_asked(self, work: Work) -> int:
         """Return the number of sites assigned to ``work``."""
@@ -67,19 +69,22 @@ class ParticipationRecords:
 
     def find(self, work: Work, site: str) -> Participation | None:
         """Return a site's participation in ``work``, or None if it was not assigned."""
-        rows = self.store.query(
-            "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? AND site = ?",
-            work.run,
-            work.round,
-            work.phase,
-            site,
-        )
-        return participation_from(rows[0]) if rows else None
+        key = work.run, work.round, work.phase, site
+
+        def load() -> Participation | None:
+            sql = "SELECT * FROM participations WHERE run = ? AND round = ? AND phase = ? AND site = ?"
+            return next(map(participation_from, self.store.query(sql, *key)), None)
+
+        return self.store.cache.get("participations", key, load)
 
     def find_counted(self, run: str, site: str) -> CountedUpdate:
         """Return a site's last update that entered a committed round."""
-        rows = self.store.query("SELECT round, model_sha256 FROM counted_updates WHERE run = ? AND site = ?", run, site)
-        return CountedUpdate(*rows[0]) if rows else CountedUpdate()
+
+        def load() -> dict[str, CountedUpdate]:
+            rows = self.store.query("SELECT site, round, model_sha256 FROM counted_updates WHERE run = ?", run)
+            return {row["site"]: CountedUpdate(row["round"], row["model_sha256"]) for row in rows}
+
+        return self.store.cache.get("counted_updates", run, load).get(site) or CountedUpdate()
 
     def map_counted_rounds(self, run: str) -> dict[str, int]:
         """Return the last round that has counted an update of each site."""
@@ -195,6 +200,7 @@ class ParticipationRecords:
                     work.phase,
                     site,
                 ),
+                only=(work.run, work.round, work.phase, site),
             )
             append_event(
                 db,

@@ -242,13 +242,7 @@ def run_from(row: Row) -> Run:
 
 def round_from(row: Row) -> Round:
     """Convert a row of the ``rounds`` table."""
-    return _parse_round(tuple(row.keys()), tuple(row))
-
-
-@lru_cache(maxsize=64)
-def _parse_round(names: tuple[str, ...], row: tuple[Any, ...]) -> Round:
-    # Cached because every message from a site is checked against the same row.
-    values = dict(zip(names, row, strict=True))
+    values: dict[str, Any] = dict(zip(row.keys(), row, strict=True))
     values["state"] = RoundState(values["state"])
     for name in ("available", "training_metrics", "evaluation_metrics"):
         values[name] = json.loads(values[name])

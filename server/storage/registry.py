@@ -103,7 +103,8 @@ class Registry:
 
     def set_without_data(self, name: str, without_data: bool) -> None:
         """Record whether a site is a host without data. Nothing is written unless that has changed."""
-        if (name in self.hosts()) != without_data:
+        rows = self._store.query("SELECT without_data FROM members WHERE role = 'site' AND name = ?", name)
+        if rows and bool(rows[0][0]) != without_data:
             with self._store.transaction(f"recording whether {name} has data") as db:
                 db.execute("UPDATE members SET without_data = ? WHERE role = 'site' AND name = ?", (without_data, name))
 

@@ -29,6 +29,8 @@ from .participations import (
 from .records import NoisedRelease, Round, RoundState, UpdateScore, round_from
 from .registry import update_reputations
 
+CACHED_ROUNDS = 128  # each lists all available sites
+
 
 @dataclass(frozen=True, slots=True)
 class RoundRecords:
@@ -65,17 +67,14 @@ class RoundRecords:
 
     def last(self, run: str) -> Round | None:
         """Return the latest round, if any."""
-        rows = self.store.query("SELECT * FROM rounds WHERE run = ? ORDER BY number DESC LIMIT 1", run)
-        return round_from(rows[0]) if rows else None
+        return next(iter(self._select("run = ? ORDER BY number DESC LIMIT 1", run)), None)
 
     def list_committed(self, run: str) -> list[Round]:
         """Return the rounds whose model awaits evaluation, in order."""
-        rows = self.store.query("SELECT * FROM rounds WHERE run = ? AND state = 'committed' ORDER BY number", run)
-        return [round_from(row) for row in rows]
+        return list(self._select("run = ? AND state = 'committed' ORDER BY number", run))
 
     def find(self, run: str, number: int) -> Round | None:
-        rows = self.store.query("SELECT * FROM rounds WHERE run = ? AND number = ?", run, number)
-        return round_from(rows[0]) if rows else None
+        return next(iter(self._select("run = ? AND number = ?", run, number)), None)
 
     def bases(self, run: str, numbers: Collection[int]) -> dict[int, str]:
         """Return the digest of the base model of each given round."""
@@ -338,6 +337,12 @@ class RoundRecords:
             # The update may be from an earlier round, so reopen by state. A run has at most one closed round.
             db.execute("UPDATE rounds SET state = 'collecting' WHERE run = ? AND state = 'closed'", (work.run,))
             append_event(db, self.clock.now(), "work_asked_again", {"run": work.run, "round": work.round, "site": site})
+
+    def _select(self, condition: str, *values: object) -> tuple[Round, ...]:
+        def load() -> tuple[Round, ...]:
+            return tuple(map(round_from, self.store.query(f"SELECT * FROM rounds WHERE {condition}", *values)))  # noqa: S608
+
+        return self.store.cache.get("rounds", (condition, values), load, CACHED_ROUNDS)
 
     def _existing_round(self, run: str, number: int) -> Round:
         round = self.find(run, number)

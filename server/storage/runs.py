@@ -45,7 +45,8 @@ class RunRecords:
 
         This also finds the remaining record of a deleted run, because sites may still send messages about it.
         """
-        return run_from(self.store.find_by_prefix(id, "runs", "run", _LIST_HINT))
+        store = self.store
+        return store.cache.get("runs", id, lambda: run_from(store.find_by_prefix(id, "runs", "run", _LIST_HINT)))
 
     def find_listed(self, id: str) -> Run:
         """Like ``find``, but ignore deleted runs. Use it for ids that an operator gives."""
@@ -56,14 +57,13 @@ class RunRecords:
         wanted = tuple(states)
         marks = ", ".join("?" * len(wanted))
         query = f"SELECT * FROM runs WHERE state IN ({marks}) AND deletion = '' ORDER BY created, id"  # noqa: S608
-        return [run_from(row) for row in self.store.query(query, *wanted)]
+        return self._select(query, *wanted)
 
     def recent(self, number: int) -> list[Run]:
         """Return the latest runs, including deleted ones. Live runs come first, since an old run can be continued."""
-        rows = self.store.query(
+        return self._select(
             "SELECT * FROM runs ORDER BY state IN (?, ?, ?) DESC, created DESC, id DESC LIMIT ?", *ALIVE, number
         )
-        return [run_from(row) for row in rows]
 
     def move(self, id: str, to: RunState, *, allowed: Iterable[RunState], reason: str = "") -> Run:
         """Change a run's state, or raise RunStateError if its current state is not in ``allowed``."""
@@ -195,3 +195,7 @@ class RunRecords:
             id,
         )
         return {row["sha256"] for row in rows if row["sha256"]}
+
+    def _select(self, sql: str, *values: object) -> list[Run]:
+        store = self.store
+        return list(store.cache.get("runs", (sql, values), lambda: tuple(map(run_from, store.query(sql, *values)))))

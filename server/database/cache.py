@@ -1,0 +1,71 @@
+"""A cache of values that are read from one table each, and are dropped by every write to that table."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping
+from functools import lru_cache
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+MAX_ENTRIES = 20_000  # per table, because sites choose some of the keys
+
+_WRITE = re.compile(r"\s*(?:INSERT\s+INTO|UPDATE(?=\s+\w+\s+SET)|DELETE\s+FROM)\s+(\w+)\s", re.IGNORECASE)
+_READ = re.compile(r"\s*SELECT\s", re.IGNORECASE)
+
+
+class TableCache:
+    """Cached values by table and key. Callers share the values, so they must not change them.
+
+    ``Store`` reports each statement of a transaction and clears the cache on a rollback, so a value always equals what
+    its query would return. That holds only for the database's sole writer, and the schema must have no triggers or
+    cascades.
+
+    Attributes:
+        enabled: Whether values are kept. Set it only while no other connection writes.
+    """
+
+    def __init__(self) -> None:
+        self.enabled = False
+        self._tables: defaultdict[str, dict[Hashable, Any]] = defaultdict(dict)
+
+    def get(self, table: str, key: Hashable, load: Callable[[], T], max_entries: int = MAX_ENTRIES) -> T:
+        """Return the value of ``key``, calling ``load`` if it is not cached. ``load`` may read only ``table``."""
+        try:
+            value: T = self._tables[table][key]
+        except KeyError:
+            value = load()
+            self.put(table, {key: value}, max_entries)
+        return value
+
+    def put(self, table: str, values: Mapping[Any, object], max_entries: int = MAX_ENTRIES) -> None:
+        """Cache values that were just read from ``table`` or written to it. A full table is emptied first."""
+        if self.enabled:
+            entries = self._tables[table]
+            if len(entries) >= max_entries:
+                entries.clear()
+            entries.update(values)
+
+    def invalidate(self, sql: str, only: Hashable | None = None) -> None:
+        """Drop the values that a statement may change: those of its table, or ``only`` that key of it."""
+        table = _find_written_table(sql)
+        if table is None:
+            self.clear()
+        elif only is None:
+            self._tables.pop(table, None)
+        else:
+            self._tables[table].pop(only, None)
+
+    def clear(self) -> None:
+        """Drop all values."""
+        self._tables.clear()
+
+
+@lru_cache(maxsize=1024)
+def _find_written_table(sql: str) -> str | None:
+    """Return the table that a statement writes, "" for a plain query, or None if that is unknown."""
+    if write := _WRITE.match(sql):
+        return write[1].lower()
+    return "" if _READ.match(sql) else None
