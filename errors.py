@@ -242,6 +242,10 @@ class StorageUnavailable(StoreError):
     grpc_status = "UNAVAILABLE"
 
 
+class DatabaseInUse(StoreError):
+    """Another process is writing to the server's PostgreSQL database."""
+
+
 class SiteStateLost(FoedusError):
     """A site no longer has the state of its last counted update, and the run's algorithm cannot do without it."""
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from ...errors import SchemaTooNew
+from ...errors import SchemaTooNew, StoreError
 from ..durability.group_commit import WriteAheadLog
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -50,11 +50,13 @@ class Backend(ABC):
         name: The database's path or URL, without credentials.
         read_only: Whether the connection refuses to write.
         driver_error: Base class of the errors that ``translate`` converts.
+        on_lost: Called once when the connection is lost, just before the error is raised.
     """
 
     name: str
     read_only: bool
     driver_error: type[Exception]
+    on_lost: Callable[[StoreError], object] | None = None
 
     @abstractmethod
     def execute(self, sql: str, values: Sequence[object] = (), /) -> Cursor:
@@ -85,12 +87,16 @@ class Backend(ABC):
         """Return the number of migrations that have been applied."""
 
     @abstractmethod
+    def reset_version(self) -> None:
+        """Record that no migration has been applied."""
+
+    @abstractmethod
     def list_tables(self) -> list[str]:
         """Return the sorted names of the existing tables, including those of other applications."""
 
     @abstractmethod
     def migrate(self, scripts: Sequence[str]) -> None:
-        """Apply the migrations that are missing, each atomically, or raise SchemaTooNew."""
+        """Apply the migrations that are missing, or raise SchemaTooNew. One that fails leaves no changes."""
 
     @abstractmethod
     def open_reader(self) -> Backend:

@@ -62,6 +62,9 @@ class SQLiteBackend(Backend):
     def read_version(self) -> int:
         return int(self._connection.execute("PRAGMA user_version").fetchone()[0])
 
+    def reset_version(self) -> None:
+        self._connection.execute("PRAGMA user_version = 0")
+
     def list_tables(self) -> list[str]:
         return sorted(name for (name,) in self.execute("SELECT name FROM sqlite_master WHERE type = 'table'"))
 

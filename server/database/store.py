@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
+from ...core.extras import explain_imports
 from ...core.files import is_fsync_enabled
 from ...errors import NotFound, StoreError
 from ..config import ServerConfig, ServerHome
@@ -29,6 +30,7 @@ class Store:
     Raises:
         SchemaTooNew: A newer version of foedus wrote the database.
         Corrupt: The file is not a valid database.
+        DatabaseInUse: Another store is writing to the PostgreSQL database.
     """
 
     def __init__(self, path: Path | Backend, *, read_only: bool = False) -> None:
@@ -149,13 +151,25 @@ class Store:
             raise self.backend.translate(error, action) from error
 
 
-def open_backend(home: ServerHome, config: ServerConfig, *, read_only: bool = False) -> Backend:
-    """Connect to a server's database, without creating or migrating its schema."""
-    if config.database is not None:
-        raise StoreError("this foedus cannot use PostgreSQL", hint="remove 'database' from server.toml")
-    return SQLiteBackend(home.database, read_only=read_only)
+def open_backend(home: ServerHome, config: ServerConfig, *, read_only: bool = False, serving: bool = False) -> Backend:
+    """Connect to a server's database, without locking it or migrating its schema. See ``open_store``."""
+    if config.database is None:
+        return SQLiteBackend(home.database, read_only=read_only)
+    with explain_imports():
+        from .postgres import PostgresBackend
+    return PostgresBackend(config.database.get_secret_value(), read_only=read_only, serving=serving)
 
 
-def open_store(home: ServerHome, config: ServerConfig, *, read_only: bool = False) -> Store:
-    """Open a server's database. ``read_only`` changes nothing in it, and is safe while a server is running."""
-    return Store(open_backend(home, config, read_only=read_only))
+def open_store(home: ServerHome, config: ServerConfig, *, read_only: bool = False, serving: bool = False) -> Store:
+    """Open a server's database.
+
+    Args:
+        home, config: The server.
+        read_only: Change nothing in the database, which is safe while a server is running.
+        serving: The caller is a running server, whose session a standby may terminate when it takes over.
+
+    Raises:
+        ConfigError: The database's URL, credentials or privileges are wrong.
+        DatabaseUnavailable: PostgreSQL does not accept connections at the moment.
+    """
+    return Store(open_backend(home, config, read_only=read_only, serving=serving))
