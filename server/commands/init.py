@@ -18,7 +18,7 @@ from ...privacy.pki.identity import Identity
 from ...protos.address import split_address
 from ..config import DAY_SECONDS, ServerConfig, ServerHome
 from ..credentials import OperatorHome
-from ..storage.database import Store
+from ..storage.database import open_store
 from ..storage.registry import Registry
 
 AUTHORITY_SECONDS = 20 * 365 * DAY_SECONDS  # lifetime of the root certificate
@@ -120,7 +120,7 @@ def _issue_first_operator(
         certificate_pem=certificate,
         other_addresses=config.other_addresses,
     )
-    with closing(Store(home.database)) as store:
+    with closing(open_store(home, config)) as store:
         Registry(store, clock).add(
             OPERATOR, "operator", key_sha256=certificate_key_sha256(certificate), expires=expires(certificate)
         )

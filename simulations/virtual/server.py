@@ -15,7 +15,7 @@ from ...protos.messages import Hello, Receipt, UploadHeader
 from ...server.analytics.runner import QueryRunner
 from ...server.assembly import build_federation
 from ...server.config import ServerConfig, ServerHome
-from ...server.database import Store
+from ...server.database import Store, open_store
 from ...server.federation import Federation
 from ...server.gossip.relay import Relay
 from ...server.rounds.assignments import find_broadcast, may_fetch
@@ -48,7 +48,7 @@ class VirtualServer:
 
     def __post_init__(self) -> None:
         private_folder(self.home.database.parent)
-        self.store = Store(self.home.database)
+        self.store = open_store(self.home, self.config)
         self.fed = build_federation(self.home, self.config, self.clock, self.store)
         self.runs, self.intake = RunManager(self.fed), UploadReceiver(self.fed)
         self.conversation = SessionHandler(self.fed, QueryRunner(self.fed), Relay(self.fed))
