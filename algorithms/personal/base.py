@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from abc import abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
@@ -68,9 +69,9 @@ class LocalTensors(PersonalAlgorithm):
     def choose_options(self, plan: Plan) -> dict[str, bool]:
         return {"keep_buffers": True} if plan.aggregator.buffers == "local" else {}
 
+    @abstractmethod
     def select(self, task: Any, layout: Layout) -> Sequence[str]:
         """Return the names of the tensors that stay at the site; raise ConfigError if there are none."""
-        raise NotImplementedError
 
     def train(self, site: SiteRound) -> Contribution:
         personal = site.state.get(GROUP, exact=False)

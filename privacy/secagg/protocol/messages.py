@@ -203,14 +203,14 @@ class Unmask:
     def from_bytes(body: bytes) -> Unmask:
         """Decode a message body."""
         reader = Reader(body, "an unmask message")
-        shares = []
+        shares, kinds = [], {kind.value: kind for kind in SecretKind}
         for _ in range(reader.count(SITE_ID_BYTES + 1 + SHARE_BYTES)):
             owner, which = reader.take(SITE_ID_BYTES), reader.number(1)
-            if which not in set(SecretKind):
+            if which not in kinds:
                 raise abort(
                     AbortCode.BAD_MESSAGE, f"an unmask message has a share of an unknown secret of kind {which}"
                 )
-            shares.append(RevealedShare(owner, SecretKind(which), Secret(reader.take(SHARE_BYTES))))
+            shares.append(RevealedShare(owner, kinds[which], Secret(reader.take(SHARE_BYTES))))
         reader.end()
         return Unmask(tuple(shares))
 
