@@ -19,34 +19,25 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
-from foedus.privacy.pki.certificates import issue, new_authority, new_key_pem, new_request
-from foedus.privacy.pki.identity import Identity
 from foedus.protos.channel import CHUNK_BYTES, SERVER_OPTIONS, secure_channel
 from foedus.simulations.local import free_port
+from support.certificates import Certificates
 from support.flower import time_flower_rounds
 from support.report import make_parser, print_json
 from support.rounds import RoundTimes, status_mb, time_foedus_rounds
 
 ECHO = "/bench.Echo/Stream"
-DAY = 86_400.0
 
 
 def time_echo_rounds(sites: int, mb: float, rounds: int) -> RoundTimes:
     """Time a gRPC echo of the same bytes, with one client process per site and mutual TLS."""
-    now = time.time()
-    authority_key, authority = new_authority("bench", now, DAY)
-    port, context = free_port(), multiprocessing.get_context("spawn")
-
-    def member(role: Any) -> tuple[bytes, bytes]:
-        key = new_key_pem()
-        return key, issue(authority_key, authority, new_request(key, role), Identity("bench", role, role), now, DAY)
-
+    certificates, port, context = Certificates.create(), free_port(), multiprocessing.get_context("spawn")
     ready, stop = context.Event(), context.Event()
-    server = context.Process(target=_serve_echo, args=(port, *member("server"), authority, ready, stop))
+    server = context.Process(target=_serve_echo, args=(port, certificates, ready, stop))
     server.start()
     barrier = context.Barrier(sites + 1)
     clients = [
-        context.Process(target=_echo_client, args=(port, *member("site"), authority, int(mb * 1e6), rounds, barrier))
+        context.Process(target=_echo_client, args=(port, certificates, int(mb * 1e6), rounds, barrier))
         for _ in range(sites)
     ]
     try:
@@ -67,7 +58,7 @@ def time_echo_rounds(sites: int, mb: float, rounds: int) -> RoundTimes:
     return RoundTimes(seconds, peak_mb=peak)
 
 
-def _serve_echo(port: int, key: bytes, certificate: bytes, authority: bytes, ready: Any, stop: Any) -> None:
+def _serve_echo(port: int, certificates: Certificates, ready: Any, stop: Any) -> None:
     async def echo(requests: AsyncIterator[bytes], _context: Any) -> AsyncIterator[bytes]:
         async for data in requests:
             yield data
@@ -76,8 +67,7 @@ def _serve_echo(port: int, key: bytes, certificate: bytes, authority: bytes, rea
         server = grpc.aio.server(options=list(SERVER_OPTIONS))
         handlers = {"Stream": grpc.stream_stream_rpc_method_handler(echo)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bench.Echo", handlers),))
-        credentials = grpc.ssl_server_credentials([(key, certificate)], authority, require_client_auth=True)
-        server.add_secure_port(f"127.0.0.1:{port}", credentials)
+        server.add_secure_port(f"127.0.0.1:{port}", certificates.for_server())
         await server.start()
         ready.set()
         await asyncio.to_thread(stop.wait)
@@ -86,9 +76,8 @@ def _serve_echo(port: int, key: bytes, certificate: bytes, authority: bytes, rea
     asyncio.run(serve())
 
 
-def _echo_client(
-    port: int, key: bytes, certificate: bytes, authority: bytes, num_bytes: int, rounds: int, barrier: Any
-) -> None:
+def _echo_client(port: int, certificates: Certificates, num_bytes: int, rounds: int, barrier: Any) -> None:
+    authority, (key, certificate) = certificates.authority, certificates.site
     block = os.urandom(min(CHUNK_BYTES, num_bytes))
 
     async def messages() -> AsyncIterator[bytes]:

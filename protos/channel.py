@@ -7,6 +7,7 @@ from typing import Any, Final
 import grpc
 
 from .address import split_address
+from .link import DOWNLOAD_WINDOW_BYTES, UPLOAD_WINDOW_BYTES, AdaptiveChannel
 
 CHUNK_BYTES: Final = 1 << 20  # largest chunk of a file transfer
 SECURE_BYTES: Final = 4 << 20  # largest secure aggregation message; fits the sketch shares and proofs of 64 sites
@@ -29,7 +30,7 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.ssl_target_name_override", SERVER_NAME),
     # A fixed window: the pings that probe for bandwidth would time out behind a download on a slow link.
     ("grpc.http2.bdp_probe", 0),
-    ("grpc.http2.lookahead_bytes", 4 << 20),
+    ("grpc.http2.lookahead_bytes", DOWNLOAD_WINDOW_BYTES),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     # Also sets TCP_USER_TIMEOUT, which would end an upload while a proxy before a slow link drains its buffer.
     ("grpc.keepalive_timeout_ms", 60_000),
@@ -45,9 +46,9 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
 
 # These options allow the client's keepalive pings, which gRPC's defaults answer by closing the connection.
 SERVER_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
-    # A fixed 1 MiB window bounds the server's memory per site. It still carries 40 Mbit/s at a 200 ms round trip.
+    # A fixed window bounds the memory of each stream. Uploads that need more use several connections (see ``link``).
     ("grpc.http2.bdp_probe", 0),
-    ("grpc.http2.lookahead_bytes", 1 << 20),
+    ("grpc.http2.lookahead_bytes", UPLOAD_WINDOW_BYTES),
     *_MESSAGES,
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     # Longer than the channel's, because the server's ping may wait behind the channel's larger window.
@@ -75,4 +76,9 @@ def secure_channel(
     split_address(address)
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
     options = {**dict(CHANNEL_OPTIONS), "grpc.ssl_target_name_override": name}
-    return grpc.aio.secure_channel(address, credentials, options=list(options.items()))
+
+    def open_connection(window_bytes: int) -> grpc.aio.Channel:
+        sized = {**options, "grpc.http2.lookahead_bytes": window_bytes}
+        return grpc.aio.secure_channel(address, credentials, options=list(sized.items()))
+
+    return AdaptiveChannel(open_connection) if name == SERVER_NAME else open_connection(DOWNLOAD_WINDOW_BYTES)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final, TypeVar
 
 from ..core.files import hash_file, storage_errors
 from ..errors import CorruptTransfer, ProtocolError, StaleRound
@@ -18,6 +19,15 @@ from .v1 import peers_pb2, transfer_pb2
 STALL_SECONDS: Final = 300.0
 
 M = TypeVar("M")
+# Takes a stream, the resume offset and the number of missing bytes. Provides the chunks once they may be requested.
+Admit = Callable[[AsyncIterator[Any], int, int], AbstractAsyncContextManager[AsyncIterator[ChunkView]]]
+
+
+def admit_at_once(
+    messages: AsyncIterator[Any], _offset: int, num_bytes: int
+) -> AbstractAsyncContextManager[AsyncIterator[ChunkView]]:
+    """The ``Admit`` of a receiver without a memory budget."""
+    return nullcontext(receive_chunks(messages, num_bytes))
 
 
 @dataclass(slots=True, eq=False)
@@ -110,7 +120,12 @@ class IncomingFiles:
     _newest: dict[Path, object] = field(default_factory=dict)
 
     async def receive(
-        self, messages: AsyncIterator[ChunkView | M], partial: Path, num_bytes: int, sha256: str
+        self,
+        messages: AsyncIterator[ChunkView | M],
+        partial: Path,
+        num_bytes: int,
+        sha256: str,
+        admit: Admit = admit_at_once,
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
         """Yield the resume offset, then append the remaining chunks to ``partial`` and verify the file.
 
@@ -123,11 +138,12 @@ class IncomingFiles:
         token = self._newest[partial] = object()
         incoming = await IncomingFile.resume(partial, num_bytes)
         try:
-            self._require_newest(partial, token)
-            yield transfer_pb2.UploadReply(resume_offset=incoming.received)
-            async for chunk in receive_chunks(messages, incoming.missing_bytes):
+            async with admit(messages, incoming.received, incoming.missing_bytes) as chunks:
                 self._require_newest(partial, token)
-                incoming.write(chunk.offset, chunk.data)
+                yield transfer_pb2.UploadReply(resume_offset=incoming.received)
+                async for chunk in chunks:
+                    self._require_newest(partial, token)
+                    incoming.write(chunk.offset, chunk.data)
         finally:
             incoming.close()
             if self._newest.get(partial) is token:

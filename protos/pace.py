@@ -16,12 +16,13 @@ SLOW_SECONDS: Final = 0.5
 
 @dataclass(slots=True)
 class ChunkSizer:
-    """Doubles the size after a fast chunk and halves it after a slow one, up to ``CHUNK_BYTES``.
+    """Doubles the size after a fast chunk and halves it after a slow one, up to ``max_bytes()``.
 
     Deadlines count from the last chunk received, so a chunk must take far less time than any sensible deadline.
     """
 
     monotonic: Callable[[], float] = time.monotonic
+    max_bytes: Callable[[], int] = lambda: CHUNK_BYTES
     _bytes: int = FIRST_BYTES
     _last_call: float | None = field(default=None)
 
@@ -35,4 +36,4 @@ class ChunkSizer:
             elif elapsed > SLOW_SECONDS:
                 self._bytes = max(FIRST_BYTES, self._bytes // 2)
         self._last_call = now
-        return self._bytes
+        return max(FIRST_BYTES, min(self._bytes, self.max_bytes()))

@@ -29,6 +29,7 @@ class Limits(Settings):
         burst: Number of calls and messages that a caller may send at once before the rate limit applies.
         open_calls: Maximum number of concurrent calls per caller.
         relayed_parcels: Maximum number of gossip messages per sender that wait at the server for their receivers.
+        transfer_memory_bytes: Memory for the buffers of all file transfers. Uploads beyond it wait for their turn.
     """
 
     max_model_bytes: PositiveInt = 64 << 30
@@ -36,6 +37,7 @@ class Limits(Settings):
     burst: PositiveInt = 200
     open_calls: PositiveInt = 100
     relayed_parcels: PositiveInt = 64
+    transfer_memory_bytes: Annotated[int, Field(ge=4 << 20)] = 512 << 20
 
 
 class Reputation(Settings):

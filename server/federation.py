@@ -21,6 +21,7 @@ from .activity.recorder import ActivityRecorder
 from .collection import Collector
 from .committee_identity import ServerIdentity
 from .config import ServerConfig
+from .flow_control.transfers import Transfers
 from .monitoring.events import EventFeed
 from .monitoring.metrics import Metrics
 from .secagg.sessions import SecAggSessions
@@ -57,6 +58,7 @@ class Federation:
         backing_off: Runs that are waiting for their next retry.
         permanent_codes: Further error codes of refusals that are not worth waiting for.
         whole_digests: The digests of the whole files of recent round files, computed for older sites.
+        transfers: The memory budget and the stripes of file transfers.
         started: Start time of the server, in monotonic seconds.
         instance: A number that differs for every start of a server, by which clients notice a takeover.
     """
@@ -89,10 +91,12 @@ class Federation:
     backing_off: set[str] = field(default_factory=set)
     permanent_codes: frozenset[str] = frozenset()
     whole_digests: dict[str, asyncio.Future[str]] = field(default_factory=dict)
+    transfers: Transfers = field(init=False)
     started: float = field(init=False)
     instance: int = field(default_factory=time.time_ns)
 
     def __post_init__(self) -> None:
+        self.transfers = Transfers(self.config.limits.transfer_memory_bytes)
         self.started = self.clock.monotonic()
         self.sessions.address = self.attach_counted
 

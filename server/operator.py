@@ -17,7 +17,7 @@ import grpc
 
 from ..core.blocking import run_blocking
 from ..core.configuration import read_toml, validate
-from ..core.files import atomic_write, sha256_file, write
+from ..core.files import atomic_write, write
 from ..errors import (
     ConfigError,
     ConnectionFailed,
@@ -34,19 +34,18 @@ from ..plan import Plan
 from ..privacy.analytics.answer import Answers
 from ..privacy.analytics.query import Query
 from ..privacy.pki.certificates import new_request, renew_at
-from ..protos.channel import CHUNK_BYTES
 from ..protos.invitation import Invitation
 from ..protos.locator import ServerLocator
 from ..protos.status import from_rpc_error
-from ..protos.v1 import common_pb2, enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
+from ..protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
+from .submission_upload import ChannelStub, upload_submission
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-WRITE_FAILED = "Internal error from Core"  # grpc.aio reports this in place of the server's status
 WAIT_SECONDS = 30.0  # timeout of one long poll for a query
 MAX_LISTED_REFUSALS = 3  # per error message
 REFRESH_SECONDS = 60.0  # between a process's requests for the servers' addresses, which count against the rate limit
@@ -70,7 +69,7 @@ async def operations(home: OperatorHome) -> AsyncIterator[operations_pb2_grpc.Op
     try:
         async with _track_servers(home, locator, channel):
             await _renew_if_due(home, channel)
-            yield operations_pb2_grpc.OperationsStub(channel)
+            yield ChannelStub(channel)
     except grpc.aio.AioRpcError as error:
         raise from_rpc_error(error) from None
     finally:
@@ -170,37 +169,7 @@ async def submit(
         path = await prepare_initial_model(
             stub, plan, model, Path(scratch), skip=patterns, wait_seconds=wait_seconds, warn=warn
         )
-        return await _upload(stub, plan, path)
-
-
-async def _upload(stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path) -> operations_pb2.Run:
-    size = await asyncio.to_thread(lambda: ModelFile.open(model).path.stat().st_size)
-    sha256 = await asyncio.to_thread(sha256_file, model)
-    plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
-
-    async def messages(*, with_model: bool) -> AsyncIterator[operations_pb2.SubmitMessage]:
-        header = operations_pb2.SubmitHeader(
-            plan_json=plan.model_dump_json(exclude={"model"}), model_bytes=size, model_sha256=sha256
-        )
-        yield operations_pb2.SubmitMessage(header=header)
-        with model.open("rb") as file:
-            offset = 0
-            while with_model and (data := file.read(CHUNK_BYTES)):
-                yield operations_pb2.SubmitMessage(chunk=common_pb2.Chunk(offset=offset, data=data))
-                offset += len(data)
-
-    try:
-        run: operations_pb2.Run = await stub.SubmitRun(messages(with_model=True))
-    except grpc.aio.AioRpcError as error:
-        if error.details() == WRITE_FAILED:
-            # gRPC loses a refusal that arrives during a write, such as that of an oversized model. Ask for it again.
-            try:
-                await stub.SubmitRun(messages(with_model=False))
-            except grpc.aio.AioRpcError as refusal:
-                if not isinstance(from_rpc_error(refusal), CorruptTransfer):
-                    raise refusal from None
-        raise
-    return run
+        return await upload_submission(stub, plan, path)
 
 
 async def show(stub: operations_pb2_grpc.OperationsStub, run: str) -> operations_pb2.Run:

@@ -1,4 +1,4 @@
-"""A loopback TCP proxy that gives each connection a round-trip time and, optionally, a bandwidth."""
+"""A loopback TCP proxy that adds a round-trip time and, optionally, a bandwidth."""
 
 from __future__ import annotations
 
@@ -11,14 +11,35 @@ from multiprocessing.connection import Connection
 FAST_BLOCK_BYTES = 256 << 10
 SLOW_BLOCK_BYTES = 4 << 10
 BLOCKS_IN_FLIGHT = 1024
+QUEUE_SECONDS = 0.05  # a shared link accepts data this far ahead of sending it
+
+
+class SharedLink:
+    """One direction of a link whose bandwidth all connections share."""
+
+    def __init__(self, bits_per_second: float) -> None:
+        self.block_bytes = int(min(FAST_BLOCK_BYTES, max(SLOW_BLOCK_BYTES, bits_per_second / 8 * 0.005)))
+        self._seconds_per_byte, self._free_at = 8 / bits_per_second, 0.0
+
+    def send(self, num_bytes: int, now: float) -> float:
+        """Queue a block, and return the time at which it has left."""
+        self._free_at = max(self._free_at, now) + num_bytes * self._seconds_per_byte
+        return self._free_at
 
 
 @contextmanager
-def delay_proxy(target_port: int, round_trip_seconds: float, bits_per_second: float | None = None) -> Iterator[int]:
-    """Forward to a loopback port from a separate process, and yield the proxy's port."""
+def delay_proxy(
+    target_port: int, round_trip_seconds: float, bits_per_second: float | None = None, *, shared: bool = False
+) -> Iterator[int]:
+    """Forward to a loopback port from a separate process, and yield the proxy's port.
+
+    The bandwidth applies to each connection, or with ``shared`` to their sum.
+    """
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
-    process = context.Process(target=_serve, args=(theirs, target_port, round_trip_seconds / 2, bits_per_second))
+    process = context.Process(
+        target=_serve, args=(theirs, target_port, round_trip_seconds / 2, bits_per_second, shared)
+    )
     process.start()
     theirs.close()
     try:
@@ -28,12 +49,20 @@ def delay_proxy(target_port: int, round_trip_seconds: float, bits_per_second: fl
         process.join()
 
 
-def _serve(parent: Connection, target_port: int, delay_seconds: float, bits_per_second: float | None) -> None:
-    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+def _serve(
+    parent: Connection, target_port: int, delay_seconds: float, bits_per_second: float | None, shared: bool
+) -> None:
+    up, down = (SharedLink(bits_per_second) if shared and bits_per_second else None for _ in range(2))
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, link: SharedLink | None) -> None:
         loop, in_flight = asyncio.get_running_loop(), asyncio.Queue[tuple[float, bytes]](BLOCKS_IN_FLIGHT)
 
         async def read() -> None:
             with suppress(OSError):
+                while link and (data := await reader.read(link.block_bytes)):
+                    sent = link.send(len(data), loop.time())
+                    await in_flight.put((sent + delay_seconds, data))
+                    await asyncio.sleep(sent - QUEUE_SECONDS - loop.time())
                 while data := await reader.read(SLOW_BLOCK_BYTES if bits_per_second else FAST_BLOCK_BYTES):
                     if bits_per_second:
                         await asyncio.sleep(8 * len(data) / bits_per_second)
@@ -51,7 +80,7 @@ def _serve(parent: Connection, target_port: int, delay_seconds: float, bits_per_
 
     async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target_port, limit=FAST_BLOCK_BYTES)
-        await asyncio.gather(forward(reader, far_writer), forward(far_reader, writer))
+        await asyncio.gather(forward(reader, far_writer, up), forward(far_reader, writer, down))
 
     async def serve() -> None:
         server = await asyncio.start_server(connect, "127.0.0.1", 0, limit=FAST_BLOCK_BYTES)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Iterable
+import time
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import grpc
 
 from ...core.files import hash_file, sha256_file, storage_errors
 from ...errors import ConnectionFailed, CorruptTransfer, FoedusError, InvalidUpdate, PeerUntrusted, ProtocolError
-from ...protos.chunks import decode_chunk, encode_upload_chunk, serialise_upload
+from ...protos.chunks import decode_chunk, serialise_upload
+from ...protos.link import AdaptiveChannel, find_estimate
 from ...protos.messages import Receipt
-from ...protos.pace import ChunkSizer
+from ...protos.striping import ChunkReader, open_upload
 from ...protos.v1 import peers_pb2, transfer_pb2
 from ...protos.wire import receipt_from_pb, upload_header_to_pb
 from .payload import UploadPayload
@@ -26,7 +28,6 @@ UPLOAD = "/foedus.v1.Transfer/Upload"
 
 Connect = Callable[[], grpc.aio.Channel]  # returns the current channel, which changes on certificate renewal
 ProgressCallback = Callable[[int], None]  # receives the size of each transferred chunk
-ChunkReader = Callable[[int, Callable[[], int]], Iterable[bytes | memoryview]]
 
 
 async def download(
@@ -113,42 +114,38 @@ async def send(
         InvalidUpdate: the file cannot be read.
         FoedusError: the connection or the receiver failed; sending again is safe.
     """
-    resume: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-    unreadable: OSError | None = None
+    channel = connect()
+    async with open_upload(channel, num_bytes, pieces, moved) as sender:
 
-    async def messages() -> AsyncIterator[transfer_pb2.UploadMessage | peers_pb2.ParcelMessage | bytes]:
-        nonlocal unreadable
-        yield header
-        offset, pace = await resume, ChunkSizer()
+        async def messages() -> AsyncIterator[transfer_pb2.UploadMessage | peers_pb2.ParcelMessage | bytes]:
+            yield header
+            async for message in sender.messages():
+                yield message
+
+        stub, sent = (
+            channel.stream_stream(method, serialise_upload, transfer_pb2.UploadReply.FromString),
+            time.monotonic(),
+        )
+        call = stub(messages(), metadata=sender.metadata)
+        sender.abort = call.cancel
         try:
-            for data in pieces(offset, pace.next_bytes):
-                yield encode_upload_chunk(offset, data)
-                offset += len(data)
-                moved(len(data))
-        except OSError as error:
-            # gRPC would just abort the call, which looks like a lost connection.
-            unreadable = error
-            raise
-
-    call = connect().stream_stream(method, serialise_upload, transfer_pb2.UploadReply.FromString)(messages())
-    try:
-        with translate_rpc_errors():
-            async for reply in call:
-                if reply.WhichOneof("body") == "receipt":
-                    return receipt_from_pb(reply.receipt)
-                if resume.done() or reply.resume_offset > num_bytes:
-                    raise ProtocolError(
-                        f"the receiver made an invalid request to resume the upload at byte {reply.resume_offset}"
-                    )
-                resume.set_result(reply.resume_offset)
-        raise CorruptTransfer("the receiver ended the upload without confirming receipt")
-    except ConnectionFailed:
-        if unreadable is None:
-            raise
-        raise InvalidUpdate(f"the file to upload cannot be read: {unreadable}") from unreadable
-    finally:
-        resume.cancel()
-        call.cancel()
+            with translate_rpc_errors():
+                async for reply in call:
+                    if reply.WhichOneof("body") == "receipt":
+                        return receipt_from_pb(reply.receipt)
+                    if sender.started or reply.resume_offset > num_bytes:
+                        raise ProtocolError(
+                            f"the receiver made an invalid request to resume the upload at byte {reply.resume_offset}"
+                        )
+                    find_estimate(channel).record_round_trip(time.monotonic() - sent)
+                    sender.start(reply.resume_offset)
+            raise CorruptTransfer("the receiver ended the upload without confirming receipt")
+        except ConnectionFailed:
+            if sender.read_error is None:
+                raise
+            raise InvalidUpdate(f"the file to upload cannot be read: {sender.read_error}") from sender.read_error
+        finally:
+            call.cancel()
 
 
 def is_retryable(error: FoedusError) -> bool:
@@ -174,16 +171,23 @@ async def _receive(
     run: str = "",
 ) -> int:
     """Pass a file's content from ``offset`` on to ``store``, and return the offset at which it ended."""
+    channel, start, requested, first = connect(), offset, time.monotonic(), None
+    estimate = find_estimate(channel)
+    connection = channel.select_download_connection() if isinstance(channel, AdaptiveChannel) else channel
     with translate_rpc_errors():
-        receive = connect().unary_stream(DOWNLOAD, transfer_pb2.DownloadRequest.SerializeToString, decode_chunk)
+        receive = connection.unary_stream(DOWNLOAD, transfer_pb2.DownloadRequest.SerializeToString, decode_chunk)
         async for chunk in receive(transfer_pb2.DownloadRequest(sha256=sha256, offset=offset, run=run)):
             if chunk.offset != offset or offset + len(chunk.data) > num_bytes:
                 raise ProtocolError(
                     f"model download failed: a chunk at byte {chunk.offset} does not fit the model's {num_bytes} bytes"
                 )
+            if first is None:
+                first = time.monotonic()
+                estimate.record_round_trip(first - requested)
             store(chunk.data)
             offset += len(chunk.data)
             moved(len(chunk.data))
+    estimate.record_download(offset - start, time.monotonic() - (first or requested))
     return offset
 
 

@@ -6,6 +6,10 @@ from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Opti
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class StripeAdmitted(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class DownloadRequest(_message.Message):
     __slots__ = ("sha256", "offset", "run")
     SHA256_FIELD_NUMBER: _ClassVar[int]

@@ -31,6 +31,11 @@ class TransferStub(object):
                 request_serializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadMessage.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadReply.FromString,
                 )
+        self.UploadStripe = channel.stream_stream(
+                '/foedus.v1.Transfer/UploadStripe',
+                request_serializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadMessage.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.StripeAdmitted.FromString,
+                )
 
 
 class TransferServicer(object):
@@ -59,6 +64,15 @@ class TransferServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UploadStripe(self, request_iterator, context):
+        """Carry some of the chunks of an Upload, PeerExchange.Deliver or Operations.SubmitRun on another connection. Both
+        calls have the same random token in the metadata entry "foedus-upload". Wait for the reply, then send only chunks,
+        in ascending order. The server ends the call without a reply if it has no memory to spare.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TransferServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -76,6 +90,11 @@ def add_TransferServicer_to_server(servicer, server):
                     servicer.Upload,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadMessage.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadReply.SerializeToString,
+            ),
+            'UploadStripe': grpc.stream_stream_rpc_method_handler(
+                    servicer.UploadStripe,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadMessage.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_transfer__pb2.StripeAdmitted.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -136,5 +155,22 @@ class Transfer(object):
         return grpc.experimental.stream_stream(request_iterator, target, '/foedus.v1.Transfer/Upload',
             foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadMessage.SerializeToString,
             foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def UploadStripe(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(request_iterator, target, '/foedus.v1.Transfer/UploadStripe',
+            foedus_dot_protos_dot_v1_dot_transfer__pb2.UploadMessage.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_transfer__pb2.StripeAdmitted.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -18,7 +18,7 @@ from ...core.files import storage_errors, sync_file, sync_folder, write
 from ...errors import AccessDenied, DiskFull, MessageTooLarge, RateLimited, StaleRound
 from ...privacy.peers.envelopes import MessageHeader
 from ...protos.chunks import ChunkView
-from ...protos.incoming import IncomingFiles, PartialFiles, read_label
+from ...protos.incoming import Admit, IncomingFiles, PartialFiles, admit_at_once, read_label
 from ...protos.messages import Delivery, ParcelTaken, ParcelWaits, Phase, Receipt, Work
 from ...protos.v1 import peers_pb2, transfer_pb2
 from ...protos.wire import receipt_to_pb
@@ -47,7 +47,7 @@ class Relay:
                 self._stored[path.stem] = MessageHeader.from_bytes(path.read_bytes())
 
     async def receive(
-        self, site: str, messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage]
+        self, site: str, messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage], admit: Admit = admit_at_once
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
         """Receive a message from ``site`` and yield the replies. The receipt is sent once the message is on disk.
 
@@ -63,7 +63,7 @@ class Relay:
         if not path.with_suffix(FETCHED_SUFFIX).exists():
             if digest not in self._stored:
                 partial = self._partials.begin(_link(header), path.with_suffix(".part"))
-                async for reply in self._incoming.receive(messages, partial, header.num_sealed_bytes, digest):
+                async for reply in self._incoming.receive(messages, partial, header.num_sealed_bytes, digest, admit):
                     yield reply
                 self._validate(site, header)  # its round may be over by now
                 self._fed.metrics.count_bytes("up", header.num_sealed_bytes)

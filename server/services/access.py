@@ -38,7 +38,7 @@ _SERVICES: dict[str, dict[str, frozenset[Role]]] = {
         "Locate": ANYBODY,
     },
     "foedus.v1.Session": {"Open": SITE},
-    "foedus.v1.Transfer": {"Download": SITE, "FindResult": SITE, "Upload": SITE},
+    "foedus.v1.Transfer": {"Download": SITE, "FindResult": SITE, "Upload": SITE, "UploadStripe": MEMBER},
     "foedus.v1.PeerExchange": {"Deliver": SITE},
     "foedus.v1.Committee": {"Attend": SITE, "Link": SITE},
     "foedus.v1.SplitLearning": {"Link": SITE},

@@ -33,7 +33,7 @@ from .history import HistoryMethods
 from .resumption import require_noise_seeds
 from .schemas import collect_schemas
 from .submission import receive_submission
-from .transfer import read_chunks
+from .transfer import read_chunks, read_source
 
 ENDINGS = frozenset(f"run_{state}" for state in RunState if state.terminal)  # names of the events that end a run
 MAX_INVITATION_SECONDS = 30 * 86_400.0
@@ -62,7 +62,7 @@ class OperationsService(HistoryMethods):
             raise Draining(
                 "the server is draining (shutting down) and accepts no new runs", hint="submit again after the restart"
             )
-        run = await receive_submission(self._fed, request_iterator)
+        run = await receive_submission(self._fed, request_iterator, read_source(context))
         self._fed.feed.publish("run_queued", run=run.id, detail=run.name)
         self._runs.start(run)
         return views.run_to_pb(self._fed, run)
@@ -194,7 +194,8 @@ class OperationsService(HistoryMethods):
         if not digests[request.which]:
             hint = "; ".join(notice.text for notice in check_metric(self._fed, record))
             raise NotFound(f"run {run.id} has no {request.which} model yet", hint=hint)
-        for offset, data in read_chunks(list_portable_parts(self._fed.model_file(digests[request.which]))):
+        parts = list_portable_parts(self._fed.model_file(digests[request.which]))
+        for offset, data in read_chunks(self._fed.transfers.budget, parts):
             self._fed.registry.authorise(who.identity, who.key_sha256)
             yield common_pb2.Chunk(offset=offset, data=data)
 

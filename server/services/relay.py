@@ -8,8 +8,10 @@ import grpc
 
 from ...protos.chunks import ChunkView, decode_parcel
 from ...protos.v1 import peers_pb2, transfer_pb2
+from ..federation import Federation
 from ..gossip.relay import Relay
 from .access import Context, caller
+from .transfer import bind_admission
 
 SERVICE = peers_pb2.DESCRIPTOR.services_by_name["PeerExchange"].full_name
 
@@ -17,7 +19,8 @@ SERVICE = peers_pb2.DESCRIPTOR.services_by_name["PeerExchange"].full_name
 class RelayService:
     """Server-side ``PeerExchange`` service. Receivers fetch relayed messages with ``Transfer.Download``."""
 
-    def __init__(self, relay: Relay) -> None:
+    def __init__(self, fed: Federation, relay: Relay) -> None:
+        self._fed = fed
         self._relay = relay
 
     def add_to(self, server: grpc.aio.Server) -> None:
@@ -31,5 +34,5 @@ class RelayService:
         self, request_iterator: AsyncIterator[ChunkView | peers_pb2.ParcelMessage], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
         """Receive a peer message ("parcel"). The stream carries its header, a resume offset, chunks and a receipt."""
-        async for reply in self._relay.receive(caller.get().name, request_iterator):
+        async for reply in self._relay.receive(caller.get().name, request_iterator, bind_admission(self._fed, context)):
             yield reply

@@ -7,6 +7,7 @@ import hashlib
 import secrets
 import shutil
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 from ...core.configuration import validate_json
@@ -14,10 +15,12 @@ from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...plan import Plan
 from ...protos.bounds import require_digest
-from ...protos.incoming import receive_next
+from ...protos.chunks import ChunkView
+from ...protos.incoming import Admit, receive_next
 from ...protos.v1 import operations_pb2
 from ..coordinators.repeated_starts import warn_of_repeated_start
 from ..federation import Federation
+from ..flow_control.transfers import UploadSource
 from ..notice_sources.algorithm import check_site_features
 from ..notice_sources.secagg import describe_submission
 from ..notices import record_notice
@@ -30,7 +33,9 @@ from ..validation import validate_initial_model
 MAX_PLAN_BYTES = 256 << 10
 
 
-async def receive_submission(fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage]) -> Run:
+async def receive_submission(
+    fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage], source: UploadSource
+) -> Run:
     """Receive and validate a plan and its initial model, then store the run in the queued state.
 
     Raises:
@@ -54,7 +59,7 @@ async def receive_submission(fed: Federation, requests: AsyncIterator[operations
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
     sha256 = require_digest(header.model_sha256, "model_sha256")
     with scratch_files(fed.blobs, f"submitted-{secrets.token_hex(6)}") as scratch:
-        await _receive(fed, scratch, header.model_bytes, sha256, requests)
+        await _receive(fed, scratch, header.model_bytes, sha256, requests, partial(fed.transfers.admit, source, None))
         await asyncio.to_thread(validate_initial_model, plan, scratch)
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         run = fed.runs.create(plan, split.model.sha256, base_blobs=split.adopt(fed.blobs))
@@ -68,7 +73,12 @@ async def receive_submission(fed: Federation, requests: AsyncIterator[operations
 
 
 async def _receive(
-    fed: Federation, scratch: Path, size: int, sha256: str, requests: AsyncIterator[operations_pb2.SubmitMessage]
+    fed: Federation,
+    scratch: Path,
+    size: int,
+    sha256: str,
+    requests: AsyncIterator[operations_pb2.SubmitMessage],
+    admit: Admit,
 ) -> None:
     limit = fed.config.limits.max_model_bytes
     if size > limit:
@@ -80,17 +90,23 @@ async def _receive(
         raise DiskFull(f"a model of {size} bytes does not fit on the server's disk")
     hasher, received = hashlib.sha256(), 0
     with storage_errors("storing the initial model"), scratch.open("wb") as file:
-        while received < size:
-            message = await receive_next(requests)
-            if message is None or message.WhichOneof("body") != "chunk":
-                raise CorruptTransfer(f"the upload of the initial model ended after {received} of {size} bytes")
-            data = message.chunk.data
-            if not data or message.chunk.offset != received or received + len(data) > size:
-                raise CorruptTransfer(f"the model's chunk at byte {message.chunk.offset} has the wrong offset or size")
-            file.write(data)
-            hasher.update(data)
-            received += len(data)
+        async with admit(_view_chunks(requests), 0, size) as chunks:
+            async for offset, data in chunks:
+                if not data or offset != received or received + len(data) > size:
+                    raise CorruptTransfer(f"the model's chunk at byte {offset} has the wrong offset or size")
+                file.write(data)
+                hasher.update(data)
+                received += len(data)
+    if received < size:
+        raise CorruptTransfer(f"the upload of the initial model ended after {received} of {size} bytes")
     if hasher.hexdigest() != sha256:
         raise CorruptTransfer("the uploaded model does not match the digest in its header", hint="submit it again")
     with storage_errors("storing the initial model"):
         await asyncio.to_thread(sync_file, scratch)
+
+
+async def _view_chunks(requests: AsyncIterator[operations_pb2.SubmitMessage]) -> AsyncIterator[ChunkView]:
+    async for message in requests:
+        if message.WhichOneof("body") != "chunk":
+            return
+        yield ChunkView(message.chunk.offset, memoryview(message.chunk.data))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import aclosing
 from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 
 import grpc
@@ -12,19 +14,22 @@ import grpc
 from ...errors import AccessDenied, ProtocolError
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView, decode_upload, encode_chunk
-from ...protos.incoming import receive_chunks, receive_next
+from ...protos.incoming import Admit, receive_next
 from ...protos.messages import Phase, Receipt, Work
 from ...protos.pace import ChunkSizer
+from ...protos.striping import TOKEN_KEY
 from ...protos.v1 import transfer_pb2
 from ...protos.wire import receipt_to_pb, upload_header_from_pb
 from ..federation import Federation
+from ..flow_control.budget import TransferBudget
+from ..flow_control.transfers import UploadSource
 from ..gossip.relay import Relay
 from ..rounds.assignments import find_broadcast, find_work_needing, find_work_with_patch, map_assigned_models
 from ..rounds.uploads import UploadReceiver
 from ..rounds.whole_models import find_stored_digest, may_need_whole_models, translate_digest
 from ..storage.bases import list_portable_parts
 from ..storage.blobs import FileSlice
-from .access import Context, caller
+from .access import AccessControl, Context, caller
 from .results import describe_result, open_result
 
 SERVICE = transfer_pb2.DESCRIPTOR.services_by_name["Transfer"].full_name
@@ -35,8 +40,9 @@ Source = Path | FileSlice | Sequence[bytes | FileSlice]  # a sequence holds the 
 class TransferService:
     """gRPC service for resumable, chunked transfers."""
 
-    def __init__(self, fed: Federation, intake: UploadReceiver, relay: Relay) -> None:
+    def __init__(self, fed: Federation, intake: UploadReceiver, relay: Relay, access: AccessControl) -> None:
         self._fed = fed
+        self._access = access
         self._intake = intake
         self._relay = relay
 
@@ -52,6 +58,9 @@ class TransferService:
             "Upload": grpc.stream_stream_rpc_method_handler(
                 self.Upload, decode_upload, transfer_pb2.UploadReply.SerializeToString
             ),
+            "UploadStripe": grpc.stream_stream_rpc_method_handler(
+                self.UploadStripe, decode_upload, transfer_pb2.StripeAdmitted.SerializeToString
+            ),
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
 
@@ -61,7 +70,7 @@ class TransferService:
         site = who.name
         result = open_result(self._fed, site, request.run, sha256) if request.run else None
         source, work = result or await self._find_source(site, sha256)
-        for offset, data in read_chunks(source, request.offset):
+        for offset, data in read_chunks(self._fed.transfers.budget, source, request.offset):
             self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
             yield encode_chunk(offset, data)
             self._fed.metrics.count_bytes("down", len(data))
@@ -90,14 +99,25 @@ class TransferService:
             yield transfer_pb2.UploadReply(receipt=receipt_to_pb(upload))
             return
         try:
-            yield transfer_pb2.UploadReply(resume_offset=upload.file.received)
-            async for chunk in receive_chunks(request_iterator, upload.file.missing_bytes):
-                self._intake.write(upload, chunk.offset, chunk.data)
-                self._fed.activity.count_upload(caller.get().name, work, len(chunk.data))
+            admit = bind_admission(self._fed, context, site)
+            async with admit(request_iterator, upload.file.received, upload.file.missing_bytes) as chunks:
+                yield transfer_pb2.UploadReply(resume_offset=upload.file.received)
+                async for chunk in chunks:
+                    self._intake.write(upload, chunk.offset, chunk.data)
+                    self._fed.activity.count_upload(caller.get().name, work, len(chunk.data))
             receipt = await self._intake.finish(upload)
         finally:
             self._intake.abandon(upload)
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(receipt))
+
+    async def UploadStripe(
+        self, request_iterator: AsyncIterator[ChunkView | transfer_pb2.UploadMessage], context: Context
+    ) -> AsyncIterator[transfer_pb2.StripeAdmitted]:
+        """Receive some of the chunks of one of the caller's uploads. A stripe that is used is not rate-limited."""
+        refund = cache(partial(self._access.grant, caller.get(), 1))
+        async with aclosing(self._fed.transfers.serve_stripe(read_source(context), request_iterator, refund)) as steps:
+            async for _ in steps:
+                yield transfer_pb2.StripeAdmitted()
 
     async def _find_source(self, site: str, sha256: str) -> tuple[Source, Work]:
         fed = self._fed
@@ -119,15 +139,32 @@ class TransferService:
         raise AccessDenied(f"download refused: no open assignment of {site!r} uses model {sha256[:12]}…")
 
 
-def read_chunks(source: Source, offset: int = 0) -> Iterator[tuple[int, bytes]]:
+def read_source(context: Context) -> UploadSource:
+    """Return the caller of an upload or stripe, and the token in the call's metadata."""
+    tokens = (str(value) for key, value in context.invocation_metadata() or () if key == TOKEN_KEY)
+    return UploadSource(caller.get().identity, next(tokens, ""))
+
+
+def bind_admission(fed: Federation, context: Context, site: str | None = None) -> Admit:
+    """Return the admission of a call's upload. Its wait counts as progress of ``site``, by default the caller."""
+    keep_alive = partial(fed.collector.keep_alive, site or caller.get().name)
+    return partial(fed.transfers.admit, read_source(context), keep_alive)
+
+
+def read_chunks(budget: TransferBudget, source: Source, offset: int = 0) -> Iterator[tuple[int, bytes]]:
     """Yield (offset, bytes) from a file, a slice or parts. Raise ProtocolError if ``offset`` is past the end."""
+    with budget.count_download():
+        yield from _read_parts(source, offset, ChunkSizer(max_bytes=budget.limit_download_chunk))
+
+
+def _read_parts(source: Source, offset: int, pace: ChunkSizer) -> Iterator[tuple[int, bytes]]:
     if isinstance(source, Path):
         source = FileSlice(source, 0, source.stat().st_size)
     parts = [source] if isinstance(source, FileSlice) else source
     sizes = [len(part) if isinstance(part, bytes) else part.num_bytes for part in parts]
     if offset > sum(sizes):
         raise ProtocolError(f"the download offset {offset} is beyond the end of the file ({sum(sizes)} bytes)")
-    pace, end = ChunkSizer(), 0
+    end = 0
     for part, size in zip(parts, sizes, strict=True):
         start, end = end, end + size
         if offset >= end:
