@@ -78,6 +78,12 @@ def round_header(manifest: Manifest) -> bytes:
     )
 
 
+def read_manifest_digest(path: Path) -> str | None:
+    """Return the digest of the manifest that a round file needs, or None for another model file."""
+    named = _parse_base_name(_read_header(path)[0].get("__metadata__"), path)
+    return None if named is None else named[0]
+
+
 def model_bytes(layout: Layout) -> int:
     """Return the exact size of a whole model file with this layout."""
     return len(header(layout)) + sum(stored_bytes(tensor) for tensor in layout.tensors)

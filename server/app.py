@@ -44,8 +44,10 @@ from .federation import Federation
 from .gossip.relay import Relay
 from .monitoring import systemd as notify
 from .monitoring.health import HealthPages
+from .objects.lifecycle import open_files
 from .rounds.suspension import suspend_distrusted
 from .rounds.uploads import UploadReceiver
+from .run_files import fetch_for_start
 from .runs import RunManager
 from .services.access import AccessControl
 from .services.authority import Authority, is_loopback
@@ -97,8 +99,12 @@ async def open_server(home: ServerHome, config: ServerConfig, clock: Clock) -> A
         warn_if_networked(home.database)
         with closing(Store(home.database)) as store:
             draining = asyncio.Event()
-            async with store.group_commit(on_failure=lambda _error: draining.set()):
-                fed = build_federation(home, config, clock, store)
+            async with (
+                store.group_commit(on_failure=lambda _error: draining.set()),
+                open_files(home, config, store, clock) as files,
+            ):
+                fed = build_federation(home, config, clock, store, files)
+                await fetch_for_start(fed)
                 await store.flush()  # runs the deletions that recovery has deferred
                 async with _serving(home, fed, draining) as server:
                     yield server

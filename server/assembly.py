@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 
 from .. import __version__
 from ..core.clock import Clock
@@ -19,6 +20,8 @@ from .federation import Federation
 from .model_update.combine import make_workers
 from .monitoring.events import EventFeed
 from .monitoring.metrics import new_metrics
+from .objects.files import StateFiles
+from .run_files import list_live_blobs
 from .runs import verify_inbox
 from .secagg.selection import select_sites
 from .secagg.sessions import SecAggSessions
@@ -36,13 +39,19 @@ from .storage.runs import RunRecords
 from .storage.secagg import SecAggRecords
 
 
-def build_federation(home: ServerHome, config: ServerConfig, clock: Clock, store: Store) -> Federation:
+def build_federation(
+    home: ServerHome, config: ServerConfig, clock: Clock, store: Store, files: StateFiles | None = None
+) -> Federation:
     """Open the stored state and reconcile it with the files on disk.
+
+    ``files`` comes from ``open_files``. Without it, they are kept in the home.
 
     Raises:
         StoreError: A folder cannot be created, or the database cannot be read.
     """
     store.cache.enabled = True  # a running server is the only writer
+    files = files or StateFiles(store.after_flush)
+    clock, inbox = files.adapt_clock(clock), Inbox(private_folder(home.inbox), files)
     registry = Registry(store, clock)
     rosters = Rosters(store, clock, registry, config.federation)
     runs = RunRecords(store, clock)
@@ -63,16 +72,17 @@ def build_federation(home: ServerHome, config: ServerConfig, clock: Clock, store
         registry=registry,
         rosters=rosters,
         identity=ServerIdentity(home, config.federation),
-        blobs=Blobs(private_folder(home.blobs)),
-        inbox=Inbox(private_folder(home.inbox)),
+        blobs=Blobs(private_folder(home.blobs), files),
+        inbox=inbox,
         sessions=Sessions(),
-        secagg=SecAggSessions(SecAggRecords(store), rosters, registry, choose, Inbox(home.inbox)),
+        secagg=SecAggSessions(SecAggRecords(store), rosters, registry, choose, inbox),
         collector=Collector(clock),
         feed=EventFeed(clock, store.after_flush),
         metrics=new_metrics(__version__),
         activity=ActivityRecorder(store, clock),
         workers=make_workers(config.aggregation),
     )
+    files.list_needed = partial(list_live_blobs, fed)
     fed.blobs.sweep()
     finish_deletions(runs, fed.blobs, fed.inbox)
     verify_inbox(fed)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from ..core.files import sha256_file
 from ..core.logs import log_event
 from ..errors import (
     Corrupt,
@@ -29,7 +28,8 @@ from .rounds.buffer import list_buffered, list_training, make_training_work
 from .rounds.peers import describe_unmerged
 from .rounds.secure_evaluation import close_session
 from .rounds.stopping import check_privacy_budget, is_last_round
-from .storage.records import ALIVE, RoundState, Run, RunState, Verdict
+from .run_files import fetch_models, fetch_received
+from .storage.records import ALIVE, Round, RoundState, Run, RunState, Verdict
 
 log = logging.getLogger(__name__)
 
@@ -143,8 +143,10 @@ class RunManager:
             if run.state is RunState.QUEUED:
                 run = self._fed.runs.move(id, RunState.RUNNING, allowed=(RunState.QUEUED,))
                 self._publish(run)
+                await self._fetch(run)
             else:
-                await asyncio.to_thread(self._require_intact, self._list_current_blobs(run))
+                await self._fetch(run)
+                await self._verify_models(run)
             await self._advance(run)
         except RunStateError:
             return  # a concurrent pause or stop takes precedence
@@ -183,15 +185,22 @@ class RunManager:
                 self._fed.metrics.record_round(outcome, self._fed.clock.monotonic() - started)
             run = self._fed.runs.find(run.id)
 
-    def _list_current_blobs(self, run: Run) -> list[str]:
-        round = self._fed.rounds.last(run.id)
-        if round is None:
-            return [run.initial_sha256]
-        return [sha256 for sha256 in round.latest if sha256]
+    async def _fetch(self, run: Run) -> None:
+        """Fetch a run's files from the object store, and request the updates again that it has lost."""
+        fed = self._fed
+        with fed.blobs.pin() as pins:
+            await fetch_models(fed, pins, run)
+        if lost := await fetch_received(fed, run):
+            if not _can_resend(fed, run, fed.rounds.last(run.id)):
+                raise next(iter(lost.values()))
+            fed.inbox.remove(lost)
+            _verify_updates(fed, run)
 
-    def _require_intact(self, models: list[str]) -> None:
-        for sha256 in models:
-            self._fed.blobs.require_intact(sha256)
+    async def _verify_models(self, run: Run) -> None:
+        round = self._fed.rounds.last(run.id)
+        with self._fed.blobs.pin() as pins:
+            for sha256 in filter(None, (run.initial_sha256,) if round is None else round.latest):
+                await pins.verify(sha256)
 
     def _fail(self, id: str, error: FoedusError) -> None:
         try:
@@ -261,11 +270,10 @@ def _verify_updates(fed: Federation, run: Run) -> set[tuple[str, int]]:
         work = Work(run.id, round.number, Phase.TRAIN)
         for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN):
             path = fed.inbox.update(run.id, round.number, part.site)
-            if not part.sha256 or (path.is_file() and sha256_file(path) == part.sha256):
+            if not part.sha256 or fed.inbox.files.has_digest(path, part.sha256):
                 continue
-            stage = fed.committee.find(run.id, round.number)
-            if run.plan.protection != "none" and (stage is None or stage.uploads is not None):
-                path.unlink(missing_ok=True)  # it was fsynced, so the disk is at fault; the run will be held
+            if not _can_resend(fed, run, round):
+                fed.inbox.remove([path])  # it was fsynced, so the disk is at fault; the run will be held
             elif open and part.verdict is Verdict.ACCEPTED:
                 fed.rounds.ask_again(work, part.site)
             elif late_counts and part.verdict is Verdict.LATE:
@@ -275,10 +283,18 @@ def _verify_updates(fed: Federation, run: Run) -> set[tuple[str, int]]:
     return kept
 
 
+def _can_resend(fed: Federation, run: Run, round: Round | None) -> bool:
+    """Return whether a round can request an upload again. Secure aggregation depends on the exact bytes."""
+    if run.plan.protection == "none":
+        return True
+    stage = None if round is None else fed.committee.find(run.id, round.number)
+    return stage is not None and stage.uploads is None
+
+
 def _verify_buffer(fed: Federation, run: Run) -> set[tuple[str, int]]:
     """Request the lost updates of an asynchronous run again, and return the rounds whose files are still needed."""
     for number, part in list_buffered(fed, run):
         path = fed.inbox.update(run.id, number, part.site)
-        if not path.is_file() or sha256_file(path) != part.sha256:
+        if not fed.inbox.files.has_digest(path, part.sha256 or ""):
             fed.rounds.ask_again(make_training_work(run, number), part.site)
     return {(run.id, number) for number, _ in (*list_training(fed, run), *list_buffered(fed, run))}

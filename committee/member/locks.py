@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -21,9 +22,14 @@ class StageLocks:
 
     Each run has one small file, which is replaced atomically and never deleted. It keeps the latest ``ROUNDS_KEPT``
     rounds. Once it is full, earlier rounds are refused, so pruning never allows a second result.
+
+    Attributes:
+        folder: The folder of the files.
+        replicate: Called with each written file before its lock counts, if the folder itself may be lost.
     """
 
     folder: Path
+    replicate: Callable[[Path], None] | None = None
     _mutex: threading.Lock = field(default_factory=threading.Lock, init=False)
 
     def _path(self, run: str) -> Path:
@@ -56,6 +62,8 @@ class StageLocks:
             with storage_errors(f"writing {path}"):
                 for folder in self.folder.parents[:2]:  # these folders may be new too
                     sync_folder(folder)
+            if self.replicate is not None:
+                self.replicate(path)
 
 
 @dataclass(frozen=True, slots=True)

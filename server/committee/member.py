@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from pathlib import Path
 
 from ...committee.member.channel import MemberChannel
 from ...committee.member.links import Link
@@ -33,7 +35,7 @@ async def serve_as_member(fed: Federation, running: RunningJob, state: MemberSta
     helpers: list[asyncio.Task[None]] = []
     try:
         private_key = identity.private_key(job.records[state.position].exchange_key)
-        locks = StageLocks(identity.home.committee_locks)
+        locks = StageLocks(identity.home.committee_locks, _build_lock_recorder(fed))
         member = Membership(job, state.position, identity.signer, private_key, locks, running.uploads, state.output)
         running.mark_prepared(state)
         if await state.events.get() is None:
@@ -47,3 +49,17 @@ async def serve_as_member(fed: Federation, running: RunningJob, state: MemberSta
     finally:
         for helper in helpers:
             helper.cancel()
+
+
+def _build_lock_recorder(fed: Federation) -> Callable[[Path], None] | None:
+    """Return a function by which the member's thread commits a lock file to the database, if the home is a cache.
+
+    A server that has lost its database fails here, before it reveals anything.
+    """
+    files, loop = fed.inbox.files, asyncio.get_running_loop()
+
+    async def record(path: Path) -> None:
+        files.save_small(path)
+        await fed.runs.store.flush()
+
+    return (lambda path: asyncio.run_coroutine_threadsafe(record(path), loop).result()) if files.is_cache else None

@@ -19,7 +19,7 @@ from ...update_compression.downloads import add_residual, max_patch_bytes, write
 from ...update_compression.stream import read_file
 from ..federation import Federation
 from ..model_update.combine import StepFiles
-from ..storage.blobs import WrittenFile, hashed_file
+from ..storage.blobs import BlobPins, WrittenFile, hashed_file
 from ..storage.records import Round, Run
 
 
@@ -32,15 +32,17 @@ class PatchedModel:
     residual: WrittenFile | None = None
 
 
-async def compress_step(fed: Federation, run: Run, round: Round, step: StepFiles, *, last: bool) -> StepFiles:
+async def compress_step(
+    fed: Federation, run: Run, round: Round, step: StepFiles, pins: BlobPins, *, last: bool
+) -> StepFiles:
     """Replace a step's model with the patched one, or with the exact one in the ``last`` round, and record the patch.
 
-    The caller must commit the round before it awaits anything, or the files may be collected.
+    The caller must commit the round before it releases ``pins``, or the patch may be collected.
     """
     if (settings := run.plan.download_compression) is None:
         return step
     if (residual := _find_residual(fed, round)) is not None:
-        await asyncio.to_thread(fed.blobs.require_intact, residual)
+        await pins.verify(residual)
     patched = await asyncio.to_thread(
         patch_model,
         settings,
@@ -52,7 +54,7 @@ async def compress_step(fed: Federation, run: Run, round: Round, step: StepFiles
     )
     if patched.patch is not None and patched.residual is not None:
         num_bytes = patched.patch.path.stat().st_size
-        fed.blobs.adopt_all((patched.patch, patched.residual))
+        await pins.add((patched.patch, patched.residual))
         digests = (round.base_sha256, patched.model.sha256, patched.patch.sha256, patched.residual.sha256)
         with fed.runs.store.transaction(f"recording the patch of round {round.number} of run {run.id}") as db:
             db.execute("DELETE FROM model_patches WHERE run = ? AND round = ?", (run.id, round.number))

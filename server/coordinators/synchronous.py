@@ -130,25 +130,26 @@ async def store_model(
 ) -> Round:
     """Commit the files of the next model with the contributors' scores, and release the contributors."""
     rounds = round.number if noised and noised.last else run.plan.rounds
-    step = await compress_step(fed, run, round, step, last=round.number >= rounds)
-    # No await until the commit: another run's cleanup would delete blobs that no record references yet.
-    for written in (step.model, step.state, step.aggregator_state):
-        if written is not None:
-            fed.blobs.adopt(written.path, written.sha256)
-    round = fed.rounds.commit(
-        run.id,
-        round.number,
-        model_sha256=step.model.sha256,
-        optimizer_sha256=step.state.sha256 if step.state else None,
-        aggregator_sha256=step.aggregator_state.sha256 if step.aggregator_state else None,
-        metrics=combine_training(
-            fed, run, round.number, [(p.site, p.num_examples, p.metrics) for _, p in parts if not scores[p.site].reason]
-        ),
-        scores=scores,
-        memory=fed.config.reputation.memory,
-        evaluates=run.plan.evaluation.due(round.number, rounds),
-        noised=noised,
-    )
+    with fed.blobs.pin() as pins:
+        step = await compress_step(fed, run, round, step, pins, last=round.number >= rounds)
+        await pins.add((step.model, step.state, step.aggregator_state))
+        round = fed.rounds.commit(
+            run.id,
+            round.number,
+            model_sha256=step.model.sha256,
+            optimizer_sha256=step.state.sha256 if step.state else None,
+            aggregator_sha256=step.aggregator_state.sha256 if step.aggregator_state else None,
+            metrics=combine_training(
+                fed,
+                run,
+                round.number,
+                [(p.site, p.num_examples, p.metrics) for _, p in parts if not scores[p.site].reason],
+            ),
+            scores=scores,
+            memory=fed.config.reputation.memory,
+            evaluates=run.plan.evaluation.due(round.number, rounds),
+            noised=noised,
+        )
     excluded = {site: score for site, score in sorted(scores.items()) if score.reason}
     for number, part in parts:
         outcome = Outcome.REJECTED if part.site in excluded else Outcome.COUNTED

@@ -43,13 +43,13 @@ class Relay:
         self._incoming, self._partials = IncomingFiles(), PartialFiles()
         self._stored: dict[str, MessageHeader] = {}
         for path in fed.inbox.folder.glob("*/*/~parcels/*.label"):
-            if path.with_suffix("").exists():
+            if fed.inbox.files.holds(path.with_suffix("")):
                 self._stored[path.stem] = MessageHeader.from_bytes(path.read_bytes())
 
     async def receive(
         self, site: str, messages: AsyncIterator[ChunkView | peers_pb2.ParcelMessage], admit: Admit = admit_at_once
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """Receive a message from ``site`` and yield the replies. The receipt is sent once the message is on disk.
+        """Receive a message from ``site`` and yield the replies. The receipt is sent once the message is durable.
 
         Raises:
             AccessDenied: The message is not signed by ``site``.
@@ -59,9 +59,9 @@ class Relay:
         """
         header = MessageHeader.from_bytes(await read_label(messages))
         self._validate(site, header)
-        path, digest = self._path(header), header.sealed_sha256.hex()
+        path, digest, files = self._path(header), header.sealed_sha256.hex(), self._fed.inbox.files
         if not path.with_suffix(FETCHED_SUFFIX).exists():
-            if digest not in self._stored:
+            if digest not in self._stored or not files.holds(path):
                 partial = self._partials.begin(_link(header), path.with_suffix(".part"))
                 async for reply in self._incoming.receive(messages, partial, header.num_sealed_bytes, digest, admit):
                     yield reply
@@ -70,6 +70,9 @@ class Relay:
                 work = Work(header.exchange.run, header.exchange.round, Phase.TRAIN)
                 self._fed.activity.count_upload(site, work, header.num_sealed_bytes)
             await asyncio.to_thread(_persist, path, header.to_bytes())
+            async with files.stage(path, path, digest) as record:
+                files.save_small(path.with_suffix(".label"))
+                record()
             self._replace(header)
             if header in self._list_stored(header.receiver.site)[:MAX_NOTIFICATIONS]:
                 self._fed.sessions.send(header.receiver.site, ParcelWaits(header.to_bytes()))
@@ -80,9 +83,9 @@ class Relay:
         return [ParcelWaits(header.to_bytes()) for header in self._list_stored(site)[:MAX_NOTIFICATIONS]]
 
     def find_file(self, site: str, sealed_sha256: str) -> Path | None:
-        """Return the path of a stored message addressed to ``site``, or None."""
+        """Locate a stored message addressed to ``site``, or return None."""
         header = self._stored.get(sealed_sha256)
-        if header is None or header.receiver.site != site or not self._path(header).exists():
+        if header is None or header.receiver.site != site or not self._fed.inbox.files.holds(self._path(header)):
             return None
         return self._path(header)
 
@@ -98,7 +101,8 @@ class Relay:
         header = self._stored[message.sealed_sha256]
         if not message.code:
             with storage_errors("marking a relayed message as fetched"):
-                self._path(header).with_suffix(FETCHED_SUFFIX).touch()
+                (marker := self._path(header).with_suffix(FETCHED_SUFFIX)).touch()
+            self._fed.inbox.files.save_small(marker)
         self._remove(header)
         for next_one in self._list_stored(site)[MAX_NOTIFICATIONS - 1 : MAX_NOTIFICATIONS]:
             self._fed.sessions.send(site, ParcelWaits(next_one.to_bytes()))
@@ -162,7 +166,8 @@ class Relay:
 
     def _remove(self, header: MessageHeader) -> None:
         path = self._path(header)
-        for file in (path, path.with_suffix(".label")):
+        self._fed.inbox.files.release(both := (path, path.with_suffix(".label")))
+        for file in both:
             file.unlink(missing_ok=True)
         self._stored.pop(header.sealed_sha256.hex(), None)
 

@@ -108,7 +108,6 @@ def _list_entries(
 
 def delete_aggregated(fed: Federation, run: Run, round: Round, buffer: Buffer) -> None:
     """Delete the update files aggregated in ``round``, and all uploads that are now too stale."""
-    for number, part in list_aggregated(fed, run, round):
-        for path in (upload := fed.inbox.update(run.id, number, part.site), locate_decoded(upload)):
-            path.unlink(missing_ok=True)
+    uploads = [fed.inbox.update(run.id, number, part.site) for number, part in list_aggregated(fed, run, round)]
+    fed.inbox.remove((*uploads, *map(locate_decoded, uploads)))
     fed.inbox.forget_round(run.id, round.number - buffer.max_staleness)

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from ...algorithms.extras import build_update_layout
 from ...core.files import storage_errors, sync_file, sync_folder
@@ -71,6 +72,7 @@ class UploadReceiver:
         self._fed = fed
         self._incoming: dict[tuple[str, int, str], IncomingUpdate] = {}
         self._reservations: dict[tuple[str, int, str], _Reservation] = {}
+        self._deciding: WeakValueDictionary[tuple[str, int, str], asyncio.Lock] = WeakValueDictionary()
 
     async def begin(self, site: str, header: UploadHeader) -> IncomingUpdate | Receipt:
         """Start or resume an upload, or return its receipt if it is already decided.
@@ -150,7 +152,7 @@ class UploadReceiver:
         deal: DealInfo | None = None
         kind = self._classify(header)
         try:
-            if header.masked:
+            if header.masked and not fed.inbox.files.is_cache:
                 # A site cannot recreate a masked update once the other sites have acknowledged it.
                 with storage_errors(f"storing the update of {site}"):
                     await asyncio.to_thread(sync_file, partial)
@@ -163,11 +165,39 @@ class UploadReceiver:
                 await asyncio.to_thread(scan_upload, plan, header.round, incoming.layout, partial)
         except (InvalidUpdate, StoreError, SecureSumFailed) as error:  # a finished round deletes the file
             failed = error
-        return self._decide_sums(incoming, failed) if kind is _Kind.SUM_SHARES else self._decide(incoming, failed, deal)
+        async with self._deciding.setdefault((header.run, header.round, site), asyncio.Lock()):
+            if failed is None:
+                try:
+                    if (receipt := await self._store(incoming, kind, partial)) is not None:
+                        return receipt
+                except StoreError as error:
+                    failed = error
+            if kind is _Kind.SUM_SHARES:
+                return self._decide_sums(incoming, failed)
+            return self._decide(incoming, failed, deal)
 
     def abandon(self, incoming: IncomingUpdate) -> None:
         """Close an interrupted upload, keeping the received bytes for a retry."""
         self._close(incoming)
+
+    async def _store(self, incoming: IncomingUpdate, kind: _Kind, partial: Path) -> Receipt | None:
+        """Move a valid upload into place, as durably as its receipt requires. Return a receipt if it is not wanted.
+
+        The caller holds the site's lock, so that no other upload is accepted for this file before its own decision.
+        """
+        inbox, header, site = self._fed.inbox, incoming.header, incoming.site
+        path = (inbox.sums if kind is _Kind.SUM_SHARES else inbox.update)(header.run, header.round, site)
+        async with inbox.files.stage(partial, path, header.sha256) as record:
+            if isinstance(admitted := self._admit(site, header), Receipt):
+                return admitted
+            with storage_errors(f"storing the update of {site}"):
+                os.replace(partial, path)
+            with self._pause_on_store_error(header):
+                record()
+        if header.masked and not inbox.files.is_cache:
+            with storage_errors(f"storing the update of {site}"):
+                await asyncio.to_thread(sync_folder, path.parent)
+        return None
 
     def _decide(
         self,
@@ -188,8 +218,6 @@ class UploadReceiver:
             return self._reject(site, header, failed, late=late)
         if failed is not None:
             raise failed
-        with storage_errors(f"storing the update of {site}"):
-            _move_into_place(partial, fed.inbox.update(header.run, header.round, site), durable=bool(header.masked))
         verdict, kind = Verdict.LATE if late else Verdict.ACCEPTED, self._classify(header)
         with self._pause_on_store_error(header):
             refusal = self._pass_to_session(site, header, deal) if kind is _Kind.MASKED else None
@@ -221,7 +249,6 @@ class UploadReceiver:
             return Receipt(False, failed.code, str(failed))
         path, digest = fed.inbox.sums(header.run, header.round, site), bytes.fromhex(header.sha256)
         with self._pause_on_store_error(header), storage_errors(f"storing the shares of {site}"):
-            _move_into_place(partial, path, durable=True)
             refusal = fed.secagg.receive(
                 site,
                 header.work,
@@ -330,10 +357,3 @@ class UploadReceiver:
         except StoreError as error:
             self._fed.hold(header.run, str(error))
             raise
-
-
-def _move_into_place(partial: Path, path: Path, *, durable: bool) -> None:
-    """Move a complete upload into place. If ``durable``, the rename survives a power failure."""
-    os.replace(partial, path)
-    if durable:
-        sync_folder(path.parent)

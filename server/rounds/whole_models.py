@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 
-from ...errors import ConfigError, Corrupt, NotFound
+from ...errors import ConfigError, Corrupt, NotFound, StorageUnavailable
 from ...modelfile import model_bytes
 from ...plan import Protection
 from ...protos.assignments import UPGRADE_TASK_FOR_BASE
 from ...protos.messages import Assignment, Work
 from ..federation import Federation
-from ..storage.bases import hash_whole, holds_base, scratch_files, write_whole
+from ..storage.bases import fetch_model, hash_whole, holds_base, scratch_files, write_whole
 from ..storage.records import Run
 from .assignments import get_model
 
@@ -37,6 +37,7 @@ async def adapt_assignment(fed: Federation, assignment: Assignment) -> Assignmen
     If the stored base is damaged, pause the run and return None.
     """
     try:
+        await _fetch_base(fed, assignment.model_sha256)
         file = fed.model_file(assignment.model_sha256)
         if not file.is_round_file:
             return assignment
@@ -56,18 +57,24 @@ async def find_stored_digest(fed: Federation, sha256: str, candidates: Iterable[
     """Return the round file among ``candidates`` whose whole file has the digest ``sha256``, or None."""
     for stored in list(filter(None, candidates)):
         with suppress(NotFound):
+            await _fetch_base(fed, stored)
             known = stored in fed.whole_digests or ((file := fed.model_file(stored)).is_round_file and holds_base(file))
             if known and await _get_whole_digest(fed, stored) == sha256:
                 return stored
     return None
 
 
-async def map_to_whole_digests(fed: Federation, stored: Iterable[str]) -> dict[str, str]:
-    """Return the digest of the whole file of each round file in ``stored`` whose base is at hand and intact."""
-    whole = {}
+async def map_to_whole_digests(fed: Federation, run: str, stored: Iterable[str]) -> dict[str, str]:
+    """Return the digest of the whole file of each of a run's round files whose base is at hand and intact."""
+    whole: dict[str, str] = {}
+    if not fed.runs.store.query("SELECT 1 FROM base_blobs WHERE run = ? LIMIT 1", run):
+        return whole
     for sha256 in set(filter(None, stored)):
-        with suppress(NotFound, Corrupt, ConfigError, OSError):  # a run must stay visible if its models are damaged
-            if (file := fed.model_file(sha256)).is_round_file and holds_base(file):
+        # A run must stay visible if its models are damaged or out of reach.
+        with suppress(NotFound, Corrupt, ConfigError, OSError, StorageUnavailable), fed.blobs.pin() as pins:
+            if not (known := sha256 in fed.whole_digests):
+                await fetch_model(pins, sha256, with_base=True, patient=False)
+            if known or ((file := fed.model_file(sha256)).is_round_file and holds_base(file)):
                 whole[sha256] = await _get_whole_digest(fed, sha256)
     return whole
 
@@ -95,13 +102,19 @@ async def choose_start(
         may_change = is_new and protection not in ("none", "committee")
     if not may_change or not any(fed.sessions.get(site) and may_need_whole_models(fed, site) for site in sites):
         return sha256
+    await _fetch_base(fed, sha256)
     file = fed.model_file(sha256)
     if not file.is_round_file or not holds_base(file):
         return sha256
-    with scratch_files(fed.blobs, f"{run.id}-whole") as path:
+    with scratch_files(fed.blobs, f"{run.id}-whole") as path, fed.blobs.pin() as pins:
         whole = await asyncio.to_thread(write_whole, file, path)
-        fed.blobs.adopt(whole.path, whole.sha256)
+        await pins.add([whole])
     return whole.sha256
+
+
+async def _fetch_base(fed: Federation, sha256: str) -> None:
+    with fed.blobs.pin() as pins:  # the blobs of a live run are never evicted
+        await fetch_model(pins, sha256, with_base=True)
 
 
 async def _get_whole_digest(fed: Federation, stored: str) -> str:

@@ -24,6 +24,8 @@ from ..coordinators.asynchronous import cancel_training
 from ..coordinators.repeated_starts import warn_of_repeated_start
 from ..federation import Federation
 from ..rounds.buffer import list_buffered, list_training
+from ..run_files import fetch_models
+from ..storage.blobs import BlobPins
 from ..storage.noise import load_accounts
 from ..storage.records import Notice, Round, RoundState, Run, RunState, Verdict
 
@@ -76,7 +78,9 @@ async def extend_run(fed: Federation, run: Run, extension: Extension) -> Run:
     evaluated |= {round.number for round in fed.rounds.all(run.id) if round.state is RoundState.LOST}
     history = RunHistory(last, tuple(load_accounts(fed.runs.store, run.id)), len(evaluated))
     extended, notice = await asyncio.to_thread(plan_extension, run, history, extension)
-    await asyncio.to_thread(_require_state, fed, last)
+    with fed.blobs.pin() as pins:
+        await _require_state(pins, last)
+        await fetch_models(fed, pins, run)
     # No await from here on, so that no other request can start the run while its old work is discarded.
     if (fed.runs.find_listed(run.id), fed.rounds.last(run.id)) != (run, last):
         raise RunStateError(
@@ -200,14 +204,15 @@ def _extend_site_targets(plan: Plan, run: Run, history: RunHistory, extension: E
     ]
 
 
-def _require_state(fed: Federation, last: Round) -> None:
+async def _require_state(pins: BlobPins, last: Round) -> None:
     for name, sha256 in zip(("model", "optimizer state", "aggregation rule state"), last.latest, strict=True):
         try:
             if sha256 is not None:
-                fed.blobs.require_intact(sha256)
-        except Corrupt:
+                await pins.verify(sha256)
+        except Corrupt as error:
+            where = f"({error})" if pins.blobs.files.is_cache else f"{pins.blobs.folder}/{sha256}"
             raise Corrupt(
-                f"run {last.run} cannot be extended: its {name} {fed.blobs.folder}/{sha256} is missing or damaged",
+                f"run {last.run} cannot be extended: its {name} {where} is missing or damaged",
                 hint="restore that file from a backup, or submit a new run with a model from 'foedus run fetch', "
                 "which starts with fresh optimizer and rule state",
             ) from None

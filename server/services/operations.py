@@ -19,8 +19,9 @@ from ..federation import Federation
 from ..notices import check_metric
 from ..rounds.suspension import disconnect_site
 from ..rounds.whole_models import map_to_whole_digests
+from ..run_files import fetch_models
 from ..runs import RunManager
-from ..storage.bases import list_portable_parts
+from ..storage.bases import fetch_model, list_portable_parts
 from ..storage.deletion import delete_run, measure_files
 from ..storage.members import MemberState
 from ..storage.privacy_reports import load_reports
@@ -89,7 +90,7 @@ class OperationsService(HistoryMethods):
         """Return a run with the privacy reports of its sites. Its digests are those of whole model files."""
         run = views.run_to_pb(self._fed, self._fed.runs.find_listed(request.run))
         digests = run.initial_sha256, run.last_sha256, run.best_sha256
-        whole = await map_to_whole_digests(self._fed, digests)
+        whole = await map_to_whole_digests(self._fed, run.id, digests)
         run.initial_sha256, run.last_sha256, run.best_sha256 = (whole.get(sha256, sha256) for sha256 in digests)
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run
@@ -100,7 +101,7 @@ class OperationsService(HistoryMethods):
         """Stream a run's rounds with their participations."""
         who, record = caller.get(), self._fed.runs.find_listed(request.run)
         run = views.run_to_pb(self._fed, record)
-        whole = await map_to_whole_digests(self._fed, (run.last_sha256, run.best_sha256))
+        whole = await map_to_whole_digests(self._fed, run.id, (run.last_sha256, run.best_sha256))
         for message in views.rounds_to_pb(self._fed, record):
             message.model_sha256 = whole.get(message.model_sha256, message.model_sha256)
             self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
@@ -143,6 +144,10 @@ class OperationsService(HistoryMethods):
             case "pause":
                 changed = await self._runs.pause(run.id)
             case "resume":
+                if run.state is RunState.FAILED and self._fed.blobs.files.is_cache:
+                    with self._fed.blobs.pin() as pins:
+                        await fetch_models(self._fed, pins, run)
+                    run = self._fed.runs.find_listed(run.id)
                 if self.draining:
                     raise Draining("the server is draining (shutting down) and cannot resume runs")
                 require_noise_seeds(self._fed, run)
@@ -174,7 +179,8 @@ class OperationsService(HistoryMethods):
             await self._runs.stop(run.id)  # tells the sites to delete the updates that they keep for a resume
         delete_run(fed.runs, fed.blobs, fed.inbox, run.id)
         fed.feed.publish("run_deleted", run=run.id)
-        shared = sum(size for path, size in sizes.items() if path.exists())
+        await fed.runs.store.flush()  # the files are deleted by then
+        shared = sum(fed.blobs.files.measure(sizes).values())
         return operations_pb2.DeleteRunReply(id=run.id, freed_bytes=sum(sizes.values()) - shared, shared_bytes=shared)
 
     async def FetchModel(
@@ -194,10 +200,12 @@ class OperationsService(HistoryMethods):
         if not digests[request.which]:
             hint = "; ".join(notice.text for notice in check_metric(self._fed, record))
             raise NotFound(f"run {run.id} has no {request.which} model yet", hint=hint)
-        parts = list_portable_parts(self._fed.model_file(digests[request.which]))
-        for offset, data in read_chunks(self._fed.transfers.budget, parts):
-            self._fed.registry.authorise(who.identity, who.key_sha256)
-            yield common_pb2.Chunk(offset=offset, data=data)
+        with self._fed.blobs.pin() as pins:
+            await fetch_model(pins, digests[request.which], with_base=True)
+            parts = list_portable_parts(self._fed.model_file(digests[request.which]))
+            for offset, data in read_chunks(self._fed.transfers.budget, parts):
+                self._fed.registry.authorise(who.identity, who.key_sha256)
+                yield common_pb2.Chunk(offset=offset, data=data)
 
     # Queries
 

@@ -8,6 +8,7 @@ from ...errors import AccessDenied, NotFound, RunStateError
 from ...protos.messages import Phase, Work
 from ...protos.v1 import transfer_pb2
 from ..federation import Federation
+from ..storage.bases import fetch_model
 from ..storage.records import Run, RunState
 
 
@@ -22,13 +23,11 @@ def describe_result(fed: Federation, site: str, prefix: str, *, best: bool) -> t
     sha256 = run.best_sha256 if best else (fed.rounds.last_model(run.id) or (0, ""))[1]
     if not sha256:
         raise NotFound(f"run {run.id} has no {'best' if best else 'trained'} model")
-    return transfer_pb2.Result(
-        run=run.id, name=run.name, sha256=sha256, num_bytes=fed.blobs.path(sha256).stat().st_size
-    )
+    return transfer_pb2.Result(run=run.id, name=run.name, sha256=sha256, num_bytes=fed.blobs.measure(sha256))
 
 
-def open_result(fed: Federation, site: str, prefix: str, sha256: str) -> tuple[Path, Work]:
-    """Return the file of a run's result, which is audited, or of a part of its base, and the run's last round.
+async def open_result(fed: Federation, site: str, prefix: str, sha256: str) -> tuple[Path, Work]:
+    """Locate the file of a run's result, which is audited, or of a part of its base, and the run's last round.
 
     Raises:
         NotFound, RunStateError: As ``describe_result``; also if the server does not hold that part of the base.
@@ -39,11 +38,13 @@ def open_result(fed: Federation, site: str, prefix: str, sha256: str) -> tuple[P
     work = Work(run.id, number, Phase.TRAIN)
     if sha256 in (last, run.best_sha256):
         fed.runs.record_download(run.id, site, sha256)
-        return fed.blobs.path(sha256), work
-    base = fed.model_file(last).base if last else None
+        return fed.blobs.locate(sha256), work
+    with fed.blobs.pin() as pins:
+        await fetch_model(pins, last)
+        base = fed.model_file(last).base if last else None
     if base is None or not (sha256 == base.sha256 or sha256 in base.digests.values()):
         raise AccessDenied(f"download refused: {sha256[:12]}… is not part of the result of run {run.id}")
-    return fed.blobs.path(sha256), work
+    return fed.blobs.locate(sha256), work
 
 
 def _find_run(fed: Federation, site: str, prefix: str) -> Run:

@@ -62,7 +62,8 @@ async def receive_submission(
         await _receive(fed, scratch, header.model_bytes, sha256, requests, partial(fed.transfers.admit, source, None))
         await asyncio.to_thread(validate_initial_model, plan, scratch)
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
-        run = fed.runs.create(plan, split.model.sha256, base_blobs=split.adopt(fed.blobs))
+        with fed.blobs.pin() as pins:
+            run = fed.runs.create(plan, split.model.sha256, base_blobs=await split.add(pins))
     blocked = check_federation(plan, num_sites, fed.layout(run.initial_sha256))
     sessions = filter(None, map(fed.sessions.get, fed.available(plan.task)))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})

@@ -27,6 +27,7 @@ from ..gossip.relay import Relay
 from ..rounds.assignments import find_broadcast, find_work_needing, find_work_with_patch, map_assigned_models
 from ..rounds.uploads import UploadReceiver
 from ..rounds.whole_models import find_stored_digest, may_need_whole_models, translate_digest
+from ..run_files import fetch_file, fetch_layout
 from ..storage.bases import list_portable_parts
 from ..storage.blobs import FileSlice
 from .access import AccessControl, Context, caller
@@ -68,8 +69,10 @@ class TransferService:
         """Stream a model or base that the site's work needs, shares, a peer message, uploads or a run's result."""
         sha256, who = require_digest(request.sha256, "sha256"), caller.get()
         site = who.name
-        result = open_result(self._fed, site, request.run, sha256) if request.run else None
+        result = await open_result(self._fed, site, request.run, sha256) if request.run else None
         source, work = result or await self._find_source(site, sha256)
+        if isinstance(source, Path | FileSlice):
+            await fetch_file(self._fed, source if isinstance(source, Path) else source.path)
         for offset, data in read_chunks(self._fed.transfers.budget, source, request.offset):
             self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
             yield encode_chunk(offset, data)
@@ -93,6 +96,7 @@ class TransferService:
         work = Work(header.run, header.round, Phase.TRAIN)
         if first.split_link:  # the update counts for the data site
             site = self._fed.split_relay.find_uploader(site, first.split_link, work)
+        await fetch_layout(self._fed, site, work)
         header = replace(header, model_sha256=await translate_digest(self._fed, site, work, header.model_sha256))
         upload = await self._intake.begin(site, header)
         if isinstance(upload, Receipt):
@@ -126,10 +130,10 @@ class TransferService:
         if path := self._relay.find_file(site, sha256):
             return path, self._relay.get_work(sha256)
         if work := find_work_needing(fed, site, sha256) or find_work_with_patch(fed, site, sha256):
-            return fed.blobs.path(sha256), work
+            return fed.blobs.locate(sha256), work
         for link in fed.split_relay.list_links(site):
             if find_work_needing(fed, link.site, sha256, link.work):
-                return fed.blobs.path(sha256), link.work
+                return fed.blobs.locate(sha256), link.work
         if broadcast := find_broadcast(fed, site, sha256):
             return broadcast[0].broadcast, broadcast[1]
         if may_need_whole_models(fed, site):

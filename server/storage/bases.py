@@ -11,8 +11,8 @@ from pathlib import Path
 from ...errors import Corrupt
 from ...frozen_base import Manifest, Raw
 from ...layout import Role, stored_bytes
-from ...modelfile import ModelFile, has_large_base, hash_blocks, header, partial_header
-from .blobs import Blobs, FileSlice, WrittenFile, hashed_file
+from ...modelfile import ModelFile, has_large_base, hash_blocks, header, partial_header, read_manifest_digest
+from .blobs import BlobPins, Blobs, FileSlice, WrittenFile, hashed_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,12 +24,18 @@ class SplitModel:
     manifest: Manifest | None = None
 
     def adopt(self, blobs: Blobs) -> set[str]:
-        """Turn the files into blobs, and return the digests of the base's blobs, including those already stored."""
+        """Turn the files into local blobs, outside a server. Return the same as ``add``."""
         blobs.adopt_all((*self.base_files, self.model))
-        if self.manifest is None:
-            return set()
-        digests = {self.manifest.sha256, *self.manifest.digests.values()}
-        return {sha256 for sha256 in digests if (blobs.folder / sha256).is_file()}
+        return set(filter(blobs.holds, self._list_base_digests()))
+
+    async def add(self, pins: BlobPins) -> set[str]:
+        """Turn the files into blobs, and return the digests of the base's blobs, including those already stored."""
+        pins.keep(self._list_base_digests())
+        await pins.add((*self.base_files, self.model))
+        return set(filter(pins.blobs.holds, self._list_base_digests()))
+
+    def _list_base_digests(self) -> set[str]:
+        return set() if self.manifest is None else {self.manifest.sha256, *self.manifest.digests.values()}
 
 
 def split_model(submitted: WrittenFile) -> SplitModel:
@@ -59,6 +65,17 @@ def scratch_files(blobs: Blobs, name: str) -> Iterator[Path]:
         for leftover in path.parent.glob(f"{path.name}*"):
             with suppress(OSError):
                 leftover.unlink()
+
+
+async def fetch_model(pins: BlobPins, sha256: str, *, with_base: bool = False, patient: bool = True) -> None:
+    """Fetch the blobs needed to open a stored model, and optionally its frozen tensors. Raises like ``pins.fetch``."""
+    if not pins.blobs.files.is_cache or not pins.blobs.holds(sha256):
+        return
+    await pins.fetch([sha256], patient=patient)
+    if (manifest := read_manifest_digest(pins.blobs.path(sha256))) is not None:
+        await pins.fetch([manifest], patient=patient)
+        if with_base:
+            await pins.fetch(set(Manifest.read(pins.blobs.folder, manifest).digests.values()), patient=patient)
 
 
 def holds_base(file: ModelFile) -> bool:

@@ -1,36 +1,69 @@
-"""File storage: content-addressed models (``Blobs``) and received updates (``Inbox``)."""
+"""File storage: content-addressed models (``Blobs``) and received updates (``Inbox``).
+
+Both delete a file only once the commit that made it obsolete is durable. ``StateFiles`` decides whether their folders
+hold the only copies or cache an object store.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 import shutil
 import threading
-from collections.abc import Iterable, Iterator, Set
-from contextlib import contextmanager, suppress
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Set
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from ...core.files import atomic_write, hash_file, sha256_file, storage_errors, sync_folder
+from ...core.files import atomic_write, hash_file, is_fsync_enabled, sha256_file, storage_errors, sync_folder
 from ...errors import Corrupt, NotFound
+from ..objects.files import StateFiles
 
 
 @dataclass(frozen=True, slots=True)
 class Blobs:
-    """A folder of atomically written files, each named by the hex SHA-256 of its content."""
+    """A folder of atomically written files, each named by the hex SHA-256 of its content.
+
+    The blobs of live runs are local, except for frozen tensors. Any other must be fetched through ``pin`` first.
+    """
 
     folder: Path
+    files: StateFiles = field(default_factory=StateFiles, compare=False, repr=False)
+    _pinned: Counter[str] = field(default_factory=Counter, init=False, compare=False, repr=False)
+    # The digests that each call of ``keep_only`` will delete after the next flush.
+    _doomed: dict[object, set[str]] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def path(self, sha256: str) -> Path:
-        """Return the path of a blob, or raise NotFound."""
+        """Return the path of a local blob, or raise NotFound."""
         path = self.folder / sha256
         if not path.is_file():
             raise NotFound(f"there is no model {sha256[:12]}…")
         return path
 
+    def holds(self, sha256: str) -> bool:
+        """Return whether a blob is stored, locally or not."""
+        return self.files.holds(self.folder / sha256)
+
+    def locate(self, sha256: str) -> Path:
+        """Return the path of a blob that may have yet to be fetched, or raise NotFound."""
+        return self.folder / sha256 if self.holds(sha256) else self.path(sha256)
+
+    def measure(self, sha256: str) -> int:
+        """Return the size of a blob without fetching it, or raise NotFound."""
+        return sum(self.files.measure([self.locate(sha256)]).values())
+
+    @contextmanager
+    def pin(self) -> Iterator[BlobPins]:
+        """Yield a scope whose blobs survive cleanup until the block exits. Commit what refers to them inside it."""
+        with ExitStack() as stack:
+            yield BlobPins(self, stack)
+
     def require_intact(self, sha256: str) -> None:
-        """Hash a blob, and raise Corrupt if it is missing or does not match its digest."""
+        """Hash a local blob, and raise Corrupt if it is missing or does not match its digest."""
         path = self.folder / sha256
         seen = sha256_file(path) if path.is_file() else "missing"
         if seen != sha256:
@@ -40,7 +73,7 @@ class Blobs:
             )
 
     def scratch(self, name: str) -> Path:
-        """Return a path for a temporary file. ``adopt`` turns it into a blob; a restart deletes it."""
+        """Return a path for a temporary file. ``BlobPins.add`` turns it into a blob; a restart deletes it."""
         return self.folder / f"{name}.part"
 
     def list_scratch(self, run: str) -> list[Path]:
@@ -48,31 +81,122 @@ class Blobs:
         return list(self.folder.glob(f"{run}-*.*"))
 
     def adopt(self, scratch: Path, sha256: str) -> Path:
-        """Rename a complete, fsynced temporary file to its digest."""
-        path = self.folder / sha256
-        with storage_errors(f"storing model {sha256[:12]}…"):
-            os.replace(scratch, path)
-            sync_folder(self.folder)
-        return path
+        """Rename a complete, fsynced temporary file to its digest. A server uses ``BlobPins.add`` instead."""
+        self.adopt_all([WrittenFile(scratch, sha256)])
+        return self.folder / sha256
 
-    def adopt_all(self, files: Iterable[WrittenFile]) -> None:
-        """Rename several complete, fsynced temporary files to their digests."""
+    def adopt_all(self, files: Iterable[WrittenFile], *, sync: bool = True) -> None:
+        """Rename several complete, fsynced temporary files to their digests, and ``sync`` the folder."""
         with storage_errors("storing a model"):
             for file in files:
+                self._spare({file.sha256})
                 os.replace(file.path, self.folder / file.sha256)
-            sync_folder(self.folder)
+            if sync:
+                sync_folder(self.folder)
 
-    def keep_only(self, wanted: Set[str]) -> None:
-        """Remove every finished blob whose digest is not wanted."""
-        for path in self.folder.iterdir():
-            if path.name not in wanted and "." not in path.name:
-                path.unlink(missing_ok=True)
+    def keep_only(self, wanted: Set[str], then: Callable[[], object] | None = None) -> None:
+        """Remove every blob that is neither wanted nor pinned, after the next flush. Call ``then`` if that succeeds."""
+        names = {path.name for path in (*self.folder.iterdir(), *self.files.list_remote(self.folder))}
+        doomed = {name for name in names if name not in wanted and "." not in name and name not in self._pinned}
+        self.files.release(self.folder / name for name in doomed)
+
+        def delete() -> None:
+            with storage_errors("removing obsolete models"):
+                for name in self._doomed.pop(delete):
+                    (self.folder / name).unlink(missing_ok=True)
+            if then is not None:
+                then()
+
+        self._doomed[delete] = doomed
+        self.files.after_flush(delete)
 
     def sweep(self) -> None:
         """Delete the temporary files left by a crash. This is safe only at start-up."""
         for path in self.folder.iterdir():
             if "." in path.name:
                 path.unlink(missing_ok=True)
+
+    @contextmanager
+    def protect(self, digests: Set[str]) -> Iterator[None]:
+        """Exempt blobs from ``keep_only`` during the block, including a call that still awaits its flush."""
+        self._spare(digests)
+        self._pinned.update(digests)
+        try:
+            yield
+        finally:
+            self._pinned.subtract(digests)
+            for sha256 in digests:
+                if not self._pinned[sha256]:
+                    del self._pinned[sha256]
+
+    def _spare(self, digests: Set[str]) -> None:
+        for doomed in self._doomed.values():
+            doomed -= digests
+
+
+@dataclass(frozen=True, slots=True)
+class BlobPins:
+    """The blobs that one operation adds or reads. Its methods wait out an outage of the object store."""
+
+    blobs: Blobs
+    _stack: ExitStack
+
+    def keep(self, digests: Iterable[str]) -> None:
+        """Protect blobs that a coming commit will refer to."""
+        kept, blobs = set(digests), self.blobs
+        self._stack.enter_context(blobs.protect(kept))
+        self._stack.enter_context(blobs.files.keep_cached(blobs.folder / sha256 for sha256 in kept))
+
+    async def add(self, files: Iterable[WrittenFile | None]) -> None:
+        """Turn complete, fsynced temporary files into durable blobs, and ``keep`` them."""
+        blobs, added = self.blobs, [file for file in files if file is not None]
+        self.keep(file.sha256 for file in added)
+        blobs.adopt_all(added, sync=False)
+        if blobs.files.is_cache:
+            try:
+                async with asyncio.TaskGroup() as uploads:
+                    for sha256 in {file.sha256 for file in added}:
+                        uploads.create_task(self._upload(blobs.folder / sha256))
+            except ExceptionGroup as errors:
+                raise errors.exceptions[0] from None
+        elif is_fsync_enabled():
+            with storage_errors("storing a model"):
+                await asyncio.to_thread(sync_folder, blobs.folder)
+
+    async def fetch(self, digests: Iterable[str], *, patient: bool = True) -> None:
+        """Make the stored ones among these blobs local, and protect them from eviction.
+
+        Raises:
+            Corrupt: An object is damaged or missing.
+            StorageUnavailable: The object store is failing, and the call is not ``patient``.
+        """
+        for error in (await self.try_fetch(digests, patient=patient)).values():
+            raise error
+
+    async def try_fetch(self, digests: Iterable[str], *, patient: bool = True) -> dict[str, Corrupt]:
+        """Like ``fetch``, but return the error for each lost blob, by digest."""
+        files = self.blobs.files
+        if not files.is_cache:
+            return {}
+        paths = [self.blobs.folder / sha256 for sha256 in digests]
+        self._stack.enter_context(files.keep_cached(paths))
+        return {path.name: error for path, error in (await files.fetch(paths, patient=patient)).items()}
+
+    async def verify(self, sha256: str) -> None:
+        """Fetch and hash a blob, replacing a damaged cached copy. Raise Corrupt if no intact copy exists."""
+        blobs = self.blobs
+        await self.fetch([sha256])
+        try:
+            await asyncio.to_thread(blobs.require_intact, sha256)
+        except Corrupt:
+            if not (blobs.files.is_cache and blobs.holds(sha256)):
+                raise
+            (blobs.folder / sha256).unlink(missing_ok=True)
+            await self.fetch([sha256])
+
+    async def _upload(self, path: Path) -> None:
+        async with self.blobs.files.stage(path, path, path.name) as record:
+            record()
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +207,7 @@ class Inbox:
     """
 
     folder: Path
+    files: StateFiles = field(default_factory=StateFiles, compare=False, repr=False)
     # Round folder -> site -> its partial files. Listing the folder for each upload would be quadratic in the cohort.
     _partials: dict[Path, dict[str, set[Path]]] = field(default_factory=dict, init=False, compare=False, repr=False)
     _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False, repr=False)
@@ -129,20 +254,36 @@ class Inbox:
             self._partials[folder] = partials
         return partials
 
+    def remove(self, paths: Iterable[Path]) -> None:
+        """Remove some files, after the next flush."""
+        self.files.release(doomed := list(paths))
+
+        def delete() -> None:
+            for path in doomed:
+                path.unlink(missing_ok=True)
+
+        self.files.after_flush(delete)
+
     def forget_round(self, run: str, round: int) -> None:
-        """Remove all updates of a round."""
-        shutil.rmtree(self.folder / run / str(round), ignore_errors=True)
-        self._partials.pop(self.folder / run / str(round), None)
+        """Remove all updates of a round, after the next flush."""
+        self._forget(self.folder / run / str(round))
 
     def forget_run(self, run: str) -> None:
-        """Remove all updates of a run."""
-        shutil.rmtree(self.folder / run, ignore_errors=True)
-        for folder in list(self._partials):
-            if folder.parent.name == run:
-                self._partials.pop(folder, None)
+        """Remove all updates of a run, after the next flush."""
+        self._forget(self.folder / run)
+
+    def _forget(self, folder: Path) -> None:
+        self.files.release(self.files.list_remote(folder))
+        self.files.after_flush(partial(self._delete_folder, folder))
+
+    def _delete_folder(self, folder: Path) -> None:
+        shutil.rmtree(folder, ignore_errors=True)
+        for indexed in list(self._partials):
+            if folder in (indexed, indexed.parent):
+                self._partials.pop(indexed, None)
 
     def rounds(self) -> Iterator[tuple[str, int]]:
-        """Yield the (run, round) pairs that have a folder."""
+        """Yield the (run, round) pairs that have a folder. Every stored file has one, even if it is not fetched."""
         for run in self.folder.iterdir():
             for round in run.iterdir():
                 with suppress(ValueError):

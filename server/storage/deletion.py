@@ -10,7 +10,7 @@ at the next start-up if the server crashes first. A few rows remain, without met
 
 from __future__ import annotations
 
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from ...core.files import storage_errors
@@ -49,12 +49,8 @@ _STATEMENTS = (
 def measure_files(runs: RunRecords, blobs: Blobs, inbox: Inbox, id: str) -> dict[Path, int]:
     """Return the size of each file of a run, including those that it shares with other runs."""
     stored = [blobs.folder / sha256 for sha256 in runs.blobs_in_use(id)]
-    sizes = {}
-    for path in (*stored, *blobs.list_scratch(id), *(inbox.folder / id).rglob("*")):
-        with suppress(FileNotFoundError):
-            if not path.is_dir():
-                sizes[path] = path.stat().st_size
-    return sizes
+    received = {*(inbox.folder / id).rglob("*"), *inbox.files.list_remote(inbox.folder / id)}
+    return blobs.files.measure((*stored, *blobs.list_scratch(id), *received))
 
 
 def delete_run(runs: RunRecords, blobs: Blobs, inbox: Inbox, id: str) -> None:
@@ -83,12 +79,15 @@ def delete_run(runs: RunRecords, blobs: Blobs, inbox: Inbox, id: str) -> None:
 
 
 def finish_deletions(runs: RunRecords, blobs: Blobs, inbox: Inbox) -> None:
-    """Remove the files of the runs whose deletion is pending, or raise StoreError."""
+    """Remove the files of the runs whose deletion is pending, after the next flush, or raise StoreError."""
     for (id,) in runs.store.query("SELECT id FROM runs WHERE deletion = 'pending'"):
         with storage_errors(f"removing the files of deleted run {id}"):
             inbox.forget_run(id)
             for path in blobs.list_scratch(id):
                 path.unlink(missing_ok=True)
-            blobs.keep_only(runs.blobs_in_use())
-        with runs.store.transaction(f"completing the deletion of run {id}") as db:
-            db.execute("UPDATE runs SET deletion = 'done' WHERE id = ?", (id,))
+            blobs.keep_only(runs.blobs_in_use(), partial(_complete_deletion, runs, id))
+
+
+def _complete_deletion(runs: RunRecords, id: str) -> None:
+    with runs.store.transaction(f"completing the deletion of run {id}") as db:
+        db.execute("UPDATE runs SET deletion = 'done' WHERE id = ?", (id,))

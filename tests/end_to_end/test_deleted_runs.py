@@ -97,7 +97,7 @@ async def test_live_run_is_refused_and_a_failed_one_releases_its_sites(tmp_path)
 
 
 async def test_interrupted_deletion_is_completed_at_start_up(tmp_path, monkeypatch):
-    def remove_one_file(blobs, wanted):
+    def remove_one_file(blobs, *_):
         next(blobs.folder.iterdir()).unlink()
         raise OSError("the disk has gone")
 
