@@ -285,7 +285,7 @@ class ServerConnection:
         heartbeat: asyncio.Task[None] | None = None
         try:
             with translate_rpc_errors():
-                async for message in call:
+                async for message in _split_batches(call):
                     match server_message_from_pb(message):
                         case Welcome() as welcome:
                             self._handle_welcome(welcome)
@@ -407,3 +407,9 @@ def _require_running(*tasks: asyncio.Task[None]) -> None:
 async def _encode_messages(outgoing: asyncio.Queue[SiteMessage | None]) -> AsyncIterator[session_pb2.SiteMessage]:
     while (message := await outgoing.get()) is not None:
         yield site_message_to_pb(message)
+
+
+async def _split_batches(call: AsyncIterator[session_pb2.ServerMessage]) -> AsyncIterator[session_pb2.ServerMessage]:
+    async for first in call:
+        for message in (first, *first.following):
+            yield message

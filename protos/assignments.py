@@ -130,6 +130,7 @@ def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
         broadcast_bytes=assignment.broadcast_bytes,
         compression_json=assignment.compression.model_dump_json() if assignment.compression else "",
         patches=[session_pb2.ModelPatch(**asdict(patch)) for patch in assignment.patches],
+        model_content=assignment.model_content,
         split_json=assignment.split.model_dump_json() if assignment.split else "",
         algorithm_json=assignment.algorithm.model_dump_json() if assignment.algorithm else "",
     )
@@ -175,6 +176,7 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
         broadcast_bytes=message.broadcast_bytes,
         compression=_parse_table(Compression, message.compression_json, "compression"),
         patches=tuple(map(_patch_from_pb, message.patches[-MAX_PATCHES:])),
+        model_content=message.model_content,
         split=_parse_table(SplitLearning, message.split_json, "split"),
         algorithm=_parse_table(AlgorithmPlan, message.algorithm_json, "algorithm"),
     )

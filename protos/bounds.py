@@ -30,6 +30,7 @@ MAX_WATERMARK_BYTES = 1024  # token of one watermark
 MAX_STALENESS = 1001  # length of the table that weights an asynchronous update by its staleness
 MAX_COMMITTEE_BYTES = 4 << 20  # a committee job, or each part of a committee offer
 MAX_SCHEMA_BYTES = 4 << 20  # JSON that describes a task's model
+MAX_INLINE_BYTES = 32 << 10  # a model inside its assignment, or an update inside the first message of its upload
 MAX_TIMELINES = 64  # jobs in one heartbeat
 MAX_ACTIVITIES = 12  # in one timeline
 MAX_ACTIVITY_SECONDS = 366 * 86_400.0  # age of a reported activity

@@ -49,7 +49,7 @@ def _fields(assignment: Assignment) -> dict[str, Any]:
         del fields["broadcast_sha256"], fields["broadcast_bytes"]
     if assignment.compression is None:
         del fields["compression"]
-    del fields["patches"]  # they lead to the same model
+    del fields["patches"], fields["model_content"]  # they lead to the same model
     del fields["counted"]  # it differs between sites
     return fields
 

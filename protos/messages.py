@@ -26,6 +26,8 @@ from ..plan import Evaluation as EvaluationPlan
 
 COMMITTEE_VERSION: Final = 1  # version of the committee protocol
 SPLIT_LEARNING: Final = "split-learning"  # the feature of a site that can take part in split learning
+BATCHES: Final = "batches"  # the feature of a site that reads several messages from one ``ServerMessage``
+INLINE_MODELS: Final = "inline-models"  # the feature of a site that takes a small model from its assignment
 SPLIT_WORKER: Final = "split-worker"  # the feature of a member that runs the upper layers for such sites
 
 
@@ -317,6 +319,7 @@ class Assignment:
     split: SplitLearning | None = None
     compression: Compression | None = None  # the codec for the update
     patches: tuple[ModelPatch, ...] = field(default=(), compare=False)  # an optional way to the model, oldest first
+    model_content: bytes = field(default=b"", compare=False, repr=False)  # a small model, to save its download
 
     @property
     def evaluation_settings(self) -> EvaluationPlan:

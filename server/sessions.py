@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from ..protos.messages import SPLIT_WORKER, Hello, ServerMessage, TaskSchema, Work
+from ..protos.messages import BATCHES, SPLIT_WORKER, Hello, ServerMessage, TaskSchema, Work
 
 MAX_QUEUED = 256  # outgoing messages per site
 
@@ -21,6 +21,7 @@ class LiveSession:
     last_seen: float
     working_on: Work | None = None
     outgoing: asyncio.Queue[ServerMessage | None] = field(default_factory=lambda: asyncio.Queue(MAX_QUEUED))
+    inline_sha256: str = ""  # the last model that was sent inside an assignment
     closing: str = ""  # reason for closing; empty while the session is open
     schema_requests: dict[asyncio.Future[TaskSchema], str] = field(default_factory=dict)  # awaited replies' tasks
 
@@ -36,6 +37,13 @@ class LiveSession:
             self.outgoing.put_nowait(message)
         except asyncio.QueueFull:
             self.end("the site does not read its messages, and the server's send queue is full")
+
+    async def take_queued(self) -> list[ServerMessage | None]:
+        """Wait for an outgoing message, and return it. If the site reads batches, add the rest up to the first None."""
+        messages = [await self.outgoing.get()]
+        while messages[-1] is not None and not self.outgoing.empty() and BATCHES in self.hello.features:
+            messages.append(self.outgoing.get_nowait())
+        return messages
 
     def end(self, reason: str) -> None:
         """Close the stream once the queued messages are sent."""

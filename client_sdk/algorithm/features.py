@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from ...algorithms.registry import list_algorithms
-from ...protos.messages import SPLIT_LEARNING
+from ...protos.messages import BATCHES, INLINE_MODELS, SPLIT_LEARNING
 from ...update_compression.registry import list_codecs
 
 
 def list_features() -> frozenset[str]:
     """Return ``Hello.features``. The server compares them with what a plan needs."""
     codecs = (f"compression:{name}" for name in list_codecs())
-    return frozenset(f"algorithm:{name}" for name in list_algorithms()) | {SPLIT_LEARNING, *codecs}
+    algorithms = (f"algorithm:{name}" for name in list_algorithms())
+    return frozenset({*algorithms, *codecs, SPLIT_LEARNING, BATCHES, INLINE_MODELS})

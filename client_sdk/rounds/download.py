@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import hashlib
 import json
 import logging
 import math
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...algorithms.personalised import find_personal
-from ...core.files import private_folder, storage_errors, sync_file
+from ...core.files import private_folder, storage_errors, sync_file, write
 from ...core.logs import log_event
 from ...errors import BaseUnavailable, CorruptTransfer, DiskFull, FoedusError, LayoutMismatch, NotFound, StoreError
 from ...frozen_base import FrozenBase, describe_tensors, hash_tensor
@@ -79,6 +80,9 @@ async def fetch_model(
         layout = (await asyncio.to_thread(stored.read)).layout
     else:
         sha256, num_bytes = assignment.model_sha256, assignment.model_bytes
+        if content := _take_inline_model(job, moved):
+            write(home.models / sha256, content, durable=False)
+            evict_oldest(home.models, MODELS_KEPT)
         await _patch_model_file(job, home, connect, moved, expected)
         stored = StoredModel(await download_for_job(job, connect, home.models, sha256, num_bytes, moved))
         if (base := await asyncio.to_thread(read_base_name, stored.path)) is not None:
@@ -187,6 +191,15 @@ async def download_for_job(
     return await _retry(job, partial(download, connect, folder, sha256, num_bytes, moved, kept), max_corrupt)
 
 
+def _take_inline_model(job: Job, moved: ProgressCallback) -> bytes:
+    """Return the model that came with the assignment, or b"" if there is none or it is damaged."""
+    assignment, content = job.assignment, job.assignment.model_content
+    if len(content) != assignment.model_bytes or hashlib.sha256(content).hexdigest() != assignment.model_sha256:
+        return b""
+    moved(len(content))
+    return content
+
+
 async def _download_round_file(
     job: Job, home: SiteHome, connect: Connect, moved: ProgressCallback, layout: Layout
 ) -> bytes:
@@ -194,6 +207,7 @@ async def _download_round_file(
     sha256, num_bytes = job.assignment.model_sha256, job.assignment.model_bytes
     cache = _round_files[home.path]
     buffer = cache.pop(sha256, bytearray())  # a concurrent job must not append to the same buffer
+    buffer = bytearray(_take_inline_model(job, moved)) or buffer
     try:
         held, patched = (
             {

@@ -178,7 +178,7 @@ class Evaluation(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "schema_request", "split_request")
+    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "schema_request", "split_request", "following")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -192,6 +192,7 @@ class ServerMessage(_message.Message):
     COMMITTEE_RELEASE_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_REQUEST_FIELD_NUMBER: _ClassVar[int]
     SPLIT_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     assignment: Assignment
     release: Release
@@ -205,7 +206,8 @@ class ServerMessage(_message.Message):
     committee_release: CommitteeRelease
     schema_request: SchemaRequest
     split_request: SplitRequest
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ...) -> None: ...
+    following: _containers.RepeatedCompositeFieldContainer[ServerMessage]
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class SplitRequest(_message.Message):
     __slots__ = ("link", "site", "assignment")
@@ -294,7 +296,7 @@ class Welcome(_message.Message):
     def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "patches")
+    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "patches", "model_content")
     WORK_FIELD_NUMBER: _ClassVar[int]
     RUN_NAME_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -324,6 +326,7 @@ class Assignment(_message.Message):
     SPLIT_JSON_FIELD_NUMBER: _ClassVar[int]
     COMPRESSION_JSON_FIELD_NUMBER: _ClassVar[int]
     PATCHES_FIELD_NUMBER: _ClassVar[int]
+    MODEL_CONTENT_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     run_name: str
     task: str
@@ -353,7 +356,8 @@ class Assignment(_message.Message):
     split_json: str
     compression_json: str
     patches: _containers.RepeatedCompositeFieldContainer[ModelPatch]
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ...) -> None: ...
+    model_content: bytes
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ...) -> None: ...
 
 class ModelPatch(_message.Message):
     __slots__ = ("base_sha256", "sha256", "num_bytes")

@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 
 FLUSH_SECONDS = 2.0
 _IF_LISTED = "WHERE EXISTS (SELECT 1 FROM runs WHERE id = ?1 AND deletion = '')"
+_ASSIGNED = "EXISTS (SELECT 1 FROM participations WHERE run = ?1 AND round = ?2 AND phase = ?3 AND site = ?4)"
 
 
 class ActivityRecorder:
@@ -39,7 +40,10 @@ class ActivityRecorder:
         self.num_batches = 0
 
     def record_timeline(self, site: str, timeline: Timeline) -> None:
-        """Replace a job's activities. They are stored as [kind, start, end or null], by the server's clock."""
+        """Replace a job's activities, unless the site was never assigned the job.
+
+        They are stored as [kind, start, end or null], by the server's clock.
+        """
         now, work = self._clock.now(), timeline.work
 
         def to_time(seconds_ago: float | None) -> float | None:
@@ -74,7 +78,7 @@ class ActivityRecorder:
         try:
             with self._store.transaction("recording timelines and traffic") as db:
                 db.executemany(
-                    f"INSERT INTO timelines SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED} "
+                    f"INSERT INTO timelines SELECT ?1, ?2, ?3, ?4, ?5 {_IF_LISTED} AND {_ASSIGNED} "
                     "ON CONFLICT (run, round, phase, site) DO UPDATE SET activities = ?5",
                     timelines,
                 )

@@ -18,12 +18,13 @@ from ...errors import (
     VersionMismatch,
 )
 from ...protos.features import describe_missing_features
-from ...protos.messages import Assignment, Evaluation, Hello, Refusal
+from ...protos.messages import Assignment, Evaluation, Hello, Refusal, ServerMessage
 from ...protos.v1 import session_pb2, session_pb2_grpc
-from ...protos.wire import server_message_to_pb, site_message_from_pb
+from ...protos.wire import site_message_from_pb
 from ..rounds.whole_models import adapt_assignment, translate_digest
 from ..sessions import LiveSession
 from .access import AccessControl, Caller, Context, caller
+from .outgoing import attach_model, encode_messages
 from .site_messages import SessionHandler
 
 SILENCE_SECONDS = 60.0  # idle timeout of a stream; after Hello, at least four heartbeat intervals
@@ -50,15 +51,13 @@ class SessionService(session_pb2_grpc.SessionServicer):
             who.expires - fed.clock.now(), session.end, CertificateExpired.__name__
         )
         try:
-            while (message := await session.outgoing.get()) is not None:
-                if isinstance(message, Assignment) and (missing := describe_missing_features(message, hello)):
-                    with suppress(StaleRound):  # refuse for the site, which cannot know the reason
-                        self._handler.handle(session, Refusal(message.work, ConfigError.__name__, missing))
-                    continue
-                if isinstance(message, Assignment) and not hello.reads_round_files:
-                    message = await adapt_assignment(fed, message)
-                if message is not None:
-                    yield server_message_to_pb(message)
+            is_open = True
+            while is_open:
+                queued = await session.take_queued()
+                is_open = queued[-1] is not None
+                adapted = [await self._adapt(session, message) for message in queued]
+                for encoded in encode_messages([message for message in adapted if message is not None]):
+                    yield encoded
             if reader.done() and not reader.cancelled() and (error := reader.exception()) is not None:
                 raise error
             if session.closing:
@@ -67,6 +66,18 @@ class SessionService(session_pb2_grpc.SessionServicer):
             expiry.cancel()
             reader.cancel()
             self._handler.end(session)
+
+    async def _adapt(self, session: LiveSession, message: ServerMessage | None) -> ServerMessage | None:
+        """Return a message in the form that the site supports, or None if it must not be sent."""
+        if not isinstance(message, Assignment):
+            return message
+        if missing := describe_missing_features(message, session.hello):
+            with suppress(StaleRound):  # refuse for the site, which cannot know the reason
+                self._handler.handle(session, Refusal(message.work, ConfigError.__name__, missing))
+            return None
+        if not session.hello.reads_round_files:
+            return await adapt_assignment(self._fed, message)
+        return attach_model(self._fed, session, message)
 
     async def _read(self, session: LiveSession, who: Caller, requests: AsyncIterator[session_pb2.SiteMessage]) -> None:
         silence = max(SILENCE_SECONDS, 4 * self._fed.config.heartbeat_seconds)

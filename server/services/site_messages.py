@@ -113,11 +113,8 @@ class SessionHandler:
             case Heartbeat(work, progress, timelines):
                 session.working_on = work
                 for timeline in timelines:
-                    if fed.participations.find(timeline.work, site) is not None:
-                        fed.activity.record_timeline(site, timeline)
-                fed.collector.record_progress(
-                    site, progress
-                )  # even without work: gossip transfers run in the background
+                    fed.activity.record_timeline(site, timeline)
+                fed.collector.record_progress(site, progress)  # even without work: gossip runs in the background
             case PrivacyReport():
                 if fed.participations.has_participated(message.run, site):
                     save_report(fed.runs.store, site, message)

@@ -93,7 +93,8 @@ class ParticipationRecords:
 
     def has_participated(self, run: str, site: str) -> bool:
         """Return whether a site has had any assignment in a run."""
-        return bool(self.store.query("SELECT 1 FROM participations WHERE run = ? AND site = ? LIMIT 1", run, site))
+        sql = "SELECT 1 FROM participations WHERE run = ? AND site = ? LIMIT 1"  # scans the run, so it comes second
+        return bool(self.find_counted(run, site).round or self.store.query(sql, run, site))
 
     def has_contributed(self, run: str, site: str) -> bool:
         """Return whether a site has sent a valid update in a run, even one that the aggregation rule excluded."""
