@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+from contextlib import suppress
 from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
@@ -29,6 +30,16 @@ def split_address(address: str) -> tuple[str, int]:
             hint="write HOST:PORT, such as federation.example.org:8443",
         )
     return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether ``host:port`` is a loopback address."""
+    host, _ = split_address(address)
+    if host == "localhost":
+        return True
+    with suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return False
 
 
 FOLLOWED: Final = ("grpc_proxy", "https_proxy", "http_proxy")  # gRPC uses the first that is set, even if empty

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
+from functools import partial
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -20,7 +20,6 @@ from ..core.clock import Clock
 from ..core.inputs import read_pem
 from ..core.logs import log_event
 from ..core.memory import share_one_heap
-from ..errors import ConfigError
 from ..protos.address import split_address
 from ..protos.channel import SERVER_OPTIONS
 from ..protos.v1 import (
@@ -39,18 +38,18 @@ from .analytics.runner import QueryRunner
 from .assembly import build_federation
 from .backup.rollback import RollbackGuard
 from .config import ServerConfig, ServerHome
-from .database import Store
+from .database import Store, open_store
 from .federation import Federation
 from .gossip.relay import Relay
-from .monitoring import systemd as notify
-from .monitoring.health import HealthPages
+from .monitoring.service import run_as_service
+from .monitoring.status import Status, serve_status
 from .objects.lifecycle import open_files
 from .rounds.suspension import suspend_distrusted
 from .rounds.uploads import UploadReceiver
 from .run_files import fetch_for_start
 from .runs import RunManager
 from .services.access import AccessControl
-from .services.authority import Authority, is_loopback
+from .services.authority import Authority
 from .services.committee import CommitteeService
 from .services.enrolment import EnrolmentService
 from .services.gauges import metrics_page
@@ -61,6 +60,9 @@ from .services.session import SessionService
 from .services.site_messages import SessionHandler
 from .services.split_learning import SplitService
 from .services.transfer import TransferService
+from .standby.election import become_active
+from .standby.guard import TermGuard
+from .standby.preflight import describe_busy_port
 from .storage.filesystem import warn_if_networked
 
 log = logging.getLogger(__name__)
@@ -89,54 +91,90 @@ class Server:
 async def open_server(home: ServerHome, config: ServerConfig, clock: Clock) -> AsyncIterator[Server]:
     """Serve until the block exits, then drain. Unfinished runs resume at the next start.
 
+    Unlike ``serve``, this takes no lease: it neither waits for another server nor yields to a standby.
+
     Raises:
         ConfigError: An address cannot be bound.
         StoreError: The state cannot be opened, or another server holds its lock.
         DatabaseUnavailable: A commit could not be made durable, which also requests a drain.
     """
+    async with _open_home(home, config) as status:
+        with closing(open_store(home, config)) as store:
+            async with _open_term(home, config, clock, store, status, asyncio.Event()) as server:
+                yield server
+
+
+async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
+    """Run as a service: SIGTERM or SIGINT drains, a second one exits at once.
+
+    With PostgreSQL, the server first waits as a standby until it has the lease. If it loses the lease or the database,
+    the process replaces itself with its original command line.
+    """
+    share_one_heap()
+    async with run_as_service() as service, _open_home(home, config) as status:
+        if config.database is None:
+            with closing(open_store(home, config)) as own:
+                async with _open_term(home, config, clock, own, status, service.draining) as server:
+                    await service.serve(f"serving {config.federation} on port {server.port}")
+            return
+        guard = TermGuard(lambda: service.is_stopping)
+        async with become_active(home, config, service, guard) as store:
+            if store is not None:
+                async with _open_term(home, config, clock, store, status, service.draining, guard) as server:
+                    guard.start_ticking(store)
+                    await service.serve(f"serving {config.federation} on port {server.port}")
+
+
+@asynccontextmanager
+async def _open_home(home: ServerHome, config: ServerConfig) -> AsyncIterator[Status]:
     lock_fd = home.lock()
     try:
-        warn_if_networked(home.database)
-        with closing(Store(home.database)) as store:
-            draining = asyncio.Event()
-            async with (
-                store.group_commit(on_failure=lambda _error: draining.set()),
-                open_files(home, config, store, clock) as files,
-            ):
-                fed = build_federation(home, config, clock, store, files)
-                await fetch_for_start(fed)
-                await store.flush()  # runs the deletions that recovery has deferred
-                async with _serving(home, fed, draining) as server:
-                    yield server
+        if config.database is None:
+            warn_if_networked(home.database)
+        async with serve_status(config.web) as status:
+            yield status
     finally:
         os.close(lock_fd)
 
 
-async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
-    """Run as a service: SIGTERM or SIGINT drains, a second one exits at once."""
-    share_one_heap()
-    loop = asyncio.get_running_loop()
-    notifier = notify.from_environment(os.environ)
-    async with open_server(home, config, clock) as server:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, _on_signal, server)
-        notifier.ready(f"serving {config.federation} on port {server.port}")
-        watchdog = asyncio.create_task(_watchdog(notifier))
-        try:
-            await server.wait_for_drain()
-        finally:
-            watchdog.cancel()
-            notifier.stopping("draining")
+@asynccontextmanager
+async def _open_term(
+    home: ServerHome,
+    config: ServerConfig,
+    clock: Clock,
+    store: Store,
+    status: Status,
+    draining: asyncio.Event,
+    guard: TermGuard | None = None,
+) -> AsyncIterator[Server]:
+    """Recover the stored state and serve it. ``guard`` enforces the lease, if there is one."""
+
+    async def flush_under_lease() -> None:
+        await store.flush()
+        if guard is not None:
+            guard.check()
+
+    async with (
+        store.group_commit(on_failure=guard.restart if guard else lambda _error: draining.set()),
+        open_files(home, config, store, clock) as files,
+    ):
+        fed = build_federation(home, config, clock, store, files)
+        await fetch_for_start(fed)
+        await store.flush()  # runs the deletions that recovery has deferred
+        async with _serving(home, fed, status, draining, flush_under_lease if guard else store.flush) as server:
+            yield server
 
 
 @asynccontextmanager
-async def _serving(home: ServerHome, fed: Federation, draining: asyncio.Event) -> AsyncIterator[Server]:
+async def _serving(
+    home: ServerHome, fed: Federation, status: Status, draining: asyncio.Event, flush: Callable[[], Awaitable[None]]
+) -> AsyncIterator[Server]:
     config, clock = fed.config, fed.clock
     authority = Authority(home, config, clock, fed.registry, fed.metrics)
     access = AccessControl(fed.registry, config.federation, authority.certificate_pem, config.limits)
     runs, queries, intake, relay = RunManager(fed), QueryRunner(fed), UploadReceiver(fed), Relay(fed)
     operations = OperationsService(fed, runs, queries, authority, draining.set)
-    interceptor = AccessInterceptor(access, fed.metrics, fed.runs.store.flush)
+    interceptor = AccessInterceptor(access, fed.metrics, flush)
     grpc_server = grpc.aio.server(interceptors=[interceptor], options=list(SERVER_OPTIONS))
     enrolment_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(fed, authority), grpc_server)
     handler = SessionHandler(fed, queries, relay, RollbackGuard(fed, runs, read_pem(home.authority_key, "PRIVATE KEY")))
@@ -153,22 +191,20 @@ async def _serving(home: ServerHome, fed: Federation, draining: asyncio.Event) -
     if config.reflection:
         _enable_reflection(grpc_server)
     port = _bind(grpc_server, config.listen, authority)
-    ready = False
-    loop = asyncio.get_running_loop()
-    pages = HealthPages(metrics=lambda: metrics_page(fed, loop), ready=lambda: ready)
-    web_port = _start_pages(pages, config.web)
+    fed.metrics.active.set(1)
+    standby_page, status.metrics = status.metrics, partial(metrics_page, fed, asyncio.get_running_loop())
     await grpc_server.start()
-    server = Server(fed, runs, port, web_port, draining)
+    server = Server(fed, runs, port, status.port, draining)
     suspend_distrusted(fed)
     runs.recover()
     queries.recover()
     await healthy.set("", health_pb2.HealthCheckResponse.SERVING)
-    ready = True
-    log_event(log, "server_started", port=port, web_port=web_port, version=__version__, kernel=best_kernel().name)
+    status.ready = True
+    log_event(log, "server_started", port=port, web_port=status.port, version=__version__, kernel=best_kernel().name)
     try:
         yield server
     finally:
-        ready = False
+        status.ready = False
         operations.draining = True
         await healthy.enter_graceful_shutdown()
         await runs.drain()
@@ -177,8 +213,7 @@ async def _serving(home: ServerHome, fed: Federation, draining: asyncio.Event) -
         fed.feed.close()
         await grpc_server.stop(config.drain_seconds)
         fed.activity.close()
-        # Stop on another thread: a /metrics request in progress may be waiting for the event loop.
-        await asyncio.to_thread(pages.stop)
+        status.metrics = standby_page
         log_event(log, "server_stopped")
 
 
@@ -190,17 +225,8 @@ def _bind(server: grpc.aio.Server, listen: str, authority: Authority) -> int:
     except RuntimeError:
         port = 0
     if not port:
-        raise ConfigError(
-            f"cannot listen on {listen}", hint="stop the process that uses it, or change listen in server.toml"
-        )
+        raise describe_busy_port(listen)
     return int(port)
-
-
-def _start_pages(pages: HealthPages, web: str) -> int:
-    host, _, port = web.rpartition(":")
-    if not is_loopback(web if not web.endswith(":0") else f"{host}:1"):
-        log_event(log, "health_pages_exposed", logging.WARNING, address=web)
-    return pages.start(host, int(port))
 
 
 def _enable_reflection(server: grpc.aio.Server) -> None:
@@ -218,18 +244,3 @@ def _enable_reflection(server: grpc.aio.Server) -> None:
     )
     names = [service.full_name for schema in schemas for service in schema.DESCRIPTOR.services_by_name.values()]
     reflection.enable_server_reflection([*names, reflection.SERVICE_NAME], server)
-
-
-def _on_signal(server: Server) -> None:
-    if server._drain.is_set():
-        os._exit(1)
-    log_event(log, "drain_began")
-    server.drain()
-
-
-async def _watchdog(notifier: notify.Notifier) -> None:
-    if notifier.watchdog_seconds is None:
-        return
-    while True:
-        notifier.alive()
-        await asyncio.sleep(notifier.watchdog_seconds / 3)

@@ -83,6 +83,7 @@ class ServerConfig(Settings):
         heartbeat_seconds: Interval between a site's heartbeats.
         certificate_seconds: Lifetime of site, operator and server certificates. They renew after two thirds of it.
         drain_seconds: Time that a graceful shutdown (SIGTERM) waits for transfers in progress.
+        lease_seconds: With PostgreSQL, the time after which a standby replaces a frozen or unreachable server.
         reflection: Enable gRPC server reflection for operators.
         log_level: Minimum severity of logged events.
         database: ``postgresql://`` URL of the database. Default: ``FOEDUS_DATABASE_URL``, or else a SQLite file in
@@ -103,6 +104,7 @@ class ServerConfig(Settings):
     heartbeat_seconds: Annotated[float, Field(gt=0, le=3600)] = 5.0
     certificate_seconds: Annotated[float, Field(ge=2)] = 7 * DAY_SECONDS
     drain_seconds: Annotated[float, Field(ge=0)] = 20.0
+    lease_seconds: Annotated[float, Field(ge=1, le=3600)] = 8.0
     reflection: bool = False
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     database: SecretStr | None = None

@@ -7,6 +7,7 @@ demos, fault tests and benchmarks use it.
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -27,6 +28,8 @@ from ..client_sdk.home import SiteHome
 from ..committee.proposal import Request
 from ..core.blocking import run_blocking
 from ..core.clock import SystemClock
+from ..core.configuration import read_toml
+from ..core.files import private_folder, write_private
 from ..errors import ConnectionFailed, FoedusError, RoundFailed
 from ..modelfile import Model, write_model
 from ..plan import Plan
@@ -65,7 +68,7 @@ class LocalFederation:
         environment: Additional environment variables for every process.
         database: A ``postgresql://`` URL of an empty database. By default the server uses SQLite.
         storage: An ``s3://`` URL of an empty prefix. By default the server keeps its files in its home.
-        other_addresses: ``HOST:PORT`` of each standby server.
+        other_addresses: ``HOST:PORT`` of each standby, on loopback. ``start_standby`` starts one.
     """
 
     folder: Path
@@ -141,6 +144,31 @@ class LocalFederation:
             if self.processes["server"].poll() is not None or time.monotonic() > deadline:
                 raise ConnectionFailed(f"the server did not start: {self.log('server')[-2000:]}")
             time.sleep(POLL_SECONDS)
+
+    def start_standby(self, name: str = "standby", number: int = 0, command: list[str] | None = None) -> int:
+        """Start a standby in ``folder/name``, wait until it is alive, and return the port of its health pages.
+
+        Args:
+            name: The name of its home, process and log.
+            number: Its index in ``other_addresses``.
+            command: A launcher to use instead of ``python -m foedus``.
+
+        Raises:
+            ConnectionFailed: The standby exited or timed out. The message includes its log.
+        """
+        first, home, web_port = ServerHome(self.folder / "server"), ServerHome(self.folder / name), free_port()
+        private_folder(home.folder)
+        for path in (first.authority_key, first.authority):
+            shutil.copy(path, home.folder)
+        own = {"listen": self.other_addresses[number], "web": f"127.0.0.1:{web_port}"}
+        write_private(home.config, _format_toml(read_toml(first.config) | own))
+        self._spawn(name, [*(command or FOEDUS), "server", "up", str(home.folder)])
+        deadline = time.monotonic() + START_SECONDS
+        while self.processes[name].poll() is None and time.monotonic() < deadline:
+            with suppress(OSError), socket.create_connection(("127.0.0.1", web_port)):
+                return web_port
+            time.sleep(POLL_SECONDS)
+        raise ConnectionFailed(f"the standby did not start: {self.log(name)[-2000:]}")
 
     def add_site(
         self,

@@ -52,6 +52,7 @@ class Metrics:
     certificate_expiry: Gauge
     rpc_duration: Histogram
     build_info: Gauge
+    active: Gauge
 
     def record_round(self, outcome: str, seconds: float) -> None:
         """Count and time a round whose outcome is "committed" or "failed"."""
@@ -106,6 +107,12 @@ class Metrics:
     def page(self) -> bytes:
         """Render all metrics in the Prometheus text format."""
         return generate_latest(self.registry)
+
+    def standby_page(self) -> bytes:
+        """Render only the metrics of the process, since a standby's counts of zero would trigger alerts."""
+        names = [sample.name for family in self.registry.collect() for sample in family.samples]
+        own = ("process_", "foedus_build_info", "foedus_server_active")
+        return generate_latest(self.registry.restricted_registry([name for name in names if name.startswith(own)]))
 
 
 def new_metrics(version: str) -> Metrics:
@@ -172,6 +179,7 @@ def new_metrics(version: str) -> Metrics:
         build_info=Gauge(
             "foedus_build_info", "The running version; always 1.", ["version", "python"], registry=registry
         ),
+        active=Gauge("foedus_server_active", "1 for the active server, 0 for a standby.", registry=registry),
     )
     metrics.build_info.labels(version, platform.python_version()).set(1)
     # Create these series at zero, so that rate() sees their first increment.

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import cast
 
@@ -95,13 +93,3 @@ class Authority:
 
 def _configuration(key_pem: bytes, certificate: bytes, roots: bytes) -> grpc.ServerCertificateConfiguration:
     return grpc.ssl_server_certificate_configuration([(key_pem, certificate)], root_certificates=roots)
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether ``host:port`` is a loopback address."""
-    host, _ = split_address(address)
-    if host == "localhost":
-        return True
-    with suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return False

@@ -1,0 +1,76 @@
+"""The server process as a service: stop signals, and notifications to systemd."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from ...core.logs import log_event
+from .systemd import Notifier, from_environment
+
+log = logging.getLogger(__name__)
+
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+
+
+@dataclass(slots=True)
+class Service:
+    """A process's link to its supervisor.
+
+    Attributes:
+        signalled: Set as soon as a stop signal arrives, even while the event loop is busy.
+        draining: Set once the event loop has seen a stop signal, or another request to drain.
+    """
+
+    notifier: Notifier
+    signalled: threading.Event = field(default_factory=threading.Event)
+    draining: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a stop was requested in either way."""
+        return self.signalled.is_set() or self.draining.is_set()
+
+    async def serve(self, status: str) -> None:
+        """Report that the server is ready, and wait until it must drain."""
+        self.notifier.ready(status)
+        try:
+            await self.draining.wait()
+        finally:
+            self.notifier.stopping("draining")
+
+    def _on_signal(self) -> None:
+        if self.draining.is_set():
+            os._exit(1)
+        log_event(log, "drain_began")
+        self.draining.set()
+
+
+@asynccontextmanager
+async def run_as_service() -> AsyncIterator[Service]:
+    """Handle the stop signals and feed systemd's watchdog. The second signal exits at once."""
+    service, loop = Service(from_environment(os.environ)), asyncio.get_running_loop()
+    for number in STOP_SIGNALS:
+        loop.add_signal_handler(number, service._on_signal)
+        # The loop learns of signals through its wake-up descriptor, so its own Python handler can be replaced.
+        signal.signal(number, lambda *_: service.signalled.set())
+        signal.siginterrupt(number, False)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # a server blocks them while it restarts itself
+    watchdog = asyncio.create_task(_feed_watchdog(service.notifier))
+    try:
+        yield service
+    finally:
+        watchdog.cancel()
+
+
+async def _feed_watchdog(notifier: Notifier) -> None:
+    while notifier.watchdog_seconds is not None:
+        notifier.alive()
+        await asyncio.sleep(notifier.watchdog_seconds / 3)

@@ -1,0 +1,1 @@
+"""Failover between servers that share a PostgreSQL database."""
