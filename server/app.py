@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from functools import partial
 
@@ -41,7 +41,7 @@ from .config import ServerConfig, ServerHome
 from .database import Store, open_store
 from .federation import Federation
 from .gossip.relay import Relay
-from .monitoring.service import run_as_service
+from .monitoring.service import abort_start_on, run_as_service
 from .monitoring.status import Status, serve_status
 from .objects.lifecycle import open_files
 from .rounds.suspension import suspend_distrusted
@@ -118,11 +118,12 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
                     await service.serve(f"serving {config.federation} on port {server.port}")
             return
         guard = TermGuard(lambda: service.is_stopping)
-        async with become_active(home, config, service, guard) as store:
-            if store is not None:
-                async with _open_term(home, config, clock, store, status, service.draining, guard) as server:
-                    guard.start_ticking(store)
-                    await service.serve(f"serving {config.federation} on port {server.port}")
+        async with (
+            become_active(home, config, service, guard) as store,
+            _open_term(home, config, clock, store, status, service.draining, guard) as server,
+        ):
+            guard.start_ticking(store)
+            await service.serve(f"serving {config.federation} on port {server.port}")
 
 
 @asynccontextmanager
@@ -154,12 +155,12 @@ async def _open_term(
         if guard is not None:
             guard.check()
 
-    async with (
-        store.group_commit(on_failure=guard.restart if guard else lambda _error: draining.set()),
-        open_files(home, config, store, clock) as files,
-    ):
-        fed = build_federation(home, config, clock, store, files)
-        await fetch_for_start(fed)
+    on_failure = guard.restart if guard else lambda _error: draining.set()
+    async with store.group_commit(on_failure), AsyncExitStack() as stack:
+        async with abort_start_on(draining):  # these wait for the object store
+            files = await stack.enter_async_context(open_files(home, config, store, clock))
+            fed = build_federation(home, config, clock, store, files)
+            await fetch_for_start(fed)
         await store.flush()  # runs the deletions that recovery has deferred
         async with _serving(home, fed, status, draining, flush_under_lease if guard else store.flush) as server:
             yield server

@@ -20,6 +20,10 @@ log = logging.getLogger(__name__)
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
+class StartAborted(Exception):
+    """A stop was requested before the server had started to serve."""
+
+
 @dataclass(slots=True)
 class Service:
     """A process's link to its supervisor.
@@ -55,7 +59,10 @@ class Service:
 
 @asynccontextmanager
 async def run_as_service() -> AsyncIterator[Service]:
-    """Handle the stop signals and feed systemd's watchdog. The second signal exits at once."""
+    """Handle the stop signals and feed systemd's watchdog. The second signal exits at once.
+
+    ``StartAborted`` ends the block normally.
+    """
     service, loop = Service(from_environment(os.environ)), asyncio.get_running_loop()
     for number in STOP_SIGNALS:
         loop.add_signal_handler(number, service._on_signal)
@@ -66,8 +73,31 @@ async def run_as_service() -> AsyncIterator[Service]:
     watchdog = asyncio.create_task(_feed_watchdog(service.notifier))
     try:
         yield service
+    except StartAborted:
+        service.notifier.stopping()
+        log_event(log, "server_stopped")
     finally:
         watchdog.cancel()
+
+
+@asynccontextmanager
+async def abort_start_on(draining: asyncio.Event) -> AsyncIterator[None]:
+    """Cancel the block and raise StartAborted if the event is set, so that a stop need not wait out an outage."""
+
+    async def watch() -> None:
+        await draining.wait()
+        interruption.reschedule(0)
+
+    watcher = asyncio.create_task(watch())
+    try:
+        async with asyncio.timeout(None) as interruption:
+            yield
+    except TimeoutError:
+        if interruption.expired():
+            raise StartAborted from None
+        raise
+    finally:
+        watcher.cancel()
 
 
 async def _feed_watchdog(notifier: Notifier) -> None:

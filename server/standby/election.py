@@ -15,7 +15,7 @@ from ...errors import ConfigError, DatabaseInUse, DatabaseUnavailable, StoreErro
 from ..config import ServerConfig, ServerHome
 from ..database import Store, open_backend, open_store
 from ..database.migrations import MIGRATIONS
-from ..monitoring.service import Service
+from ..monitoring.service import Service, StartAborted
 from .guard import TermGuard
 from .lease import Lease
 from .preflight import check_home
@@ -29,12 +29,13 @@ RECONNECT_SECONDS: Final = 0.5
 @asynccontextmanager
 async def become_active(
     home: ServerHome, config: ServerConfig, service: Service, guard: TermGuard
-) -> AsyncIterator[Store | None]:
-    """Wait as a standby, and yield the writing store while this server has the lease, or None after a stop signal.
+) -> AsyncIterator[Store]:
+    """Wait as a standby, and yield the writing store while this server has the lease.
 
     Raises:
         ConfigError: The database refuses the credentials, or this server cannot be a standby for it.
         SchemaTooNew: A newer version of foedus wrote the database.
+        StartAborted: A stop signal ended the wait.
     """
     election = _Election(home, config, service, guard)
     with election.held:
@@ -43,9 +44,6 @@ async def become_active(
         except asyncio.CancelledError:
             service.signalled.set()  # ends the thread
             raise
-        if store is None:
-            service.notifier.stopping()
-            log_event(log, "server_stopped")
         try:
             yield store
         except DatabaseUnavailable as error:
@@ -63,7 +61,7 @@ class _Election:
     held: ExitStack = field(default_factory=ExitStack)
     _reported: str = ""
 
-    def run(self) -> Store | None:
+    def run(self) -> Store:
         check_home(self.home, self.config)
         while not self.service.signalled.is_set():
             try:
@@ -76,9 +74,9 @@ class _Election:
             except DatabaseInUse as error:
                 self._report("database_awaited", "waiting for a command that writes to the database", error)
             self.service.signalled.wait(RECONNECT_SECONDS)
-        return None
+        raise StartAborted
 
-    def _stand_by(self, stack: ExitStack) -> Store | None:
+    def _stand_by(self, stack: ExitStack) -> Store:
         session = stack.enter_context(closing(open_store(self.home, self.config, read_only=True)))
         session.backend.check_version(len(MIGRATIONS))
         lease = stack.enter_context(closing(Lease(session, self.config.lease_seconds)))
@@ -92,7 +90,7 @@ class _Election:
                 )
             self._report("standby_began", "standby")
             if self.service.signalled.wait(POLL_SECONDS):
-                return None
+                raise StartAborted
         lease.keep(self.guard.restart, self.guard.is_healthy)  # migrations may outlast a period
         writer = open_backend(self.home, self.config, serving=True)
         writer.on_lost = self.guard.restart

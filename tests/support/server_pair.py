@@ -96,6 +96,7 @@ class ServerPair(Trial):
     def __init__(self, fed):
         super().__init__(fed)
         self.web_ports = {"server": fed.web_port}
+        self.first_rounds = {}  # by run, as committed before the fault
 
     def start(self, name):
         """Start a server, and wait until it is active or a standby."""
@@ -150,10 +151,13 @@ class ServerPair(Trial):
         self.fed.processes[name].send_signal(signal.SIGSTOP)
         self.wait_until_frozen(name)
 
+    def thaw(self, name):
+        self.fed.processes[name].send_signal(signal.SIGCONT)
+
     def wake(self, name):
         """Wake a deposed server, and check that it becomes a standby in the same process without serving again."""
         before = len(self.read_log(name))
-        self.fed.processes[name].send_signal(signal.SIGCONT)
+        self.thaw(name)
         self.wait_for_role(name, "standby_began")
         assert [entry.get("event") for entry in self.read_log(name)[before:]][-2:] == ["lease_lost", "standby_began"]
         assert self.fed.processes[name].poll() is None
@@ -165,21 +169,35 @@ class ServerPair(Trial):
         with (self.folder / f"{name}.log").open("a") as log:
             log.write('\n{"time": "", "event": "killed"}\n')
 
+    def replace_killed(self, name):
+        """Wait until a server has been killed, delete its disk, and start it again once the other has the lease."""
+        assert self.fed.processes[name].wait(PATIENCE_SECONDS) == -signal.SIGKILL
+        self.destroy(name)
+        (other,) = self.web_ports.keys() - {name}
+        self.wait_for_role(other, "server_started")
+        self.start(name)
+
     @contextmanager
     def in_mid_round(self, **fields):
         """Yield a run in whose second round all sites are training or done. Site s0 trains until the block exits."""
-        (gate := self.folder / "hold-0-2").touch()
-        run = self.submit(**fields)
-        self.until(lambda: all(2 in self.list_trained(run, index) for index in range(self.num_sites)), "round 2")
-        if fields.get("protection", "none") == "none":
-            self.until(lambda: self.count_accepted(run, 2) == self.num_sites - 1, "the other sites' updates")
-        assert [row[0] for row in self.list_rounds(run)] == ["evaluated", "collecting"]
-        committed = self.list_rounds(run)[0]
-        try:
+        self.wait_for_sites()
+        with self.holding(2):
+            run = self.submit(**fields)
+            self.until(lambda: all(2 in self.list_trained(run, index) for index in range(self.num_sites)), "round 2")
+            if "protection" not in fields:
+                self.until(lambda: self.count_accepted(run, 2) == self.num_sites - 1, "the other sites' updates")
+            assert [row[0] for row in self.list_rounds(run)] == ["evaluated", "collecting"]
+            self.first_rounds[run] = self.list_rounds(run)[0]
             yield run
+
+    @contextmanager
+    def holding(self, round):
+        """Keep site s0 training in a round until the block exits."""
+        (gate := self.folder / f"hold-0-{round}").touch()
+        try:
+            yield
         finally:
             gate.unlink()
-        self.until(lambda: self.list_rounds(run)[0] == committed, "the committed round is unchanged")
 
     # The outcome
 
@@ -204,6 +222,7 @@ class ServerPair(Trial):
         self.until(lambda: self.fed.client.status(run).state not in ("queued", "running"), "the end of the run")
         status = self.fed.client.status(run)
         assert (status.state, status.reason) == ("finished", "")
+        assert self.first_rounds.get(run) in (None, self.list_rounds(run)[0])
         numbers = list(range(1, status.plan["rounds"] + 1))
         assert [row[1] for row in self.list_rounds(run)] == [1] * len(numbers), "no round needed a second attempt"
         assert [self.count_accepted(run, number) for number in numbers] == [self.num_sites] * len(numbers)
