@@ -2,7 +2,7 @@
 
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["pytester", "seeding", "services", "tiers"]
+pytest_plugins = ["on_postgres", "pytester", "seeding", "services", "tiers"]
 
 # A property still fails if all of its inputs are rejected.
 settings.register_profile(

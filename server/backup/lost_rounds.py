@@ -65,8 +65,9 @@ def list_lost_rounds(fed: Federation, run: Run, loss: Loss) -> range:
     if loss.unix_seconds is not None and (run.plan.site_privacy or run.plan.secure.noise != "none"):
         # The run may have moved on since the restore. Its new rounds do not pay for the lost ones.
         ((shared, charged),) = fed.runs.store.query(
-            "SELECT (SELECT coalesce(max(json_extract(fields, '$.round')), 0) FROM events WHERE unix_seconds <= ?2 "
-            "AND name IN ('round_closed', 'round_spent', 'rounds_lost') AND json_extract(fields, '$.run') = ?1), "
+            "SELECT (SELECT coalesce(max(CAST(json_extract(fields, '$.round') AS BIGINT)), 0) FROM events "
+            "WHERE unix_seconds <= ?2 AND name IN ('round_closed', 'round_spent', 'rounds_lost') "
+            "AND json_extract(fields, '$.run') = ?1), "
             "(SELECT count(*) FROM rounds WHERE run = ?1 AND state = 'lost' AND finished > ?2)",
             run.id,
             loss.unix_seconds,

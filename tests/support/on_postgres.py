@@ -1,0 +1,72 @@
+"""Pytest plugin whose option ``--database=postgres`` runs the stores of the test process on PostgreSQL.
+
+A store that is opened for writing gets a new database with the rows of its SQLite file, and writes them back when it
+closes. A test therefore works unchanged unless it touches the file while the store is open. Child processes use SQLite.
+"""
+
+from contextlib import closing
+
+import pytest
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--database", choices=("sqlite", "postgres"), default="sqlite", help="back end of in-process servers"
+    )
+
+
+def pytest_configure(config):
+    if config.getoption("database") == "postgres":
+        config.pluginmanager.register(Redirection())
+
+
+class Redirection:
+    num_databases = 0
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtestloop(self):
+        from foedus.server.database import Store, store
+        from foedus.server.database.postgres import PostgresBackend
+        from foedus.server.database.sqlite import SQLiteBackend
+        from foedus.server.database.tables import copy_tables
+        from services import Postgres
+
+        urls = {}  # of the open stores, by path
+
+        class Redirected(PostgresBackend):
+            def __init__(self, path):
+                url = server.create_database()
+                if path.exists():
+                    with closing(Store(SQLiteBackend(path))) as source, closing(Store(PostgresBackend(url))) as target:
+                        copy_tables(source, target)
+                super().__init__(url)
+                self.path, self.url, urls[path] = path, url, url
+
+            def close(self):
+                super().close()
+                if urls.get(self.path) == self.url:
+                    del urls[self.path]
+                    if self.path.parent.exists():
+                        self.write_back()
+                    server.execute(f"DROP DATABASE {self.url.rpartition('/')[2]} WITH (FORCE)")
+
+            def write_back(self):
+                for file in self.path.parent.glob(f"{self.path.name}*"):
+                    file.unlink()
+                with closing(Store(self.open_reader())) as source, closing(Store(SQLiteBackend(self.path))) as target:
+                    copy_tables(source, target)
+
+        def open_file(path, *, read_only=False):
+            if path in urls:
+                return PostgresBackend(urls[path], read_only=read_only)
+            if read_only:
+                return SQLiteBackend(path, read_only=True)
+            self.num_databases += 1
+            return Redirected(path)
+
+        with Postgres("fsync=off") as server, pytest.MonkeyPatch.context() as patch:
+            patch.setattr(store, "SQLiteBackend", open_file)
+            return (yield)
+
+    def pytest_terminal_summary(self, terminalreporter):
+        terminalreporter.write_line(f"{self.num_databases} stores ran on PostgreSQL")
