@@ -2,7 +2,7 @@
 
 Write each statement once, in standard SQL that both SQLite and PostgreSQL accept, with these additions:
 
-- parameters are ``?`` or ``?1``;
+- parameters are ``?`` or ``?1``, and the list after ``IN`` may be empty;
 - ``json_extract(column, '$.a.b')`` returns text on PostgreSQL, so ``CAST`` a number to BIGINT or DOUBLE PRECISION;
 - ``json_each(column)`` yields the ``key`` and ``value`` of an object's members, and ``value`` needs the same cast.
 
@@ -17,7 +17,7 @@ from functools import lru_cache
 
 _TOKEN = re.compile(
     r"json_extract\((?P<column>[\w.]+), '\$\.(?P<path>[\w.]+)'\)|json_each\((?P<object>[\w.]+)\)"
-    r"|\?(?P<number>\d*)|'[^']*'"
+    r"|\?(?P<number>\d*)|(?P<empty>(?:NOT )?IN \(\))|'[^']*'"
 )
 _SCHEMA_TOKEN = re.compile(r"'[^']*'|(?<!AS )\b(?:TEXT|INTEGER|REAL|BLOB)\b| STRICT\b|,? WITHOUT ROWID\b")
 _SCHEMA_WORDS = {
@@ -47,6 +47,8 @@ def translate_statement(sql: str) -> str:
             return f"({_AS_JSON.format(match['column'])} #>> '{{{match['path'].replace('.', ',')}}}')"
         if match["object"]:
             return f"json_each_text({_AS_JSON.format(match['object'])})"
+        if match["empty"]:
+            return "<> ALL('{}')" if match["empty"].startswith("NOT") else "= ANY('{}')"
         if match["number"] is None:
             return match[0]
         number = int(match["number"] or highest + 1)

@@ -84,6 +84,10 @@ def test_rows_are_indexed_by_name_and_position(store):
     assert dict(row) == {"b": 2, "a": 1, "literal": "100% ?", "c": 3}
 
 
+def test_a_list_may_be_empty(store):
+    assert tuple(store.query("SELECT 'a' IN (), 1 NOT IN (), 'IN ()'")[0]) == (0, 1, "IN ()")
+
+
 def test_any_text_is_stored_and_sorted_by_code_point(store):
     log(store, *AWKWARD_TEXTS)
     assert verify_audit_log(store)[0] == len(AWKWARD_TEXTS)
