@@ -1,9 +1,12 @@
 """Pytest plugin whose option ``--database=postgres`` runs the stores of the test process on PostgreSQL.
 
 A store that is opened for writing gets a new database with the rows of its SQLite file, and writes them back when it
-closes. A test therefore works unchanged unless it touches the file while the store is open. Child processes use SQLite.
+closes, and before the file is read or its home is copied. Most tests therefore work unchanged; those marked ``sqlite``
+are skipped. Child processes use SQLite.
 """
 
+import shutil
+import sqlite3
 from contextlib import closing
 
 import pytest
@@ -16,12 +19,17 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    config.addinivalue_line("markers", "sqlite: depends on SQLite itself, and is skipped with --database=postgres")
     if config.getoption("database") == "postgres":
         config.pluginmanager.register(Redirection())
 
 
 class Redirection:
     num_databases = 0
+
+    def pytest_runtest_setup(self, item):
+        if item.get_closest_marker("sqlite"):
+            pytest.skip("needs SQLite")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtestloop(self):
@@ -31,7 +39,7 @@ class Redirection:
         from foedus.server.database.tables import copy_tables
         from services import Postgres
 
-        urls = {}  # of the open stores, by path
+        backends = {}  # of the open stores, by path
 
         class Redirected(PostgresBackend):
             def __init__(self, path):
@@ -40,12 +48,12 @@ class Redirection:
                     with closing(Store(SQLiteBackend(path))) as source, closing(Store(PostgresBackend(url))) as target:
                         copy_tables(source, target)
                 super().__init__(url)
-                self.path, self.url, urls[path] = path, url, url
+                self.path, self.url, backends[path] = path, url, self
 
             def close(self):
                 super().close()
-                if urls.get(self.path) == self.url:
-                    del urls[self.path]
+                if backends.get(self.path) is self:
+                    del backends[self.path]
                     if self.path.parent.exists():
                         self.write_back()
                     server.execute(f"DROP DATABASE {self.url.rpartition('/')[2]} WITH (FORCE)")
@@ -57,15 +65,28 @@ class Redirection:
                     copy_tables(source, target)
 
         def open_file(path, *, read_only=False):
-            if path in urls:
-                return PostgresBackend(urls[path], read_only=read_only)
+            if path in backends:
+                return PostgresBackend(backends[path].url, read_only=read_only)
             if read_only:
                 return SQLiteBackend(path, read_only=True)
             self.num_databases += 1
             return Redirected(path)
 
+        def after_writing_back(function):
+            def wrapper(source, *args, **options):
+                for path in list(backends):
+                    if str(path) in str(source) or source == path.parents[1]:
+                        backend = backends.pop(path)  # writing back opens the file too
+                        backend.write_back()
+                        backends[path] = backend
+                return function(source, *args, **options)
+
+            return wrapper
+
         with Postgres("fsync=off") as server, pytest.MonkeyPatch.context() as patch:
             patch.setattr(store, "SQLiteBackend", open_file)
+            patch.setattr(sqlite3, "connect", after_writing_back(sqlite3.connect))
+            patch.setattr(shutil, "copytree", after_writing_back(shutil.copytree))
             return (yield)
 
     def pytest_terminal_summary(self, terminalreporter):

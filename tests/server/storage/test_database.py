@@ -11,6 +11,8 @@ from foedus.server.database import Store, migrations
 from foedus.server.database.migrations import MIGRATIONS
 from foedus.server.storage.audit_log import append_event, verify_audit_log
 
+pytestmark = pytest.mark.sqlite
+
 
 @pytest.fixture
 def store(tmp_path):

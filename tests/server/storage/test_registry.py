@@ -128,6 +128,7 @@ def test_secrets_are_compared_in_constant_time_with_every_invitation(registry, m
 
 
 @pytest.mark.adversarial
+@pytest.mark.sqlite
 def test_no_secret_is_in_the_files_of_the_database(registry, store, tmp_path):
     secrets = [invite(registry, name) for name in ("a", "b")]
     redeem(registry, secrets[0])

@@ -28,7 +28,7 @@ def test_released_database_keeps_its_rows_and_their_meaning(tmp_path):
         before = {table: read_table(db.execute, table) for (table,) in tables}
 
     with closing(Store(path)) as store:
-        assert store.query("PRAGMA user_version")[0][0] == len(MIGRATIONS)
+        assert store.read_version() == len(MIGRATIONS)
         for table, rows in before.items():
             for old, new in zip(rows, read_table(store.query, table), strict=True):
                 assert old.items() <= new.items()

@@ -155,6 +155,7 @@ def test_noise_is_refused_with_a_typed_error(empty, data):
         empty.publish(bytes(77) + data[:1])  # 77 zeros are a roster, of a federation without a name
 
 
+@pytest.mark.sqlite
 def test_a_publication_that_fails_leaves_nothing(rosters, store):
     with store.transaction("breaking") as db:
         db.execute("DROP TABLE events")
