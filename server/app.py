@@ -19,7 +19,7 @@ from ..aggregators.compute.kernel_compiled import best_kernel
 from ..core.clock import Clock
 from ..core.inputs import read_pem
 from ..core.logs import log_event
-from ..core.memory import share_one_heap
+from ..core.memory import share_one_heap, tune_collector
 from ..protos.address import split_address
 from ..protos.channel import SERVER_OPTIONS
 from ..protos.v1 import (
@@ -111,6 +111,7 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
     the process replaces itself with its original command line.
     """
     share_one_heap()
+    tune_collector()
     async with run_as_service() as service, _open_home(home, config) as status:
         if config.database is None:
             with closing(open_store(home, config)) as own:

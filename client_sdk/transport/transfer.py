@@ -6,12 +6,14 @@ import asyncio
 import hashlib
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
 
 from ...core.files import hash_file, sha256_file, storage_errors
 from ...errors import ConnectionFailed, CorruptTransfer, FoedusError, InvalidUpdate, PeerUntrusted, ProtocolError
+from ...protos.bounds import MAX_INLINE_BYTES
 from ...protos.chunks import decode_chunk, serialise_upload
 from ...protos.link import AdaptiveChannel, find_estimate
 from ...protos.messages import Receipt
@@ -92,7 +94,13 @@ async def upload(connect: Connect, payload: UploadPayload, moved: ProgressCallba
     A split worker passes the ``split_link`` of the site for which it uploads.
     """
     header = transfer_pb2.UploadMessage(header=upload_header_to_pb(payload.header), split_link=split_link)
-    return await send(connect, UPLOAD, header, payload.header.num_bytes, payload.read_chunks, moved)
+    num_bytes = payload.header.num_bytes
+    if num_bytes <= MAX_INLINE_BYTES:
+        with suppress(OSError):  # the same error occurs again when the server asks for the chunks
+            content = b"".join(payload.read_chunks(0, lambda: MAX_INLINE_BYTES))
+            header.content = content if len(content) == num_bytes else b""
+            moved(len(header.content))
+    return await send(connect, UPLOAD, header, num_bytes, payload.read_chunks, moved)
 
 
 async def send(

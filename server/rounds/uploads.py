@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from ...algorithms.extras import build_update_layout
@@ -24,6 +25,7 @@ from ...layout import Layout
 from ...privacy.secagg.abort import AbortCode, abort
 from ...privacy.secagg.protocol.share_sizes import is_out_of_band
 from ...privacy.secagg.server.share_files import DealInfo
+from ...protos.bounds import MAX_INLINE_BYTES
 from ...protos.incoming import IncomingFile
 from ...protos.messages import Receipt, UploadHeader
 from ..compression.updates import scan_upload
@@ -34,6 +36,8 @@ from ..storage.records import RoundState, Verdict
 from .admission import find_receipt, find_sum_shares_receipt, is_late, is_sum_shares_upload, require_current_session
 from .contributions import find_contribution_receipt
 from .metrics import limit_report
+
+T = TypeVar("T")
 
 DISK_RESERVE_BYTES = 64 << 20  # free space to leave after an upload
 
@@ -162,7 +166,8 @@ class UploadReceiver:
                 deal = await asyncio.to_thread(scan_deal_file, partial)
             elif kind is _Kind.PLAIN:
                 plan = fed.runs.find(header.run).plan
-                await asyncio.to_thread(scan_upload, plan, header.round, incoming.layout, partial)
+                num_bytes = max(header.num_bytes, incoming.layout.update_bytes)  # a compressed update is decoded
+                await _process(num_bytes, scan_upload, plan, header.round, incoming.layout, partial)
         except (InvalidUpdate, StoreError, SecureSumFailed) as error:  # a finished round deletes the file
             failed = error
         async with self._deciding.setdefault((header.run, header.round, site), asyncio.Lock()):
@@ -293,7 +298,8 @@ class UploadReceiver:
             reservation = self._reserve_space(site, header)
             # Hashing a large partial file takes seconds, so it runs off the event loop.
             self._reservations[key] = reservation
-            opening = asyncio.to_thread(fed.inbox.open_partial, header.run, header.round, site, header.sha256)
+            num_bytes = max(header.num_bytes, header.num_bytes - reservation.missing_bytes)
+            opening = _process(num_bytes, fed.inbox.open_partial, header.run, header.round, site, header.sha256)
             failed: StoreError | None = None
             try:
                 received, digest = await opening
@@ -357,3 +363,8 @@ class UploadReceiver:
         except StoreError as error:
             self._fed.hold(header.run, str(error))
             raise
+
+
+async def _process(num_bytes: int, function: Callable[..., T], *arguments: object) -> T:
+    """Call a function that reads ``num_bytes`` in a thread, unless the switch would cost more than the work."""
+    return function(*arguments) if num_bytes <= MAX_INLINE_BYTES else await asyncio.to_thread(function, *arguments)

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -214,7 +214,7 @@ class Inbox:
 
     def update(self, run: str, round: int, site: str) -> Path:
         """Return the path of a site's complete update."""
-        return self.folder / run / str(round) / site
+        return _join(self.folder, run, round, site)
 
     def sums(self, run: str, round: int, site: str) -> Path:
         """Return the path of a site's secret shares of the aggregate, used if they exceed a session message."""
@@ -230,7 +230,7 @@ class Inbox:
 
     def partial(self, run: str, round: int, site: str, sha256: str) -> Path:
         """Return the path of a partial upload. It includes the digest, so that different uploads never mix."""
-        return self.folder / run / str(round) / f"{site}~{sha256[:16]}.part"
+        return _join(self.folder, run, round, f"{site}~{sha256[:16]}.part")
 
     def open_partial(self, run: str, round: int, site: str, sha256: str) -> tuple[int, hashlib._Hash]:
         """Create or resume a partial upload, deleting the site's others. Return its size and running hash."""
@@ -330,3 +330,9 @@ def hashed_file(path: Path) -> Iterator[HashedFile]:
     """Write a file atomically and durably. It replaces ``path`` if the block exits without an error."""
     with atomic_write(path) as file:
         yield HashedFile(path, file)
+
+
+@lru_cache(maxsize=256)
+def _join(folder: Path, run: str, round: int, name: str) -> Path:
+    # Cached because each upload builds its paths several times, and pathlib is slow.
+    return folder.joinpath(run, str(round), name)

@@ -1,0 +1,96 @@
+"""Small models and updates travel inside control messages, under the same checks as streamed ones."""
+
+import time
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from foedus import __version__
+from foedus.errors import CorruptTransfer, ProtocolError
+from foedus.protos.bounds import MAX_INLINE_BYTES
+from foedus.protos.messages import INLINE_MODELS, Hello, PublishedRoster, TaskOffer
+from foedus.protos.v1 import transfer_pb2
+from foedus.protos.wire import site_message_to_pb
+from foedus.server.rounds.assignments import list_outstanding
+from foedus.server.services import outgoing, session, transfer
+from loopback import CODE, TASK, loopback, plan, update_bytes
+from real_sites import enrolled, serving
+
+ONE_SITE = {"count": 1}
+
+
+async def send_whole(site, assignment, announced, content=None):
+    message = transfer_pb2.UploadMessage(header=site.header(assignment, announced), content=content or announced)
+    (reply,) = await site.send([message])
+    return reply.receipt
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+async def test_real_site_downloads_only_if_the_inline_model_is_damaged(tmp_path, monkeypatch, damaged):
+    streamed = []
+
+    def record(name):
+        function = getattr(transfer, name)
+        monkeypatch.setattr(transfer, name, lambda *arguments: streamed.append(name) or function(*arguments))
+
+    def attach_damaged(*arguments):
+        assignment = outgoing.attach_model(*arguments)
+        return replace(assignment, model_content=assignment.model_content[::-1])
+
+    record("read_chunks")
+    record("bind_admission")
+    if damaged:
+        monkeypatch.setattr(session, "attach_model", attach_damaged)
+    async with loopback(tmp_path) as local, serving(local, await enrolled(local, "a")):
+        shown = await local.ended(await local.submit(plan(cohort=ONE_SITE, rounds=2)))
+        np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.full(4, 2.0))
+    assert streamed == ["read_chunks"] * 2 * damaged
+
+
+async def test_only_sites_with_the_feature_get_an_inline_model_and_only_once(tmp_path):
+    async with loopback(tmp_path) as local:
+        old, new = local.site("old"), local.site("new")
+        await old.connect()
+        new.dial()
+        hello = Hello(__version__, (TaskOffer(TASK, CODE),), time.time(), reads_round_files=True)
+        new.say(site_message_to_pb(replace(hello, features=frozenset({INLINE_MODELS}))))
+        await new.hear("welcome")
+        await local.submit(plan(rounds=2, evaluation={"every": 1}))
+        training = await new.hear("assignment")
+        assert training.model_content == await new.download(training.model_sha256)
+        assert not (await old.hear("assignment")).model_content
+        live = local.fed.sessions.get("new")
+        assert live.inline_sha256 == training.model_sha256
+        (assignment,) = list_outstanding(local.fed, "new")
+        live.send(assignment)
+        assert not (await new.hear("assignment")).model_content
+
+
+async def test_inline_update_is_checked_like_a_streamed_one(tmp_path):
+    async with loopback(tmp_path) as local:
+        a, b = local.site("a"), local.site("b")
+        await a.connect()
+        await b.connect()
+        run, update = await local.submit(), update_bytes(1.0)
+        assignment = await a.hear("assignment")
+        with pytest.raises(CorruptTransfer):
+            await send_whole(a, assignment, update, update_bytes(2.0))
+        with pytest.raises(ProtocolError, match="header announces 32"):
+            await send_whole(a, assignment, update, update[:-1])
+        with pytest.raises(ProtocolError, match=str(MAX_INLINE_BYTES)):
+            await send_whole(a, assignment, bytes(MAX_INLINE_BYTES + 1))
+        with pytest.raises(CorruptTransfer):  # leaves a partial file
+            await a.upload(assignment, update, chunks=[(0, update[:5])])
+        assert (await send_whole(a, assignment, update)).accepted
+        assert (await send_whole(a, assignment, update)).accepted
+        assert (await send_whole(a, assignment, update_bytes(3.0))).code == "StaleRound"
+        assert (await send_whole(b, assignment, update_bytes(np.nan))).code == "InvalidUpdate"
+        shown = await local.ended(run)
+        np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.ones(4))
+
+
+def test_batches_keep_the_order_and_exclude_large_messages():
+    rosters = [b"a", b"b", bytes(outgoing.BATCH_BYTES), b"c", b"d", b"e"]
+    batches = outgoing.encode_messages([PublishedRoster(roster) for roster in rosters])
+    split = [[message.roster for message in (first, *first.following)] for first in batches]
+    assert split == [rosters[:2], rosters[2:3], rosters[3:]]
