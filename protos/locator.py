@@ -31,6 +31,7 @@ HEAD_START_SECONDS: Final = 0.5  # of the preferred address over the others
 RETRY_SECONDS: Final = 1.0  # mean interval between a search's calls to one address
 WATCH_SECONDS: Final = 2.0  # interval between the calls that look for a takeover
 WATCH_CALL_SECONDS: Final = 5.0
+CANCEL_SECONDS: Final = 0.05
 
 
 def read_addresses(file: Path) -> tuple[str, ...]:
@@ -144,6 +145,7 @@ class ServerLocator:
         finally:
             for task in searches:
                 task.cancel()
+            await asyncio.wait(searches)
         if found.done():
             return found.result()
         for task in done:
@@ -178,6 +180,9 @@ async def _locate(channel: grpc.aio.Channel, seconds: float | None) -> enrolment
         reply: enrolment_pb2.LocateReply = await stub.Locate(enrolment_pb2.LocateRequest(), timeout=seconds)
     except grpc.RpcError as error:
         return from_rpc_error(error)
+    except asyncio.CancelledError:
+        await asyncio.sleep(CANCEL_SECONDS)  # gRPC prints a traceback if the call's loop closes before it has ended
+        raise
     return reply
 
 

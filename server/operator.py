@@ -106,6 +106,7 @@ async def _track_servers(home: OperatorHome, locator: ServerLocator, channel: gr
     finally:
         watcher.cancel()
         refresh.cancel()
+        await asyncio.wait([watcher, refresh])
 
 
 def ask(folder: Path, question: Callable[[operations_pb2_grpc.OperationsStub], Awaitable[T]]) -> T:
