@@ -61,8 +61,8 @@ class GroupCommit:
     async def running(self, wal: WriteAheadLog, on_failure: Callable[[StoreError], object]) -> AsyncIterator[None]:
         """Sync ``wal`` in a thread for the duration of the block, then close it.
 
-        Entering flushes, because a killed predecessor may have left commits that are visible but not durable. A normal
-        exit flushes too. ``on_failure`` is called once if a sync fails.
+        Entering flushes, because a killed predecessor may have left commits that are visible but not durable. Leaving
+        flushes too. ``on_failure`` is called once if a sync fails.
 
         Raises:
             DatabaseUnavailable: A sync has failed.
@@ -75,9 +75,12 @@ class GroupCommit:
         try:
             self.record_commit()
             await self.flush()
-            yield
-            while self._failure is None and self._durable < self._committed:  # a callback may commit
-                await self.flush()
+            try:
+                yield
+            finally:
+                with suppress(DatabaseUnavailable):
+                    while self._durable < self._committed:  # a callback may commit
+                        await self.flush()
             self.check()
         finally:
             self._requests.put(False)

@@ -39,7 +39,6 @@ class PostgresLog:
         # Keep the administrator's choice of replicas to wait for, but always wait for the disk.
         barrier.execute(f"SET synchronous_commit = {'on' if self._level == 'off' else self._level}")
         barrier.execute("SET client_min_messages = warning")
-        barrier.execute("SET statement_timeout = 0")
         barrier.add_notice_handler(lambda notice: self._warnings.append(notice.message_primary or ""))
         writer.execute("SET synchronous_commit = off")
 
