@@ -177,7 +177,7 @@ async def _serving(
     runs, queries, intake, relay = RunManager(fed), QueryRunner(fed), UploadReceiver(fed), Relay(fed)
     operations = OperationsService(fed, runs, queries, authority, draining.set)
     interceptor = AccessInterceptor(access, fed.metrics, flush)
-    grpc_server = grpc.aio.server(interceptors=[interceptor], options=list(SERVER_OPTIONS))
+    grpc_server = grpc.aio.server(interceptors=[interceptor], options=[*SERVER_OPTIONS, *access.list_grpc_options()])
     enrolment_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(fed, authority), grpc_server)
     handler = SessionHandler(fed, queries, relay, RollbackGuard(fed, runs, read_pem(home.authority_key, "PRIVATE KEY")))
     session_pb2_grpc.add_SessionServicer_to_server(SessionService(handler, access), grpc_server)

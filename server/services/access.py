@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -18,6 +19,7 @@ from ...privacy.pki.certificates import certificate_key_sha256, expires, read_id
 from ...privacy.pki.identity import Identity, Role
 from ..config import Limits
 from ..storage.registry import Registry
+from .scheduler import FairScheduler
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
@@ -77,6 +79,10 @@ _SERVICES: dict[str, dict[str, frozenset[Role]]] = {
 }
 ALLOWED = {f"/{service}/{method}": roles for service, methods in _SERVICES.items() for method, roles in methods.items()}
 
+MAX_DELAY_SECONDS = 2.0  # a caller above its rate waits up to this long, and is refused beyond that
+REFUSAL_SECONDS = 0.25  # delay of a refusal, so that a caller that retries at once costs little
+SPARE_STREAMS = 16  # per connection, beyond ``limits.open_calls``; a gRPC client queues any further calls itself
+
 ANONYMOUS = Identity("anonymous", "anonymous", "anonymous")
 
 
@@ -106,15 +112,20 @@ class TokenBucket:
     level: float  # tokens available
     filled: float  # time of the last refill
 
-    def take(self, now: float) -> bool:
-        """Take a token, and return whether one was available."""
+    def take(self, now: float, patience_seconds: float = 0.0) -> bool:
+        """Take a token, and return whether one is available within ``patience_seconds``. See ``delay_seconds``."""
         # A clock that moves backwards must not remove tokens.
         self.level = min(self.burst, self.level + max(0.0, now - self.filled) * self.rate)
         self.filled = now
-        if self.level < 1:
+        if self.level + patience_seconds * self.rate < 1:
             return False
         self.level -= 1
         return True
+
+    @property
+    def delay_seconds(self) -> float:
+        """Time until the token that was taken last is due."""
+        return max(0.0, -self.level / self.rate)
 
 
 @dataclass(slots=True)
@@ -128,15 +139,23 @@ class AccessControl:
     now: Callable[[], float] = time.time
     _buckets: dict[str, TokenBucket] = field(default_factory=dict)
     _open: Counter[str] = field(default_factory=Counter)
+    _refusing: Counter[str] = field(default_factory=Counter)
+    _scheduler: FairScheduler = field(default_factory=FairScheduler)
 
-    def admit(self, method: str, context: Context) -> Caller:
-        """Authenticate and authorise a call, and return the caller.
+    def list_grpc_options(self) -> list[tuple[str, int]]:
+        """Return the server options that make a client queue its excess calls."""
+        return [
+            ("grpc.max_concurrent_streams", self.limits.open_calls + SPARE_STREAMS),
+            # Otherwise finished calls count against the limit until they are freed, and gRPC refuses new ones.
+            ("grpc.http.overload_protection", 0),
+        ]
+
+    def authorise(self, method: str, who: Caller) -> None:
+        """Check that a caller may use a method.
 
         Raises:
-            AccessDenied, NotApproved, CertificateExpired, RateLimited: The call is denied.
+            AccessDenied, NotApproved, CertificateExpired: The call is denied.
         """
-        who = self._identify(context)
-        self.throttle(who)
         if who.identity.role not in ALLOWED.get(method, frozenset()):
             raise AccessDenied(
                 f"{method.rsplit('/', 1)[-1]} is not allowed for {who.identity.role} callers",
@@ -152,10 +171,14 @@ class AccessControl:
             self.registry.authorise(who.identity, who.key_sha256)
             with suppress(StoreError):  # a full disk must not lock members out
                 self.registry.update_expiry(who.identity, who.expires)
-        return who
 
-    def throttle(self, who: Caller) -> None:
-        """Count a call or message against the caller's rate limit, or raise RateLimited."""
+    async def wait_turn(self, who: Caller) -> None:
+        """Wait until the event loop has time for one call or message of this caller. Operators never wait."""
+        if who.identity.role != "operator":
+            await self._scheduler.wait_turn(who.key_sha256 if who.identity.role == "site" else "")
+
+    async def throttle(self, who: Caller) -> None:
+        """Count a call or message against the caller's rate limit, and wait until it is due, or raise RateLimited."""
         key, now = _rate_limit_key(who), self.now()
         if len(self._buckets) > 10_000:
             self._buckets.clear()
@@ -164,18 +187,26 @@ class AccessControl:
             bucket = self._buckets[key] = TokenBucket(
                 self.limits.calls_per_second, self.limits.burst, self.limits.burst, now
             )
-        if not bucket.take(now):
+        if not bucket.take(now, MAX_DELAY_SECONDS):
             raise RateLimited(
                 f"rate limit exceeded: more than {self.limits.calls_per_second:g} calls per second", hint="slow down"
             )
+        if delay := bucket.delay_seconds:
+            await asyncio.sleep(delay)
+
+    async def delay_refusal(self, who: Caller) -> None:
+        """Wait before sending RateLimited. A waiting call holds memory, so only a few of a caller's wait at once."""
+        key = _rate_limit_key(who)
+        if self._refusing[key] < 2 * SPARE_STREAMS:
+            with _count(self._refusing, key):
+                await asyncio.sleep(REFUSAL_SECONDS)
 
     def grant(self, who: Caller, num_calls: int) -> None:
         """Exempt calls that the server has asked for from the caller's rate limit, up to ``limits.burst`` at once."""
         if (bucket := self._buckets.get(_rate_limit_key(who))) is not None:
             bucket.level += num_calls
 
-    @contextmanager
-    def open_call(self, who: Caller) -> Iterator[None]:
+    def open_call(self, who: Caller) -> AbstractContextManager[None]:
         """Count a call against ``limits.open_calls`` for the duration of the block, or raise RateLimited."""
         key = _rate_limit_key(who)
         if self._open[key] >= self.limits.open_calls:
@@ -183,15 +214,10 @@ class AccessControl:
                 f"too many concurrent requests: {self.limits.open_calls} calls are open already",
                 hint="close some of them",
             )
-        self._open[key] += 1
-        try:
-            yield
-        finally:
-            self._open[key] -= 1
-            if not self._open[key]:
-                del self._open[key]
+        return _count(self._open, key)
 
-    def _identify(self, context: Context) -> Caller:
+    def identify(self, context: Context) -> Caller:
+        """Return the caller that the connection's client certificate names."""
         pems = list(context.auth_context().get("x509_pem_cert", []))
         origin = context.peer() or ""
         if len(pems) != 1:
@@ -200,6 +226,17 @@ class AccessControl:
         if identity.federation != self.federation:
             identity = ANONYMOUS
         return Caller(identity, key, end, origin)
+
+
+@contextmanager
+def _count(counts: Counter[str], key: str) -> Iterator[None]:
+    counts[key] += 1
+    try:
+        yield
+    finally:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
 
 
 def _rate_limit_key(who: Caller) -> str:

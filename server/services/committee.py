@@ -94,7 +94,7 @@ class CommitteeService:
                         self._write_output(member, output, message, limit if running.started else 0)
                         self._fed.activity.count_upload(member.name, running.work, len(message.data))
                     else:
-                        self._access.throttle(who)
+                        await self._access.throttle(who)
                         _handle(running, member, message)
             running.mark_absent(member, "was disconnected")
         except FoedusError as error:

@@ -1,4 +1,4 @@
-"""gRPC interceptor that authorises and times each call, and converts errors to statuses.
+"""gRPC interceptor that authorises, paces and times each call, and converts errors to statuses.
 
 It is also the output barrier: no reply, stream message or status leaves before all earlier commits are durable.
 """
@@ -10,16 +10,17 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
 
 from ...core.logs import log_event
-from ...errors import AccessDenied, DatabaseUnavailable, FoedusError, ProtocolError, ServerUnreachable
+from ...errors import AccessDenied, DatabaseUnavailable, FoedusError, ProtocolError, RateLimited, ServerUnreachable
 from ...protos.status import TIME_KEY, to_status
 from ..monitoring.metrics import Metrics
-from .access import AccessControl, Context, caller
+from .access import AccessControl, Caller, Context, caller
 
 log = logging.getLogger(__name__)
 
@@ -43,19 +44,20 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         if handler is None:
             return grpc.unary_unary_rpc_method_handler(self._deny_unknown(method))
         # Deserialise inside the wrapper, so that bytes from unauthorised callers are never parsed.
-        parse = _make_parser(handler.request_deserializer)
+        parse = partial(self._parse, handler.request_deserializer)
         if handler.response_streaming:
             inner = handler.stream_stream or handler.unary_stream
 
             async def streaming(request: Any, context: Context) -> AsyncIterator[Any]:
-                async with self._guard_call(method, context):
-                    replies = inner(parse(request), context)
+                async with self._guard_call(method, context) as who:
+                    replies = inner(parse(who, request), context)
                     if inspect.isawaitable(replies):  # it writes its replies to the context, as Health.Watch does
                         await replies
                         return
                     async with aclosing(replies):
                         async for reply in replies:
                             await self._flush()
+                            await self._access.wait_turn(who)
                             yield reply
 
             make = (
@@ -67,8 +69,8 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         inner = handler.stream_unary or handler.unary_unary
 
         async def unary(request: Any, context: Context) -> Any:
-            async with self._guard_call(method, context):
-                return await inner(parse(request), context)
+            async with self._guard_call(method, context) as who:
+                return await inner(parse(who, request), context)
 
         make = (
             grpc.stream_unary_rpc_method_handler if handler.request_streaming else grpc.unary_unary_rpc_method_handler
@@ -83,19 +85,26 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         return refuse
 
     @asynccontextmanager
-    async def _guard_call(self, method: str, context: Context) -> AsyncIterator[None]:
-        started = time.monotonic()
+    async def _guard_call(self, method: str, context: Context) -> AsyncIterator[Caller]:
+        access, started = self._access, time.monotonic()
         try:
-            who = self._access.admit(method, context)
-            caller.set(who)
-            context.set_trailing_metadata(((TIME_KEY, f"{self._access.now():.3f}"),))
-            with self._access.open_call(who):
-                try:
-                    yield
-                except FoedusError:
+            who = access.identify(context)
+            try:
+                with access.open_call(who):
+                    await access.throttle(who)
+                    await access.wait_turn(who)
+                    try:
+                        access.authorise(method, who)
+                        caller.set(who)
+                        context.set_trailing_metadata(((TIME_KEY, f"{access.now():.3f}"),))
+                        yield who
+                    except FoedusError:
+                        await self._flush()
+                        raise
                     await self._flush()
-                    raise
-                await self._flush()
+            except RateLimited:
+                await access.delay_refusal(who)
+                raise
         except DatabaseUnavailable:  # the caller retries, as after a crash
             await context.abort(*to_status(ServerUnreachable("the server has lost its database and is restarting")))
         except FoedusError as error:
@@ -111,18 +120,20 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         finally:
             self._metrics.record_rpc(method, time.monotonic() - started)
 
+    def _parse(self, deserialize: Callable[[bytes], Any], who: Caller, request: Any) -> Any:
+        """Deserialise a request, or each message of a stream in its turn. Malformed bytes raise ProtocolError."""
 
-def _make_parser(deserialize: Callable[[bytes], Any]) -> Callable[[Any], Any]:
-    """Return a function that deserialises a request or request stream, raising ProtocolError for malformed bytes."""
+        def message(data: bytes) -> Any:
+            try:
+                return deserialize(data)
+            except DecodeError:
+                raise ProtocolError(
+                    f"the request of {len(data)} bytes is not a valid message for this method"
+                ) from None
 
-    def message(data: bytes) -> Any:
-        try:
-            return deserialize(data)
-        except DecodeError:
-            raise ProtocolError(f"the request of {len(data)} bytes is not a valid message for this method") from None
+        async def messages() -> AsyncIterator[Any]:
+            async for data in request:
+                await self._access.wait_turn(who)
+                yield message(data)
 
-    async def messages(stream: AsyncIterator[bytes]) -> AsyncIterator[Any]:
-        async for data in stream:
-            yield message(data)
-
-    return lambda request: message(request) if isinstance(request, bytes) else messages(request)
+        return message(request) if isinstance(request, bytes) else messages()

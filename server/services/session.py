@@ -88,7 +88,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
                 # Ignore messages that arrive after the site was suspended or opened a newer session.
                 if message is None or session.closing:
                     return
-                self._access.throttle(who)
+                await self._access.throttle(who)
                 decoded = site_message_from_pb(message)
                 if isinstance(decoded, Evaluation):
                     sha256 = await translate_digest(self._fed, session.site, decoded.work, decoded.model_sha256)
