@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..protos.messages import BATCHES, SPLIT_WORKER, Hello, ServerMessage, TaskSchema, Work
 
 MAX_QUEUED = 256  # outgoing messages per site
+FEW_SITES = 20
+ARRIVAL_SECONDS = 1.0
 
 
 @dataclass(slots=True, eq=False)
@@ -144,6 +147,17 @@ class Sessions:
     async def wait_for_change(self) -> None:
         """Wait until a session opens or closes."""
         await self._changed.wait()
+
+    async def wait_for_arrivals(self, num_before: int, num_missing: int) -> None:
+        """If many sites were missing at ``num_before`` sessions, wait up to a second for half of them.
+
+        A caller that examines all sites after each change would otherwise do quadratic work while they connect.
+        """
+        if num_missing > FEW_SITES:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ARRIVAL_SECONDS):
+                    while len(self) < num_before + num_missing // 2:
+                        await self.wait_for_change()
 
     def _announce_change(self) -> None:
         self._changed.set()

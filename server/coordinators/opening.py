@@ -20,6 +20,7 @@ from ..rounds.retries import announce_wait, wait_for_sites
 from ..rounds.sampling import SampledCohort, sample_poisson, sample_uniform
 from ..rounds.shortfall import describe_silence, format_reasons
 from ..rounds.whole_models import choose_start
+from ..sessions import FEW_SITES
 from ..storage.records import Round, Run, with_protection
 from ..storage.retries import load_retry_state
 from .asynchronous import cancel_outdated
@@ -59,11 +60,15 @@ async def _wait_for_reconnects(fed: Federation, run: Run, number: int, expected:
     Otherwise the first site to reconnect after a server restart would train alone.
     """
 
-    def describe() -> str:
-        missing = (expected & fed.registry.active_sites()) - set(fed.available(run.plan.task))
-        return f"waiting for {', '.join(sorted(missing))} to reconnect" if missing else ""
+    def find_missing() -> set[str]:
+        return (expected & fed.registry.active_sites()) - set(fed.available(run.plan.task))
 
-    await wait_for_sites(fed, run, number, describe, since)
+    def describe() -> str:
+        missing = sorted(find_missing())
+        more = f" and {len(missing) - FEW_SITES} more" if len(missing) > FEW_SITES else ""
+        return f"waiting for {', '.join(missing[:FEW_SITES])}{more} to reconnect" if missing else ""
+
+    await wait_for_sites(fed, run, number, describe, since, lambda: len(find_missing()))
 
 
 async def _open_attempt(
@@ -180,11 +185,13 @@ async def _sample_cohort(
         if others and len(others) == len(fed.sessions) and not announced:  # probably a misspelt task
             fed.feed.publish("task_not_offered", run=run.id, detail=text)
             announced = True
+        num_before, num_missing = len(fed.sessions), min(cohort.sites_needed for cohort in cohorts) - len(connected)
         try:
             async with asyncio.timeout(_remaining(patience, fed)):
                 await _wait_for_membership_change(fed)
         except TimeoutError:
             raise TooFewSites(f"round {number}: {text} after {plan.cohort.patience_seconds} s") from None
+        await fed.sessions.wait_for_arrivals(num_before, num_missing)
 
 
 def _shrink_cohort(plan: Plan, num_available: int) -> list[Cohort]:

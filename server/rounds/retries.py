@@ -119,15 +119,22 @@ def announce_wait(fed: Federation, run: Run, number: int, reason: str) -> None:
 
 
 async def wait_for_sites(
-    fed: Federation, run: Run, number: int, describe: Callable[[], str], since: float | None = None
+    fed: Federation,
+    run: Run,
+    number: int,
+    describe: Callable[[], str],
+    since: float | None = None,
+    count_missing: Callable[[], int] = lambda: 1,
 ) -> None:
     """Wait while ``describe`` names missing sites, until ``cohort.deadline_seconds`` from now or after ``since``."""
     until = (fed.clock.monotonic() if since is None else since) + run.plan.cohort.deadline_seconds
     with suppress(TimeoutError):
         while (reason := describe()) and (seconds := until - fed.clock.monotonic()) > 0:
             announce_wait(fed, run, number, reason)
+            num_before, num_missing = len(fed.sessions), count_missing()
             async with asyncio.timeout(seconds):
                 await fed.sessions.wait_for_change()
+                await fed.sessions.wait_for_arrivals(num_before, num_missing)
 
 
 def pause_run(fed: Federation, run: Run, reason: str) -> NoReturn:

@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -50,7 +51,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
 
             async def streaming(request: Any, context: Context) -> AsyncIterator[Any]:
                 async with self._guard_call(method, context) as who:
-                    replies = inner(parse(who, request), context)
+                    replies = inner(parse(who, request, context), context)
                     if inspect.isawaitable(replies):  # it writes its replies to the context, as Health.Watch does
                         await replies
                         return
@@ -70,7 +71,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
 
         async def unary(request: Any, context: Context) -> Any:
             async with self._guard_call(method, context) as who:
-                return await inner(parse(who, request), context)
+                return await inner(parse(who, request, context), context)
 
         make = (
             grpc.stream_unary_rpc_method_handler if handler.request_streaming else grpc.unary_unary_rpc_method_handler
@@ -120,7 +121,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         finally:
             self._metrics.record_rpc(method, time.monotonic() - started)
 
-    def _parse(self, deserialize: Callable[[bytes], Any], who: Caller, request: Any) -> Any:
+    def _parse(self, deserialize: Callable[[bytes], Any], who: Caller, request: Any, context: Context) -> Any:
         """Deserialise a request, or each message of a stream in its turn. Malformed bytes raise ProtocolError."""
 
         def message(data: bytes) -> Any:
@@ -131,9 +132,23 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
                     f"the request of {len(data)} bytes is not a valid message for this method"
                 ) from None
 
-        async def messages() -> AsyncIterator[Any]:
-            async for data in request:
-                await self._access.wait_turn(who)
-                yield message(data)
+        async def read() -> Any:
+            if (data := await context.read()) is grpc.aio.EOF:  # type: ignore[attr-defined]
+                raise StopAsyncIteration
+            await self._access.wait_turn(who)
+            return message(data)
 
-        return message(request) if isinstance(request, bytes) else messages()
+        return message(request) if isinstance(request, bytes) else _Reader(read)
+
+
+@dataclass(frozen=True, slots=True)
+class _Reader:
+    """An asynchronous iterator. Unlike a generator, it needs no task to finalise it when a handler stops reading."""
+
+    read: Callable[[], Awaitable[Any]]
+
+    def __aiter__(self) -> _Reader:
+        return self
+
+    def __anext__(self) -> Awaitable[Any]:
+        return self.read()
