@@ -1,8 +1,12 @@
 """The Helm chart, rendered by Helm and validated by a real Kubernetes API server."""
 
 import json
+import os
 import subprocess
+import time
 import tomllib
+import urllib.request
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import foedus
@@ -10,7 +14,8 @@ import pytest
 import yaml
 from api_server import ApiServer, Etcd
 from foedus.server.config import ServerConfig
-from services import find_program
+from foedus.simulations.local import FOEDUS
+from services import find_program, reserve_port
 
 CHART = Path(__file__).resolve().parents[2] / "deploy" / "helm" / "foedus"
 REQUIRED = {
@@ -128,3 +133,55 @@ def test_the_validation_detects_a_broken_manifest(cluster, old, new, message):
     broken = run_template(REQUIRED).stdout.replace(old, new)
     done = cluster.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--filename=-", input=broken)
     assert message in done.stderr
+
+
+def start_container(stack, objects, secret, root, address):
+    """Run the pod's command, environment and mounts as a process under ``root``. Return it and its web port."""
+    pod, web_port = objects["StatefulSet", "fed"]["spec"]["template"]["spec"], reserve_port(stack)
+    (container,), volumes = pod["containers"], {volume["name"]: volume for volume in pod["volumes"]}
+    config = objects["ConfigMap", "fed"]["data"]["server.toml"]
+    config = config.replace("0.0.0.0:8443", address).replace("0.0.0.0:8444", f"127.0.0.1:{web_port}")
+    for mount in container["volumeMounts"]:
+        path, volume = root / mount["mountPath"].lstrip("/"), volumes[mount["name"]]
+        if "emptyDir" in volume:
+            path.mkdir(parents=True)
+        else:
+            path.write_text((secret if "secret" in volume else {"server.toml": config})[mount["subPath"]])
+            path.chmod(0o440)
+    environment = {entry["name"]: secret[entry["valueFrom"]["secretKeyRef"]["key"]] for entry in container["env"]}
+    arguments = [f"{root}{word}" if word.startswith("/") else word for word in container["args"]]
+    process = stack.enter_context(subprocess.Popen([*FOEDUS, *arguments], env=os.environ | environment))
+    stack.callback(process.kill)
+    wait_for_page(process, web_port, container["readinessProbe"]["httpGet"]["path"])
+    return process, web_port
+
+
+def wait_for_page(process, port, path):
+    deadline = time.monotonic() + 90
+    while process.poll() is None and time.monotonic() < deadline:
+        with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=5):
+            return
+        time.sleep(0.1)
+    pytest.fail(f"{path} does not answer; the exit status is {process.poll()}")
+
+
+@pytest.mark.slow
+def test_the_containers_form_a_pair_that_survives_a_rolling_update(tmp_path, database_url, storage_url):
+    with ExitStack() as stack:
+        addresses, home = [f"127.0.0.1:{reserve_port(stack)}" for _ in range(2)], tmp_path / "foedus-server"
+        options = ["--federation", "hospitals", "--address", addresses[0], "--standby-address", addresses[1]]
+        urls = {"FOEDUS_DATABASE_URL": database_url, "FOEDUS_STORAGE_URL": storage_url}
+        subprocess.run([*FOEDUS, "server", "init", home, *options], env=os.environ | urls, check=True)
+        secret = {name: (home / name).read_text() for name in ("authority.key", "authority.pem")}
+        secret |= {"database-url": database_url, "storage-url": storage_url}
+        objects = render(REQUIRED | {"addresses": addresses})
+
+        pods = [start_container(stack, objects, secret, tmp_path / "old-0", addresses[0])]
+        wait_for_page(*pods[0], "/readyz")
+        pods.append(start_container(stack, objects, secret, tmp_path / "old-1", addresses[1]))
+        for index, (process, _) in enumerate(pods):
+            process.terminate()
+            assert process.wait(60) == 0
+            wait_for_page(*pods[1 - index], "/readyz")
+            pods[index] = start_container(stack, objects, secret, tmp_path / f"new-{index}", addresses[index])
+            assert not foedus.connect(home / "operator").sites()  # reaches whichever server is active
