@@ -38,9 +38,10 @@ from .analytics.runner import QueryRunner
 from .assembly import build_federation
 from .backup.rollback import RollbackGuard
 from .config import ServerConfig, ServerHome
-from .database import Store, open_store
+from .database import Store
 from .federation import Federation
 from .gossip.relay import Relay
+from .hosting.binding import open_bound_store
 from .monitoring.service import abort_start_on, run_as_service
 from .monitoring.status import Status, serve_status
 from .objects.lifecycle import open_files
@@ -94,12 +95,12 @@ async def open_server(home: ServerHome, config: ServerConfig, clock: Clock) -> A
     Unlike ``serve``, this takes no lease: it neither waits for another server nor yields to a standby.
 
     Raises:
-        ConfigError: An address cannot be bound.
+        ConfigError: An address cannot be bound, or the database is missing or does not match the home.
         StoreError: The state cannot be opened, or another server holds its lock.
         DatabaseUnavailable: A commit could not be made durable, which also requests a drain.
     """
     async with _open_home(home, config) as status:
-        with closing(open_store(home, config)) as store:
+        with closing(open_bound_store(home, config)) as store:
             async with _open_term(home, config, clock, store, status, asyncio.Event()) as server:
                 yield server
 
@@ -114,7 +115,7 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
     tune_collector()
     async with run_as_service() as service, _open_home(home, config) as status:
         if config.database is None:
-            with closing(open_store(home, config)) as own:
+            with closing(open_bound_store(home, config)) as own:
                 async with _open_term(home, config, clock, own, status, service.draining) as server:
                     await service.serve(f"serving {config.federation} on port {server.port}")
             return

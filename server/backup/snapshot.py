@@ -2,10 +2,13 @@
 
 One read transaction fixes the database's state. The server never changes a finished model or update file, so opening
 the files around the start of that transaction preserves them, even if the server deletes them during the copy.
+Objects cannot be held open, so they are downloaded until one snapshot has all of its own. Wherever the state is kept,
+the backup holds a SQLite file and local files, and no URL.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import resource
 import shutil
@@ -18,18 +21,23 @@ from typing import IO
 
 from ... import __version__
 from ...core.clock import Clock
-from ...core.configuration import load
-from ...core.files import sync_folder
+from ...core.files import disable_fsync, sync_folder
 from ...errors import ConfigError, Corrupt, DiskFull, StoreError
 from ..config import ServerConfig, ServerHome
 from ..database import Store
 from ..database.migrations import MIGRATIONS
+from ..database.tables import copy_tables
+from ..hosting.binding import open_bound_store, require_binding, require_database_file
+from ..hosting.config_file import strip_urls
+from ..objects.client import ObjectClient
 from ..storage.audit_log import verify_audit_log
 from ..storage.records import ALIVE
 from ..storage.runs import RunRecords
 from .archive import BLOBS, DATABASE, REQUIRED, Header, disk_errors, is_archived, read_archive, write_archive
+from .objects import ObjectCopies
 
 MAX_ATTEMPTS = 20  # an attempt fails if a model is created and deleted between two listings of its folder
+_LOCATION_TABLES = ("binding", "objects", "object_namespace")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,12 +64,17 @@ def create_backup(home: ServerHome, path: Path, clock: Clock) -> Backup:
     """
     with disk_errors(f"backing up {home.folder} to {path}"):
         _require_paths(home, path)
-        header = Header(load(ServerConfig, home.config).federation, __version__, clock.now())
+        config = home.read_config()
+        require_database_file(home, config)
+        header = Header(config.federation, __version__, clock.now())
         _raise_open_file_limit()
         with tempfile.TemporaryDirectory(prefix=".foedus-backup-", dir=path.parent) as name, ExitStack() as stack:
             database, archive = Path(name) / "foedus.db", Path(name) / "archive"
-            files, missing = _take_snapshot(home, database, stack, clock)
+            files, missing = _take_snapshot(home, config, database, stack, clock)
             audit_digest = check_database(database)
+            _detach(database)
+            if config.database or config.storage:
+                files[home.config.name] = io.BytesIO(strip_urls(home).encode())
             files[DATABASE] = stack.enter_context(database.open("rb"))
             write_archive(archive, header, dict(sorted(files.items())))
             read_archive(archive)
@@ -81,7 +94,7 @@ def check_database(path: Path) -> str:
 
 def _require_paths(home: ServerHome, path: Path) -> None:
     for name in REQUIRED:
-        if not (home.folder / name).is_file():
+        if name != DATABASE and not (home.folder / name).is_file():
             raise ConfigError(f"{home.folder} is not a server home: it has no {name}", hint="pass the server's folder")
     if os.path.lexists(path):
         raise ConfigError(f"{path} already exists", hint="choose a new file name; a backup never replaces a file")
@@ -98,13 +111,27 @@ def _raise_open_file_limit() -> None:
 
 
 def _take_snapshot(
-    home: ServerHome, database: Path, stack: ExitStack, clock: Clock
+    home: ServerHome, config: ServerConfig, database: Path, stack: ExitStack, clock: Clock
 ) -> tuple[dict[str, IO[bytes]], set[str]]:
     """Copy the database. Return the open files that belong to its state, and the paths of the missing ones."""
     files: dict[str, IO[bytes]] = {}
     missing: set[str] = set()
+    store = None
+    if config.database or config.storage:
+        store = stack.enter_context(closing(open_bound_store(home, config, read_only=True)))
+        if config.storage:
+            client = ObjectClient.from_url(config.storage.get_secret_value())
+            return _take_object_snapshot(home, store, ObjectCopies(client, database.parent), database, stack, clock)
     for _ in range(MAX_ATTEMPTS):
-        _copy_database(home, database, files, stack)
+        if store is None:
+            _copy_database(home, database, files, stack)
+            with closing(Store(database, read_only=True)) as copy:
+                require_binding(home, config, copy)
+        else:
+            _open_files(home, files, stack)
+            with store.snapshot() as snapshot:
+                _open_files(home, files, stack)
+                _export(snapshot, database)
         needed, essential = _list_blobs(database, clock)
         before, missing = missing, needed - files.keys()
         if not missing <= before:
@@ -116,6 +143,53 @@ def _take_snapshot(
             )
         return {name: file for name, file in files.items() if name in needed or not name.startswith(BLOBS)}, missing
     raise StoreError("the server replaces its models faster than they can be opened", hint="pause a run and try again")
+
+
+def _take_object_snapshot(
+    home: ServerHome, store: Store, copies: ObjectCopies, database: Path, stack: ExitStack, clock: Clock
+) -> tuple[dict[str, IO[bytes]], set[str]]:
+    copies.update(store)  # most objects do not change, so a snapshot has only the latest ones left to download
+    for _ in range(MAX_ATTEMPTS):
+        with store.snapshot() as snapshot:
+            if copies.update(snapshot):
+                _export(snapshot, database)
+                break
+    else:
+        raise StoreError("the server replaces its objects faster than they can be read", hint="pause a run and retry")
+    needed, essential = _list_blobs(database, clock)
+    missing = needed - copies.paths.keys()
+    if lost := missing & essential:
+        raise Corrupt(
+            str(copies.lost.get(min(lost), f"the object store has no {min(lost)}")),
+            hint="restore the object from the bucket's versions, or stop its run",
+        )
+    files: dict[str, IO[bytes]] = {}
+    _open_files(home, files, stack, with_state=False)
+    for name, path in copies.paths.items():
+        if name in needed or not name.startswith(BLOBS):
+            files[name] = stack.enter_context(path.open("rb"))
+    return files, missing
+
+
+def _export(snapshot: Store, copy: Path) -> None:
+    """Copy the tables to a new SQLite file."""
+    if (version := snapshot.backend.check_version(len(MIGRATIONS))) < len(MIGRATIONS):
+        raise ConfigError(
+            f"{snapshot.backend.name} has schema version {version}, but this foedus exports only {len(MIGRATIONS)}",
+            hint="back it up with the foedus version that the server runs",
+        )
+    copy.unlink(missing_ok=True)
+    with disable_fsync(), closing(Store(copy)) as target:
+        copy_tables(snapshot, target)
+        target.query("PRAGMA journal_mode = DELETE")  # one self-contained file
+
+
+def _detach(database: Path) -> None:
+    """Remove a copy's references to PostgreSQL and the object store, so that no restored home can touch them."""
+    with closing(sqlite3.connect(database)) as db, db:
+        for (table,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
+            if table in _LOCATION_TABLES:
+                db.execute(f"DELETE FROM {table}")  # noqa: S608
 
 
 def _copy_database(home: ServerHome, copy: Path, files: dict[str, IO[bytes]], stack: ExitStack) -> None:
@@ -138,11 +212,11 @@ def _copy_database(home: ServerHome, copy: Path, files: dict[str, IO[bytes]], st
         raise kind(f"copying {home.database}: {error}") from error
 
 
-def _open_files(home: ServerHome, files: dict[str, IO[bytes]], stack: ExitStack) -> None:
+def _open_files(home: ServerHome, files: dict[str, IO[bytes]], stack: ExitStack, *, with_state: bool = True) -> None:
     """Open the home's current files, replacing earlier versions in ``files``. Skip the database and partial files."""
     found = [
         Path(folder) / name
-        for top in (home.blobs, home.inbox, home.operator)
+        for top in ((home.blobs, home.inbox, home.operator) if with_state else (home.operator,))
         for folder, _, names in os.walk(top, onerror=_raise_unless_deleted)
         for name in names
     ]

@@ -62,7 +62,7 @@ def restore(file: Path, home: Path, as_json: bool) -> None:
     """Verify the backup FILE and restore it into HOME.
 
     HOME must be new or empty. Unfinished runs continue at the next 'foedus server up'. Changes to members and rosters
-    since the backup must be repeated.
+    since the backup must be repeated. The restored home uses SQLite and local files, wherever the original's were.
     """
     from ..backup.restore import restore_backup
     from ..config import ServerHome

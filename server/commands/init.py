@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from ...core.clock import Clock
@@ -18,7 +19,10 @@ from ...privacy.pki.identity import Identity
 from ...protos.address import split_address
 from ..config import DAY_SECONDS, ServerConfig, ServerHome
 from ..credentials import OperatorHome
-from ..storage.database import open_store
+from ..database import Store
+from ..hosting.binding import open_bound_store
+from ..hosting.targets import check_database, check_prefix, create_state
+from ..objects.client import ObjectClient
 from ..storage.registry import Registry
 
 AUTHORITY_SECONDS = 20 * 365 * DAY_SECONDS  # lifetime of the root certificate
@@ -38,9 +42,11 @@ def initialise(
 ) -> ServerHome:
     """Create a server home. ``database``, ``storage`` and ``other_addresses`` are the keys of ``server.toml``.
 
+    Both services are checked first. After an error, the folder, the database and the prefix are as they were.
+
     Raises:
-        ConfigError: The folder is already a server home, or the name or an address is invalid.
-        StoreError: The folder cannot be written.
+        ConfigError: The folder is already a server home, a value is invalid, or a URL's target is not empty.
+        StoreError: The folder cannot be written, or a service cannot be reached.
     """
     home = ServerHome(folder)
     if home.config.exists():
@@ -50,18 +56,42 @@ def initialise(
     for other in (listen, *other_addresses):
         split_address(other)
     values = {"federation": federation, "address": address, "listen": listen, "other_addresses": other_addresses}
-    config = validate(ServerConfig, values | {"database": database, "storage": storage}, "foedus server init")
-    with storage_errors(f"creating {folder}"):
-        for part in (home.folder, home.database.parent, home.blobs, home.inbox):
-            private_folder(part)
-    now = clock.now()
-    key, certificate = new_authority(federation, now, AUTHORITY_SECONDS)
-    write_private(home.authority_key, key)
-    write(home.authority, certificate)
-    _issue_first_operator(home, config, key, certificate, clock)
-    # Write server.toml last: until it exists, an interrupted init can be repeated.
-    write(home.config, _format_config(config), mode=0o600 if database or storage else 0o644)
+    urls = {"database": database or None, "storage": storage or None}
+    config = validate(ServerConfig, values | urls, "foedus server init")
+    client = ObjectClient.from_url(storage) if storage else None
+    if database:
+        check_database(home, config)
+    if client is not None:
+        check_prefix(client)
+    with ExitStack() as stack, ExitStack() as undo:
+        with storage_errors(f"creating {folder}"):
+            _plan_removal(home, undo)
+            for part in (home.folder, home.database.parent, home.blobs, home.inbox):
+                private_folder(part)
+        key, certificate = new_authority(federation, clock.now(), AUTHORITY_SECONDS)
+        write_private(home.authority_key, key)
+        write(home.authority, certificate)
+        store = create_state(home, config, client, stack, undo)
+        _issue_first_operator(home, config, store, clock)
+        # Write server.toml last: until it exists, an interrupted init can be repeated.
+        write(home.config, _format_config(config), mode=0o600 if database or storage else 0o644)
+        undo.pop_all()
     return home
+
+
+def _plan_removal(home: ServerHome, undo: ExitStack) -> None:
+    """Make ``undo`` remove the parts of a home that do not exist yet."""
+    for folder in (home.folder, home.database.parent, home.operator):
+        if not folder.exists():
+            undo.callback(shutil.rmtree, folder, ignore_errors=True)
+    for file in (home.authority_key, home.authority):
+        if home.folder.exists() and not file.exists():
+            undo.callback(_remove_file, file)
+
+
+def _remove_file(path: Path) -> None:
+    with suppress(OSError):  # the first error is the one to report
+        path.unlink()
 
 
 def reissue_operator(folder: Path, clock: Clock) -> OperatorHome:
@@ -75,9 +105,8 @@ def reissue_operator(folder: Path, clock: Clock) -> OperatorHome:
     config = home.read_config()
     lock_fd = home.lock()
     try:
-        _issue_first_operator(
-            home, config, read_pem(home.authority_key, "PRIVATE KEY"), read_pem(home.authority, "CERTIFICATE"), clock
-        )
+        with closing(open_bound_store(home, config)) as store:
+            _issue_first_operator(home, config, store, clock)
     finally:
         os.close(lock_fd)
     return OperatorHome(home.operator)
@@ -105,9 +134,8 @@ def renew_operator(folder: Path, clock: Clock) -> OperatorHome:
     return operator
 
 
-def _issue_first_operator(
-    home: ServerHome, config: ServerConfig, authority_key: bytes, authority: bytes, clock: Clock
-) -> None:
+def _issue_first_operator(home: ServerHome, config: ServerConfig, store: Store, clock: Clock) -> None:
+    authority_key, authority = read_pem(home.authority_key, "PRIVATE KEY"), read_pem(home.authority, "CERTIFICATE")
     key = new_key_pem()
     identity = Identity(config.federation, "operator", OPERATOR)
     certificate = issue(
@@ -120,10 +148,9 @@ def _issue_first_operator(
         certificate_pem=certificate,
         other_addresses=config.other_addresses,
     )
-    with closing(open_store(home, config)) as store:
-        Registry(store, clock).add(
-            OPERATOR, "operator", key_sha256=certificate_key_sha256(certificate), expires=expires(certificate)
-        )
+    Registry(store, clock).add(
+        OPERATOR, "operator", key_sha256=certificate_key_sha256(certificate), expires=expires(certificate)
+    )
 
 
 def _format_config(config: ServerConfig) -> str:

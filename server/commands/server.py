@@ -16,6 +16,7 @@ from ...core.clock import SystemClock
 from ...core.output import echo, emit, format_time, json_option, table
 from ...errors import ConfigError
 from .backup import backup, restore
+from .migrate import hosting_options, migrate, refuse_url
 
 if TYPE_CHECKING:
     from ..api.client import Client
@@ -34,24 +35,6 @@ def operator_option(command: Callable[..., Any]) -> Callable[..., Any]:
         show_default=True,
         help="Folder with the operator's credentials.",
     )(command)
-
-
-def hosting_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--database``, ``--storage`` and ``--standby-address``."""
-    command = click.option(
-        "--standby-address",
-        multiple=True,
-        metavar="HOST:PORT",
-        help="Address of a standby server, which needs --database and --storage. Repeatable.",
-    )(command)
-    for name, text in (
-        ("storage", "s3:// URL of an empty prefix for models and updates."),
-        ("database", "postgresql:// URL of an empty database."),
-    ):
-        variable = f"FOEDUS_{name.upper()}_URL"
-        text += f" Set {variable} instead to keep credentials off the command line."
-        command = click.option(f"--{name}", metavar="URL", envvar=variable, help=text)(command)
-    return command
 
 
 home_argument = click.argument(
@@ -73,6 +56,7 @@ def server() -> None:
 
 server.add_command(backup)
 server.add_command(restore)
+server.add_command(migrate)
 
 
 @server.command()
@@ -94,10 +78,15 @@ def init(
 ) -> None:
     """Create a server's HOME folder.
 
-    It holds the certificate authority, server.toml and the first operator's credentials.
+    It holds the certificate authority, server.toml and the first operator's credentials. The state is kept there too,
+    unless --database and --storage select PostgreSQL and an object store.
     """
+    from ..hosting.targets import require_shared_state
     from .init import initialise
 
+    refuse_url(home)
+    if standby_address:
+        require_shared_state(database, storage)
     created = initialise(
         home,
         federation=federation,
@@ -237,13 +226,11 @@ def audit(home: Path, noted: str | None, as_json: bool) -> None:
     --noted to detect entries that were changed or removed.
     """
     from ..config import ServerHome
+    from ..hosting.binding import open_bound_store
     from ..storage.audit_log import GENESIS, verify_audit_log
-    from ..storage.database import Store
 
-    database = ServerHome(home).database
-    if not database.is_file():
-        raise ConfigError(f"there is no server database at {database}", hint="pass the server's home folder")
-    with closing(Store(database, read_only=True)) as store:
+    folder = ServerHome(home)
+    with closing(open_bound_store(folder, folder.read_config(), read_only=True)) as store:
         count, head = verify_audit_log(store, noted or GENESIS)
     emit({"entries": count, "digest": head}, f"{count} entries, hash chain intact\n{head}", as_json=as_json)
 

@@ -296,4 +296,13 @@ MIGRATIONS: tuple[str, ...] = (
         generation INTEGER NOT NULL
     ) STRICT;
     """,
+    """
+    CREATE TABLE binding (
+        id TEXT PRIMARY KEY,
+        federation TEXT NOT NULL,
+        authority_sha256 TEXT NOT NULL,
+        database_name TEXT NOT NULL,
+        storage_name TEXT NOT NULL
+    ) STRICT;
+    """,
 )

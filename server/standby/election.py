@@ -15,6 +15,7 @@ from ...errors import ConfigError, DatabaseInUse, DatabaseUnavailable, StoreErro
 from ..config import ServerConfig, ServerHome
 from ..database import Store, open_backend, open_store
 from ..database.migrations import MIGRATIONS
+from ..hosting.binding import require_binding
 from ..monitoring.service import Service, StartAborted
 from .guard import TermGuard
 from .lease import Lease
@@ -79,6 +80,7 @@ class _Election:
     def _stand_by(self, stack: ExitStack) -> Store:
         session = stack.enter_context(closing(open_store(self.home, self.config, read_only=True)))
         session.backend.check_version(len(MIGRATIONS))
+        require_binding(self.home, self.config, session)
         lease = stack.enter_context(closing(Lease(session, self.config.lease_seconds)))
         # After a power cut, this server's own earlier session holds the lease for one more period.
         patience = time.monotonic() + 1.5 * lease.seconds
@@ -95,6 +97,7 @@ class _Election:
         writer = open_backend(self.home, self.config, serving=True)
         writer.on_lost = self.guard.restart
         store = stack.enter_context(closing(Store(writer)))
+        require_binding(self.home, self.config, store)  # a migration may have changed it during the wait
         self.guard.watch(lease)
         stack.callback(self.guard.stop)
         log_event(log, "lease_acquired", seconds=lease.seconds)

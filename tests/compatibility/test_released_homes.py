@@ -1,30 +1,17 @@
 """The current code resumes homes that the release left in the middle of a masked round (see ``write_homes.py``)."""
 
-import re
 import sqlite3
-import tarfile
 from contextlib import ExitStack, closing
 
 import numpy as np
-from foedus.simulations.local import free_port
-from release import RECORDED
+from hosted_homes import extract_released_homes
 from release_federation import Federation, reference_model
 
 SITES = range(5)
 
 
-def extract_homes(folder):
-    """Extract the homes and replace their ports with free ones."""
-    with tarfile.open(RECORDED / "homes.tar.xz") as archive:
-        archive.extractall(folder, filter="tar")
-    address = re.compile(r"127\.0\.0\.1:\d+")
-    moved = {old: f"127.0.0.1:{free_port()}" for old in address.findall((folder / "server/server.toml").read_text())}
-    for path in (*folder.glob("*/*.toml"), folder / "server/operator/address"):
-        path.write_text(address.sub(lambda match: moved[match[0]], path.read_text()))
-
-
 def test_interrupted_masked_run_finishes(tmp_path):
-    extract_homes(tmp_path)
+    extract_released_homes(tmp_path)
     federation = Federation(tmp_path)
 
     def read_ledgers():

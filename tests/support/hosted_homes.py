@@ -1,0 +1,84 @@
+"""Server homes in PostgreSQL and SeaweedFS, driven through the command line."""
+
+import hashlib
+import json
+import re
+import tarfile
+from contextlib import closing
+
+from click.testing import CliRunner
+from foedus.cli import root
+from foedus.core.clock import SystemClock
+from foedus.server.config import ServerHome
+from foedus.server.database import Store, open_store
+from foedus.server.database.postgres import PostgresBackend
+from foedus.server.database.tables import list_schema
+from foedus.server.hosting.binding import open_bound_store
+from foedus.server.objects.catalog import Catalog, InlineFile
+from foedus.server.objects.client import ObjectClient
+from foedus.server.storage.runs import RunRecords
+from foedus.simulations.local import free_port
+from loopback import plan
+from release import RECORDED
+
+MODEL = bytes(range(256)) * 40
+BLOB = f"blobs/{hashlib.sha256(MODEL).hexdigest()}"
+FILES = {BLOB: MODEL, "inbox/run1/1/anna": b"update", "committee-locks/run1.json": b"{}"}
+LOCATION_TABLES = ("binding", "objects", "object_namespace")
+
+
+def server(*words, env=None):
+    """Run ``foedus server ... --json`` in this process. Return its data, or raise its error."""
+    result = CliRunner().invoke(root, ["server", *map(str, words), "--json"], env=env, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)["data"]
+
+
+def init(folder, *options, federation="hearts", env=None):
+    server("init", folder, "--federation", federation, "--address", "127.0.0.1:8443", *options, env=env)
+    return ServerHome(folder)
+
+
+def create_local_home(folder):
+    """Create a home with a queued run, ``FILES`` and a partial upload."""
+    home = init(folder)
+    for name, content in {**FILES, "inbox/run1/1/bert~0123.part": b"half"}.items():
+        (path := home.database.parent / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+    with closing(open_store(home, home.read_config())) as store:
+        RunRecords(store, SystemClock()).create(plan(), BLOB[-64:], "run1")
+    return home
+
+
+def extract_released_homes(folder):
+    """Extract the homes that release 0.1.0 left during a masked round, and replace their ports with free ones."""
+    with tarfile.open(RECORDED / "homes.tar.xz") as archive:
+        archive.extractall(folder, filter="tar")
+    address = re.compile(r"127\.0\.0\.1:\d+")
+    moved = {old: f"127.0.0.1:{free_port()}" for old in address.findall((folder / "server/server.toml").read_text())}
+    for path in (*folder.glob("*/*.toml"), folder / "server/operator/address"):
+        path.write_text(address.sub(lambda match: moved[match[0]], path.read_text()))
+
+
+def read_state(home):
+    """Return the rows and the files that a server in this home would use."""
+    config = home.read_config()
+    with closing(open_bound_store(home, config, read_only=True)) as store:
+        tables = [table.name for table in list_schema() if table.name not in LOCATION_TABLES]
+        rows = {name: sorted(map(tuple, store.query(f"SELECT * FROM {name}")), key=repr) for name in tables}  # noqa: S608
+        entries = Catalog(store).read()
+    if config.storage is None:
+        state = home.database.parent
+        paths = [path for path in state.glob("*/**/*") if path.is_file() and path.suffix != ".part"]
+        return rows, {str(path.relative_to(state)): path.read_bytes() for path in paths}
+    client = ObjectClient.from_url(config.storage.get_secret_value())
+    return rows, {
+        name: entry.content if isinstance(entry, InlineFile) else client.get_bytes(entry.key)
+        for name, entry in entries.items()
+    }
+
+
+def list_targets(database_url, storage_url):
+    """Return the tables of a database and the keys of a prefix."""
+    with closing(Store(PostgresBackend(database_url, read_only=True))) as store:
+        return store.list_tables(), sorted(ObjectClient.from_url(storage_url).list())
