@@ -26,6 +26,7 @@ class Limits(Settings):
     Attributes:
         max_model_bytes: Maximum size of a submitted model file. Frozen tensors that it only names do not count.
         calls_per_second: Rate limit on a caller's calls and session messages, per IP address if it is not enrolled.
+            A faster caller is slowed down, and refused if it would have to wait for more than 2 s.
         burst: Number of calls and messages that a caller may send at once before the rate limit applies.
         open_calls: Maximum number of concurrent calls per caller.
         relayed_parcels: Maximum number of gossip messages per sender that wait at the server for their receivers.

@@ -91,7 +91,7 @@ class SqliteLog:
                     version = db.execute("PRAGMA user_version").fetchall()[0][0]
                     db.execute(f"PRAGMA user_version = {version}")
         except sqlite3.Error as error:  # the commits stay in the WAL, as when an automatic checkpoint fails
-            log_event(log, "checkpoint_failed", logging.WARNING, reason=str(error))
+            log_event(log, "database_checkpoint_failed", logging.WARNING, reason=str(error))
         # Before 3.51.3, SQLite can corrupt the database if a checkpoint begins while a writer restarts the WAL. A WAL
         # that has grown since the last checkpoint cannot be restarted, so only growth triggers the next one.
         size = self._measure()

@@ -72,6 +72,14 @@ def test_server_load_is_measured_beside_the_release() -> None:
         assert current["ratio_to_limit"] == current["seconds"] / measured["0.1.0, 12 sites"]["seconds"]
 
 
+def test_rounds_survive_reconnection_storms_and_floods() -> None:
+    measured = rows("storms", "--sites", "6", "--seconds", "0.5")
+    idle = measured.pop("idle")
+    assert list(measured) == ["rounds", "reconnection", "messages", "calls", "downloads", "uploads", "reconnects"]
+    assert all(row["rounds"] and row["limit_seconds"] == idle["seconds"] for row in measured.values())
+    assert all(row["flood_per_second"] > 0 for row in list(measured.values())[2:])
+
+
 def test_table_readers_agree_and_are_measured() -> None:
     measured = rows("tables", "--rows", "6000", "--runs", "1")
     assert list(measured) == ["clean", "messy"]
