@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hmac
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import astuple, dataclass
 
 from ...protos.messages import CommitteeRequest, ServerMessage, Watermark
@@ -19,11 +19,12 @@ from ..storage.audit_log import read_head
 
 _KEY_LABEL = b"foedus/watermark/v1"
 _TAG_BYTES = 32
+SCAN_ENTRIES = 200_000  # per statement, so that a long audit log cannot exceed the database's timeout
 # The steps of a run are its round events and its masked uploads, which a site cannot repeat once it has acknowledged.
 # A stop is one too, since sites then discard the open round, except where it would only cost a round of central DP.
 _NEW_EVENTS = """
     SELECT json_extract(fields, '$.run'), max(seq), count(*) FILTER (WHERE substr(name, 1, 5) = 'round') FROM events
-    WHERE seq > ? AND (substr(name, 1, 5) = 'round'
+    WHERE seq > ? AND seq <= ? AND (substr(name, 1, 5) = 'round'
         OR name = 'work_accepted' AND json_extract(fields, '$.phase') = 'train'
         AND (SELECT protection FROM rounds WHERE run = json_extract(fields, '$.run')
             AND number = CAST(json_extract(fields, '$.round') AS BIGINT)) <> 'none'
@@ -111,12 +112,16 @@ class Watermarks:
         """
         fed, store = self._fed, self._fed.runs.store
         scanned, self._scanned = self._scanned, read_head(store)[0]
-        for run, seq, num_round_events in store.query(_NEW_EVENTS, scanned) if self._scanned > scanned else ():
-            self._latest[run] = seq
+        num_round_events: Counter[str] = Counter()
+        for start in range(scanned, self._scanned, SCAN_ENTRIES):
+            for run, seq, count in store.query(_NEW_EVENTS, start, start + SCAN_ENTRIES):
+                self._latest[run] = seq
+                num_round_events[run] += count
+        for run, count in num_round_events.items():
             if (outdated := self._tokens.pop(run, None)) is not None:
                 for held in self._held.values():
                     held.discard(outdated)
-            round = fed.rounds.last(run) if num_round_events else None
+            round = fed.rounds.last(run) if count else None
             for session in filter(None, map(fed.sessions.get, round.available if round else ())):
                 self.send(session, run)
 

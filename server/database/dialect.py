@@ -31,8 +31,9 @@ _SCHEMA_WORDS = {
 # PostgreSQL rejects a whole JSON document for one NUL, lone surrogate, NaN or infinity. The first pattern keeps escaped
 # backslashes and surrogate pairs.
 _AS_JSON = (
-    r"regexp_replace(regexp_replace({}, '(\\\\|\\ud[89ab]..\\ud[c-f]..)|\\u(?:0000|d[89a-f]..)', '\1', 'g'), "
-    r"'([:,[] ?)(?:NaN|-?Infinity)(?=[],}}])', '\1null', 'g')::json"
+    r"CASE WHEN strpos({0}, '\u') + strpos({0}, 'NaN') + strpos({0}, 'Infinity') = 0 THEN {0} ELSE "
+    r"regexp_replace(regexp_replace({0}, '(\\\\|\\ud[89ab]..\\ud[c-f]..)|\\u(?:0000|d[89a-f]..)', '\1', 'g'), "
+    r"'([:,[] ?)(?:NaN|-?Infinity)(?=[],}}])', '\1null', 'g') END::json"
 )
 
 

@@ -28,8 +28,8 @@ VERSION_TABLE: Final = "foedus_schema"
 _LOCK_WAIT: Final = "2s"  # a session releases its lock shortly after its client has disconnected
 _MIGRATION_SECONDS: Final = 3600.0
 _MAX_QUEUED_ROWS: Final = 1000
-# Classes of SQLSTATE after which the writer gives up: connection, shutdown or timeout, I/O, and a read-only database.
-_FATAL: Final = ("08", "57", "58", "25006")
+# Classes of SQLSTATE after which the writer gives up: shutdown or timeout, I/O, and a read-only database.
+_FATAL: Final = ("57", "58", "25006")
 
 
 class _Statement:
@@ -137,7 +137,12 @@ class PostgresBackend(Backend):
         state, text = getattr(error, "sqlstate", None) or "", str(error).partition("\n")[0]
         error.args = (text,)  # the further lines can quote a row, such as a noise seed
         if self.connection.closed or (state.startswith(_FATAL) and not self.read_only):
-            return self._give_up(f"{action}: lost the connection to {self.name}: {text}")
+            hint = "check the database's log"
+            if state == "57014":
+                hint += f", or allow more than {self.address.timeout_seconds:g} seconds with timeout= in its URL"
+            return self._give_up(
+                DatabaseUnavailable(f"{action}: lost the connection to {self.name}: {text}", hint=hint)
+            )
         if state == "53100":
             return DiskFull(f"{action}: {text}", hint="free some space for PostgreSQL; the run can then be resumed")
         if state in ("XX001", "XX002"):
@@ -219,8 +224,8 @@ class PostgresBackend(Backend):
         if errors:
             raise errors[0]
 
-    def _give_up(self, message: str) -> DatabaseUnavailable:
-        error, is_first = DatabaseUnavailable(message, hint="check the database's log"), not self._ended
+    def _give_up(self, error: DatabaseUnavailable) -> DatabaseUnavailable:
+        is_first = not self._ended
         self.close()
         if is_first and self.on_lost is not None:
             self.on_lost(error)

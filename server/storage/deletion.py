@@ -39,7 +39,7 @@ _STATEMENTS = (
     "AND (site, round, phase) NOT IN (SELECT site, round, min(phase) FROM participations WHERE run = ?1 AND "
     "(site, round) IN (SELECT site, max(round) FROM participations WHERE run = ?1 GROUP BY site) GROUP BY site, round)",
     "DELETE FROM rounds WHERE run = ?1 AND number < (SELECT max(number) FROM rounds WHERE run = ?1) "
-    "AND number NOT IN (SELECT round FROM participations WHERE run = ?1)",
+    "AND number NOT IN (SELECT DISTINCT round FROM participations WHERE run = ?1)",
     "UPDATE participations SET metrics = '{}', num_examples = 0, num_steps = 0, weight = NULL, score = NULL, "
     "contribution = NULL WHERE run = ?1",
     "UPDATE rounds SET training_metrics = '{}', evaluation_metrics = '{}' WHERE run = ?1",

@@ -155,7 +155,8 @@ async def test_forged_and_current_watermarks_change_nothing(tmp_path):
         assert not local.fed.runs.list_notices(run)
 
 
-async def test_a_late_site_adds_the_lost_rounds_that_only_it_saw(tmp_path):
+async def test_a_late_site_adds_the_lost_rounds_that_only_it_saw(tmp_path, monkeypatch):
+    monkeypatch.setattr("foedus.server.backup.watermarks.SCAN_ENTRIES", 3)
     run, tokens = await lose_rounds(tmp_path)
     async with loopback(tmp_path) as local:
         site = await connect(local, "a", tokens[2])

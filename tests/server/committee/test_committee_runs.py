@@ -32,7 +32,7 @@ async def test_trimmed_mean_with_an_attacker_and_server_momentum(world):
     assert world.trained(run) == [[1, 2]] * 5
     assert world.fed.rounds.last(run).evaluation_metrics["loss"] > 0
     assert not world.fed.runs.store.query("SELECT 1 FROM committee_stages")
-    assert not world.fed.runs.store.query("SELECT 1 FROM participations WHERE contribution NOT NULL")
+    assert not world.fed.runs.store.query("SELECT 1 FROM participations WHERE contribution IS NOT NULL")
     verify_audit_log(world.fed.runs.store)
 
 

@@ -5,6 +5,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from foedus.core.clock import ManualClock
 from foedus.privacy.secagg.parameters.descriptor import SessionDescriptor
 from foedus.server.database import Store
@@ -19,6 +20,7 @@ def read_table(query, table):
     return [dict(row) for row in query(f"SELECT * FROM {table} ORDER BY rowid")]  # noqa: S608
 
 
+@pytest.mark.sqlite
 def test_released_database_keeps_its_rows_and_their_meaning(tmp_path):
     path, clock = tmp_path / "foedus.db", ManualClock()
     with closing(sqlite3.connect(path)) as db:
