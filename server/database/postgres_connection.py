@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 import psycopg
 from psycopg.abc import PQGen
-from sqlalchemy import make_url
+from sqlalchemy import Dialect, make_url
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import ArgumentError
 
@@ -101,7 +101,8 @@ def parse_url(url: str) -> Address:
     try:
         parsed = make_url(url)
         timeout = float(str(parsed.query.get("timeout", TIMEOUT_SECONDS)))
-        _, parameters = PGDialect_psycopg().create_connect_args(parsed.difference_update_query(["timeout"]))
+        dialect: Dialect = PGDialect_psycopg()  # type: ignore[no-untyped-call]
+        _, parameters = dialect.create_connect_args(parsed.difference_update_query(["timeout"]))
     except (ArgumentError, ValueError):
         problem = "it cannot be parsed"
     else:
@@ -132,7 +133,7 @@ def connect(address: Address | str, **parameters: Any) -> BoundedConnection:
     """
     if isinstance(address, str):
         address = parse_url(address)
-    parameters = _DEFAULTS | address.parameters | parameters | {"client_encoding": "UTF8", "autocommit": True}
+    parameters = {**_DEFAULTS, **address.parameters, **parameters, "client_encoding": "UTF8", "autocommit": True}
     try:
         connection = BoundedConnection.connect(**parameters)
         try:

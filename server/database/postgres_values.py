@@ -22,7 +22,7 @@ class _Row(tuple[Any, ...]):
     positions: ClassVar[dict[str, int]]
 
     def __getitem__(self, key: Any, /) -> Any:
-        return tuple.__getitem__(self, self.positions.get(key, key) if type(key) is str else key)
+        return tuple.__getitem__(self, self.positions[key] if type(key) is str else key)
 
     def keys(self) -> list[str]:
         return list(self.positions)

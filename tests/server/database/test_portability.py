@@ -13,11 +13,13 @@ from psycopg.pq import ExecStatus
 SERVER = Path(__file__).parents[3] / "server"
 # Modules whose SQL is for one back end, or is built from the schema.
 SPECIFIC = ("database/postgres", "database/sqlite", "database/tables", "database/migrations", "durability/", "standby/")
-# Values for the local variables in f-strings, by module.
+# Values for the local variables in f-strings, by module. A NameError in the test means that one is missing.
 SAMPLES = {
     "activity/queries": {"numbers": "1, 2", "key": "round", "condition": "AND round IN (1)"},
     "backup/rollback": {"names": "ab"},
+    "backup/snapshot": {"table": "runs"},
     "database/store": {"table": "(SELECT * FROM runs)"},
+    "hosting/targets": {"table": "runs"},
     "storage/participations": {"conditions": ["run = ?", "combined_in = ?"]},
     "storage/queries": {"change": "attempt = attempt + 1"},
     "storage/rounds": {"condition": "run = ?"},
