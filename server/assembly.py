@@ -80,9 +80,10 @@ def build_federation(
         feed=EventFeed(clock, store.after_flush),
         metrics=new_metrics(__version__),
         activity=ActivityRecorder(store, clock),
-        workers=make_workers(config.aggregation),
+        workers=make_workers(config.aggregation, files),
     )
     files.list_needed = partial(list_live_blobs, fed)
+    fed.metrics.storage_unavailable.set_function(lambda: bool(files.describe_outage()))
     fed.blobs.sweep()
     finish_deletions(runs, fed.blobs, fed.inbox)
     verify_inbox(fed)

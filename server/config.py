@@ -60,8 +60,8 @@ class Aggregation(Settings):
     """Compute resources for aggregation.
 
     Attributes:
-        engine: "threads" aggregates in the server process. "ray" uses a Ray cluster whose machines mount the server's
-            home at the same path. Both produce bit-identical models.
+        engine: "threads" aggregates in the server process. "ray" uses a Ray cluster, which needs no shared file
+            system. Both produce bit-identical models.
         threads: Number of threads. If unset, one per core, up to eight.
         ray_address: Cluster address for ``ray.init``. If unset, Ray uses ``RAY_ADDRESS`` or starts a local cluster.
     """

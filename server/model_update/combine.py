@@ -15,9 +15,10 @@ import numpy as np
 import numpy.typing as npt
 
 from ...aggregators.buffers import merge_counters, normalise_combination
+from ...aggregators.compute.columns import FileColumns
 from ...aggregators.compute.engine import block_columns, combine, combine_then
 from ...aggregators.compute.ray_workers import RayWorkers
-from ...aggregators.compute.rows import FLOAT_BYTES, ArrayRows, MappedRows, Rows, Window, stack_rows
+from ...aggregators.compute.rows import ArrayRows, MappedRows, Rows, Window, stack_rows
 from ...aggregators.compute.workers import Threads, Workers
 from ...aggregators.decision import Combination, WeightedSum
 from ...core.files import read_exactly
@@ -25,6 +26,7 @@ from ...errors import RoundFailed
 from ...layout import Layout, Role, first_not_finite
 from ...modelfile import ModelFile
 from ..config import Aggregation
+from ..objects.files import StateFiles
 from ..optimizers import Block, ServerOptimizer, States
 from ..storage.blobs import WrittenFile, hashed_file
 from ..storage.records import Notice
@@ -64,9 +66,11 @@ class AlgorithmResult:
 ServerHalf = Callable[[Block, Block], AlgorithmResult]  # takes the aggregated update and the mean of the extras
 
 
-def make_workers(config: Aggregation) -> Workers:
+def make_workers(config: Aggregation, files: StateFiles | None = None) -> Workers:
     """Create the thread or Ray workers that the server's configuration selects."""
-    return RayWorkers(config.ray_address) if config.engine == "ray" else Threads(config.threads)
+    if config.engine == "ray":
+        return RayWorkers(config.ray_address, files.link if files else None)
+    return Threads(config.threads)
 
 
 def map_trainable_rows(updates: Sequence[UpdateFile], layout: Layout | None = None) -> MappedRows:
@@ -181,14 +185,12 @@ def _step_trainable(
     columns: int,
     workers: Workers,
 ) -> Iterator[_Block]:
-    layout = model.layout
-    offset, _ = model.window(Role.TRAINABLE)
+    layout, params = model.layout, FileColumns(model.path, model.window(Role.TRAINABLE)[0])
 
     def step(start: int, aggregate_C: Block) -> _Block:
         _require_finite(aggregate_C, layout, start, "the combined update")
         aggregate_C = noise(start, aggregate_C) if noise else aggregate_C
-        params_C = np.empty(aggregate_C.size, np.float32)
-        read_exactly(model.path, offset + FLOAT_BYTES * start, params_C.data.cast("B"))
+        params_C = params.read(start, start + aggregate_C.size)
         new_params_C, states = optimizer.step(params_C, aggregate_C, before.read(start, start + aggregate_C.size))
         _require_finite(new_params_C, layout, start, "the new model")
         for state_C in states:

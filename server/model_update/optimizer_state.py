@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from ...aggregators.compute.columns import FileColumns
 from ...core.files import read_exactly
 from ...errors import Corrupt
 from ...layout import Layout
@@ -55,9 +56,7 @@ class FreshState:
 class StoredState:
     """The optimizer state written by an earlier round."""
 
-    path: Path
-    data_offset: int
-    num_states: int
+    columns: FileColumns
 
     @staticmethod
     def open(path: Path, optimizer: ServerOptimizer, layout: Layout) -> StoredState:
@@ -72,11 +71,9 @@ class StoredState:
         read_exactly(path, 0, memoryview(seen))
         if seen != expected:
             raise Corrupt(f"{path} does not hold valid {optimizer.name} state for this run's model")
-        return StoredState(path, len(expected), len(optimizer.initial_states))
+        return StoredState(FileColumns(path, len(expected), len(optimizer.initial_states)))
 
     def read(self, start: int, stop: int) -> States:
         """Read S arrays of ``stop - start`` values. Raise ``Corrupt`` if the file is truncated."""
-        block_CS = np.empty((stop - start, self.num_states), np.float32)
-        offset = self.data_offset + FLOAT_BYTES * self.num_states * start
-        read_exactly(self.path, offset, block_CS.data.cast("B"))
-        return tuple(np.ascontiguousarray(block_CS[:, index]) for index in range(self.num_states))
+        block_CS = self.columns.read(start, stop).reshape(stop - start, self.columns.width)
+        return tuple(np.ascontiguousarray(block_CS[:, index]) for index in range(self.columns.width))

@@ -53,6 +53,7 @@ class Metrics:
     rpc_duration: Histogram
     build_info: Gauge
     active: Gauge
+    storage_unavailable: Gauge
 
     def record_round(self, outcome: str, seconds: float) -> None:
         """Count and time a round whose outcome is "committed" or "failed"."""
@@ -180,6 +181,9 @@ def new_metrics(version: str) -> Metrics:
             "foedus_build_info", "The running version; always 1.", ["version", "python"], registry=registry
         ),
         active=Gauge("foedus_server_active", "1 for the active server, 0 for a standby.", registry=registry),
+        storage_unavailable=Gauge(
+            "foedus_storage_unavailable", "1 while requests to the object store fail, otherwise 0.", registry=registry
+        ),
     )
     metrics.build_info.labels(version, platform.python_version()).set(1)
     # Create these series at zero, so that rate() sees their first increment.

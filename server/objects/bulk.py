@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 from ...core.files import private_folder, storage_errors, write_private
 from ...errors import Corrupt, FoedusError
 from .catalog import Catalog, Entry, InlineFile
-from .client import ObjectClient, StoredObject
+from .client import MAX_PATIENCE, ObjectClient, StoredObject
 
 BLOBS, INBOX, LOCKS = FOLDERS = ("blobs", "inbox", "committee-locks")
 NUM_THREADS = 4
@@ -60,7 +60,7 @@ def upload_state(catalog: Catalog, client: ObjectClient, state: Path) -> dict[st
         if name.startswith(f"{LOCKS}/") or ("/~parcels/" in name and path.suffix):
             with storage_errors(f"reading {path}"):
                 return InlineFile(path.read_bytes())
-        stored = client.put(key, path, path.name if name.startswith(f"{BLOBS}/") else None)
+        stored = client.put(key, path, path.name if name.startswith(f"{BLOBS}/") else None, MAX_PATIENCE)
         for _ in client.stream(stored):
             pass
         return stored

@@ -25,6 +25,8 @@ MAX_PARTS = 10_000  # the limit of S3
 PARTS_IN_FLIGHT = 2
 CHUNK_BYTES = 1 << 20
 SILENCE_SECONDS = 30  # a request fails after this long without an answer
+MAX_PATIENCE = 5
+LINK_SECONDS = 3600
 REPAIR_HINT = "restore the object from the bucket's versions or a backup"
 
 
@@ -49,7 +51,8 @@ class ObjectClient:
 
     def __init__(self, location: Location) -> None:
         self.location = location
-        self._store = _open_store(location)
+        self._store = _open_store(location, 0)
+        self._patient_stores = {0: self._store}
 
     @staticmethod
     def from_url(url: str) -> ObjectClient:
@@ -66,13 +69,19 @@ class ObjectClient:
         if read != content:
             raise Corrupt(f"the object store {self.location} returned other bytes than were written")
 
-    def put(self, key: str, path: Path, sha256: str | None = None) -> StoredObject:
+    def put(self, key: str, path: Path, sha256: str | None = None, patience: int = 0) -> StoredObject:
         """Upload a file atomically.
+
+        The time limit of a request includes sending its part, which a slow link may exceed. Each level of ``patience``
+        doubles the limit, up to ``MAX_PATIENCE``.
 
         Raises:
             Corrupt: The file does not have the digest ``sha256``. The caller should delete the object.
             StoreError: The file cannot be read.
         """
+        if (level := min(patience, MAX_PATIENCE)) not in self._patient_stores:
+            self._patient_stores[level] = _open_store(self.location, level)
+        store = self._patient_stores[level]
         digest, unreadable = hashlib.sha256(), list[OSError]()
 
         def read_parts() -> Iterator[bytes]:
@@ -88,9 +97,9 @@ class ObjectClient:
             part_bytes = max(PART_BYTES, -(-size // MAX_PARTS))
             with self._translate_errors("writing"):
                 if size <= part_bytes:
-                    self._store.put(key, b"".join(read_parts()), use_multipart=False)
+                    store.put(key, b"".join(read_parts()), use_multipart=False)
                 else:
-                    self._store.put(key, read_parts(), chunk_size=part_bytes, max_concurrency=PARTS_IN_FLIGHT)
+                    store.put(key, read_parts(), chunk_size=part_bytes, max_concurrency=PARTS_IN_FLIGHT)
             if unreadable:
                 raise unreadable[0]
             stored = StoredObject(key, file.tell(), digest.hexdigest())
@@ -129,15 +138,12 @@ class ObjectClient:
         with atomic_write(path) as file:
             file.writelines(self.stream(stored))
 
-    def read_range(self, key: str, offset: int, num_bytes: int) -> memoryview:
-        """Return a part of an object, unverified, or raise Corrupt if the object is missing or too short."""
-        if not num_bytes:
-            return memoryview(b"")
-        with self._require_object(key):
-            data = memoryview(self._store.get_range(key, start=offset, length=num_bytes))
-        if len(data) != num_bytes:
-            raise Corrupt(f"the object {self.describe(key)} ends before byte {offset + num_bytes}", hint=REPAIR_HINT)
-        return data
+    def presign(self, keys: Sequence[str]) -> Sequence[str]:
+        """Return a URL for each key by which anyone can read its object, or a range of it, for ``LINK_SECONDS``."""
+        from obstore import sign
+
+        with self._translate_errors("signing a URL of"):
+            return sign(self._store, "GET", keys, timedelta(seconds=LINK_SECONDS))
 
     def list(self, folder: str = "") -> dict[str, int]:
         """Return the size of each object whose key begins with ``folder/``, by key."""
@@ -183,8 +189,6 @@ class ObjectClient:
             return ConfigError(f"the bucket of {where} does not exist", hint="create it, or correct the storage URL")
         if key is not None and (status == "404" or isinstance(error, FileNotFoundError)):
             return NotFound(f"there is no object {self.describe(key)}")
-        if key is not None and status == "416":
-            return Corrupt(f"the object {self.describe(key)} is truncated", hint=REPAIR_HINT)
         if status in ("401", "403") or code in ("InvalidToken", "ExpiredToken"):
             return ConfigError(
                 f"{action} {where} was denied ({code or status})",
@@ -217,7 +221,7 @@ def _find_cause(text: str) -> str:
     return next((cause for sign, cause in causes if sign in text), "the connection broke")
 
 
-def _open_store(location: Location) -> S3Store:
+def _open_store(location: Location, patience: int) -> S3Store:
     try:
         from obstore.exceptions import BaseError
         from obstore.store import S3Store
@@ -229,7 +233,7 @@ def _open_store(location: Location) -> S3Store:
         endpoint = parts._replace(netloc=f"{location.bucket}.{parts.netloc}").geturl()
     client: Any = {
         "allow_http": endpoint.startswith("http:"),
-        "read_timeout": timedelta(seconds=SILENCE_SECONDS),
+        "read_timeout": timedelta(seconds=SILENCE_SECONDS * 2**patience),
         "timeout": timedelta(days=1),  # it covers a whole download
     }
     if location.ca_pem is not None:

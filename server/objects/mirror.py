@@ -21,10 +21,11 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from ...aggregators.compute.object_ranges import ObjectLink
 from ...core.clock import Clock
 from ...core.files import private_folder, storage_errors
 from ...core.logs import log_event
-from ...errors import Corrupt, StorageUnavailable
+from ...errors import ConfigError, Corrupt, StorageUnavailable
 from .bulk import BLOBS
 from .catalog import Catalog, Entry, InlineFile
 from .client import ObjectClient, StoredObject
@@ -89,7 +90,7 @@ class MirroredFiles(StateFiles):
         async def put() -> StoredObject:
             tried.append(self.keys.take())  # a request that timed out may still take effect
             self._unrecorded.add(tried[-1])
-            return await self.threads.run(partial(self.client.put, tried[-1], source, sha256))
+            return await self.threads.run(partial(self.client.put, tried[-1], source, sha256, len(tried) - 1))
 
         def record() -> None:
             if not self._is_stored(path, sha256):
@@ -141,6 +142,21 @@ class MirroredFiles(StateFiles):
         finally:
             self._users -= used
             self._last_used |= dict.fromkeys(filter(self.holds, used), time.monotonic())
+
+    def link(self, paths: Iterable[Path]) -> dict[Path, ObjectLink]:
+        client, found = self.client, {path: self.find(path) for path in paths}
+        keys = {path: stored.key for path, stored in found.items() if stored and stored.key not in self._lost}
+        with suppress(StorageUnavailable, ConfigError):  # instance credentials may be out of reach
+            if keys and self.retrier.outage is None:
+                urls = zip(keys.items(), client.presign(list(keys.values())), strict=True)
+                return {
+                    path: ObjectLink(client.describe(key), url, client.location.ca_pem) for (path, key), url in urls
+                }
+        return {}
+
+    def describe_outage(self) -> str:
+        outage = self.retrier.outage  # the metrics thread reads it too
+        return f"waiting for the object store: {outage.error}" if outage else ""
 
     def release(self, paths: Iterable[Path]) -> None:
         released = {self._name(path): path for path in paths if self.holds(path)}

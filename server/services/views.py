@@ -30,11 +30,12 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
     if record.plan.gossip is not None:
         number = fed.rounds.num_done(record.id)
         last = find_common_model(fed.gossip.models(record.id, number)) if number else record.initial_sha256
+    outage = fed.blobs.files.describe_outage() if record.state is RunState.RUNNING else ""
     return operations_pb2.Run(
         id=record.id,
         name=record.name,
         state=RunState.PAUSED if record.id in fed.held else record.state,
-        reason=fed.held.get(record.id, record.reason),
+        reason=fed.held.get(record.id, outage or record.reason),
         plan_json=record.plan.model_dump_json(),
         created_unix_seconds=record.created,
         round=number,

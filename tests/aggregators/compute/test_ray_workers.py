@@ -1,10 +1,11 @@
-"""Aggregation on Ray workers: a local two-process cluster gives bitwise identical results."""
+"""Aggregation on Ray workers: a local cluster without access to the files gives bitwise identical results."""
 
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
+import tempfile
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -19,31 +20,30 @@ from foedus.modelfile import Model, write_model
 from foedus.server.model_update.combine import step_model
 from foedus.server.model_update.update_file import UpdateFile
 from foedus.server.optimizers import FedAdam
+from ray_cluster import ray_cluster
 
 pytestmark = [pytest.mark.parity, pytest.mark.filterwarnings("ignore"), pytest.mark.slow]
 
 
-HEAD = """
-import sys
-import ray
-cluster = ray.init(num_cpus=2, include_dashboard=False, log_to_driver=False, _node_ip_address="127.0.0.1")
-print(cluster.address_info["gcs_address"], flush=True)
-sys.stdin.read()
-"""
+@pytest.fixture(scope="module")
+def hidden(tmp_path_factory):
+    return tmp_path_factory.mktemp("hidden")
+
+
+@pytest.fixture
+def tmp_path(hidden):
+    """A folder that the workers cannot see."""
+    return Path(tempfile.mkdtemp(dir=hidden))
 
 
 @pytest.fixture(scope="module")
-def workers():
-    """On a cluster that another process has started: what this one forks can hang, once gRPC has threads in it."""
-    ray = pytest.importorskip("ray")
-    environment = os.environ | {"RAY_AUTH_MODE": "disabled"}  # it is reached from this machine alone
-    with subprocess.Popen(
-        [sys.executable, "-c", HEAD], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
-    ) as head:
-        ray.init(head.stdout.readline().strip(), log_to_driver=False, configure_logging=False)
+def workers(hidden):
+    with ray_cluster(hidden):
         yield RayWorkers()
-        ray.shutdown()
-        head.stdin.close()
+
+
+def test_workers_cannot_see_the_files(workers: RayWorkers, tmp_path) -> None:
+    assert list(workers.map(lambda _: tmp_path.exists(), [(0, 1)])) == [False]
 
 
 def test_a_cluster_gives_the_same_bits(workers: RayWorkers, tmp_path) -> None:

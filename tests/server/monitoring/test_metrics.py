@@ -23,6 +23,7 @@ NAMES = {
     "foedus_certificate_expiry_timestamp_seconds": {"site"},
     "foedus_rpc_duration_seconds": {"method"},
     "foedus_build_info": {"version", "python"},
+    "foedus_storage_unavailable": set(),
     "foedus_server_active": set(),
 }
 

@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import pytest
+from foedus.aggregators.compute.object_ranges import ObjectLink, ObjectRange, ReadFailure, read_ranges
 from foedus.errors import ConfigError, Corrupt, NotFound, StorageUnavailable
 from foedus.privacy.pki.certificates import issue, new_authority, new_key_pem, new_request
 from foedus.privacy.pki.identity import Identity
@@ -33,6 +34,11 @@ def put(client, folder, content):
     return client.put("a/b", folder / "in")
 
 
+def read_range(client, key, offset, expected):
+    link = ObjectLink(key, client.presign([key])[0], client.location.ca_pem)
+    return read_ranges([ObjectRange(link, offset, len(expected), hashlib.sha256(expected).digest())])
+
+
 @pytest.mark.parametrize("size", [0, 5, PART_BYTES, 2 * PART_BYTES + 3])
 def test_file_round_trip(client, tmp_path, size):
     content = os.urandom(size)
@@ -40,7 +46,9 @@ def test_file_round_trip(client, tmp_path, size):
     assert (stored.num_bytes, stored.sha256) == (size, hashlib.sha256(content).hexdigest())
     client.get(stored, tmp_path / "out")
     assert (tmp_path / "out").read_bytes() == content
-    assert client.read_range("a/b", size // 2, size // 3) == content[size // 2 :][: size // 3]
+    if size:
+        part = content[size // 2 :][: size // 3]
+        assert read_range(client, "a/b", size // 2, part) == [part]
     assert client.list("a") == {"a/b": size}
     client.delete(["a/b", "a/never-written"])
     assert client.list() == {}
@@ -58,8 +66,7 @@ def test_damaged_or_missing_object_is_named_and_leaves_no_file(client, tmp_path,
 def test_short_range_and_wrong_digest_are_errors(client, tmp_path):
     put(client, tmp_path, b"model")
     for offset in (3, 9):
-        with pytest.raises(Corrupt):
-            client.read_range("a/b", offset, 4)
+        assert isinstance(read_range(client, "a/b", offset, b"else"), ReadFailure)
     with pytest.raises(Corrupt, match="is damaged"):
         client.put("c", tmp_path / "in", "0" * 64)
     with pytest.raises(NotFound):
@@ -124,7 +131,10 @@ async def test_private_ca_is_trusted_only_if_named(seaweedfs, storage_url, tmp_p
         url = storage_url.replace(seaweedfs.endpoint, f"https://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
         with pytest.raises(ConfigError, match=r"certificate .* is not trusted"):
             await asyncio.to_thread(ObjectClient.from_url(url).check)
-        await asyncio.to_thread(ObjectClient.from_url(f"{url}&ca_file={tmp_path / 'ca.pem'}").check)
+        trusting = ObjectClient.from_url(f"{url}&ca_file={tmp_path / 'ca.pem'}")
+        await asyncio.to_thread(trusting.put_bytes, "a", b"model")
+        assert await asyncio.to_thread(read_range, trusting, "a", 1, b"ode") == [b"ode"]
+        assert isinstance(await asyncio.to_thread(read_range, ObjectClient.from_url(url), "a", 1, b"ode"), ReadFailure)
         for writer in writers:
             writer.transport.abort()
         await asyncio.sleep(0)
