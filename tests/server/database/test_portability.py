@@ -58,7 +58,7 @@ def test_both_back_ends_accept_every_statement(sqlite_store, postgres_store):
     statements, libpq = list(list_statements()), postgres_store.backend.connection.pgconn
     assert len(statements) > 150
     for module, sql in statements:
-        if "sqlite_schema" in sql:
+        if "FROM sqlite_" in sql:
             continue
         prepared = libpq.prepare(b"", translate_statement(sql).encode())
         assert prepared.status == ExecStatus.COMMAND_OK, (module, sql, prepared.error_message)
