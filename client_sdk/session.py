@@ -30,6 +30,7 @@ from ..protos.messages import (
     Delivery,
     Heartbeat,
     Hello,
+    InlineReceipt,
     ParcelWaits,
     Phase,
     PublishedRoster,
@@ -75,6 +76,7 @@ log = logging.getLogger(__name__)
 # Reconnecting cannot fix these errors.
 FATAL_ERRORS = (VersionMismatch, AccessDenied)
 MIN_HEARTBEAT_SECONDS = 1.0  # between the heartbeats that report a change of activity early
+EARLY_HEARTBEATS_PER_SECOND = 200  # of all sites of a cohort together
 POLICY_POLL_SECONDS = 2.0
 RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel after a certificate renewal
 
@@ -107,6 +109,7 @@ class ServerConnection:
     _server: ServerLocator = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
+    _cohort_size: int = field(init=False, default=0)  # of the latest assignment
     _outgoing: asyncio.Queue[SiteMessage | None] | None = field(init=False, default=None)
     _closing: dict[asyncio.Task[None], grpc.aio.Channel] = field(default_factory=dict)
 
@@ -259,6 +262,7 @@ class ServerConnection:
             return error
         finally:
             self._outgoing = None
+            self.worker.inline.reset(enabled=False)
             self.connected.clear()
             call.cancel()
             outgoing.put_nowait(None)  # gRPC keeps waiting for our messages even after the server ends the call
@@ -293,7 +297,10 @@ class ServerConnection:
                                 self._send_heartbeats(welcome.heartbeat_seconds)
                             )
                         case Assignment() as assignment if not self.is_split_worker:
+                            self._cohort_size = assignment.cohort_size
                             self.worker.assign(assignment)
+                        case InlineReceipt() as receipt:
+                            self.worker.inline.settle(receipt)
                         case Question() as question:  # a federated analytics query
                             self.queries.ask(question)
                         case Release() as release if release.work.phase is Phase.QUERY:
@@ -334,14 +341,16 @@ class ServerConnection:
         )
         self._server.learn(welcome.addresses, welcome.instance)
         self.worker.resume_reports(enabled=welcome.accepts_privacy_reports)
+        self.worker.inline.reset(enabled=welcome.accepts_inline_updates)
         self.backoff.reset()
         self.connected.set()
 
     async def _send_heartbeats(self, seconds: float) -> None:
-        timelines, pause = self.worker.timelines, min(seconds, MIN_HEARTBEAT_SECONDS)
+        timelines = self.worker.timelines
         timelines.repeat()  # the last session may have lost some
         while True:
             self._send(Heartbeat(self.worker.current, self.worker.progress, timelines.take()))
+            pause = min(seconds, max(MIN_HEARTBEAT_SECONDS, self._cohort_size / EARLY_HEARTBEATS_PER_SECOND))
             await asyncio.sleep(pause)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds - pause):

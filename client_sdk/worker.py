@@ -55,6 +55,7 @@ from .storage.layouts import LayoutStore
 from .storage.outbox import Outbox, UpdateMetadata
 from .storage.state_store import StateStore
 from .task import Measurement
+from .transport.inline import InlineUploads
 from .transport.transfer import Connect
 
 log = logging.getLogger(__name__)
@@ -96,7 +97,8 @@ class SiteWorker(BaseWorker):
         self._connect = connect
         self._send = send
         self._reporter = PrivacyReporter(accounts, send)
-        self._uploader = Uploader(outbox, secagg, accounts, connect, self.add_progress, self._reporter)
+        self.inline = InlineUploads(send)
+        self._uploader = Uploader(outbox, secagg, accounts, connect, self.add_progress, self._reporter, self.inline)
         self._contributor = Contributor(home, outbox, secagg, accounts, connect, self.add_progress)
         self._evaluations: dict[Work, Evaluation] = {}
         self._describing: dict[str, threading.Event] = {}  # by task; set to cancel

@@ -204,7 +204,7 @@ class SecureMessage:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The server's answer to Hello. ``LocateReply`` in ``enrolment.proto`` describes the last two fields."""
+    """The server's answer to Hello. ``LocateReply`` in ``enrolment.proto`` describes ``addresses`` and ``instance``."""
 
     version: str
     federation: str
@@ -213,6 +213,7 @@ class Welcome:
     accepts_privacy_reports: bool = False
     addresses: tuple[str, ...] = ()
     instance: int = 0
+    accepts_inline_updates: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,35 +429,6 @@ class TaskSchema:
     refusal: str = ""
 
 
-SiteMessage = (
-    Hello
-    | Heartbeat
-    | Refusal
-    | Evaluation
-    | SecureMessage
-    | Delivery
-    | ParcelTaken
-    | Ready
-    | PrivacyReport
-    | TaskSchema
-)
-ServerMessage = (
-    Welcome
-    | Assignment
-    | Release
-    | SecureMessage
-    | Question
-    | ParcelWaits
-    | PublishedRoster
-    | Delivery
-    | Watermark
-    | CommitteeRequest
-    | CommitteeRelease
-    | SchemaRequest
-    | SplitRequest
-)
-
-
 @dataclass(frozen=True, slots=True)
 class UploadHeader:
     """The description of an upload, against which the server checks its content.
@@ -489,3 +461,51 @@ class Receipt:
     accepted: bool
     code: str = ""
     reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class InlineUpdate:
+    """A small update that a site sends on its session. The reply repeats ``number``."""
+
+    number: int
+    header: UploadHeader
+    content: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class InlineReceipt:
+    """The reply to an ``InlineUpdate``. Without a ``receipt``, the site must stream the update."""
+
+    number: int
+    receipt: Receipt | None
+
+
+SiteMessage = (
+    Hello
+    | Heartbeat
+    | Refusal
+    | Evaluation
+    | SecureMessage
+    | Delivery
+    | ParcelTaken
+    | Ready
+    | PrivacyReport
+    | TaskSchema
+    | InlineUpdate
+)
+ServerMessage = (
+    Welcome
+    | Assignment
+    | Release
+    | SecureMessage
+    | Question
+    | ParcelWaits
+    | PublishedRoster
+    | Delivery
+    | Watermark
+    | CommitteeRequest
+    | CommitteeRelease
+    | SchemaRequest
+    | SplitRequest
+    | InlineReceipt
+)

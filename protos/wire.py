@@ -18,6 +18,7 @@ from .bounds import (
     MAX_COMMITTEE_BYTES,
     MAX_EXAMPLES,
     MAX_FEATURES,
+    MAX_INLINE_BYTES,
     MAX_LABEL_BYTES,
     MAX_MASKED_BYTES,
     MAX_PEER_RECORD_BYTES,
@@ -47,6 +48,8 @@ from .messages import (
     Evaluation,
     Heartbeat,
     Hello,
+    InlineReceipt,
+    InlineUpdate,
     Outcome,
     ParcelTaken,
     ParcelWaits,
@@ -140,6 +143,9 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             return session_pb2.SiteMessage(ready=ready)
         case PrivacyReport():
             return session_pb2.SiteMessage(privacy_report=common_pb2.PrivacyReport(**asdict(message)))
+        case InlineUpdate(number, header, content):
+            update = session_pb2.InlineUpdate(number=number, header=upload_header_to_pb(header), content=content)
+            return session_pb2.SiteMessage(update=update)
         case TaskSchema():
             return session_pb2.SiteMessage(task_schema=session_pb2.TaskSchema(**asdict(message)))
 
@@ -184,6 +190,12 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             return _parse_privacy_report(message.privacy_report)
         case "ready":
             return Ready(work_from_pb(message.ready.work), require_digest(message.ready.model_sha256, "model_sha256"))
+        case "update":
+            header = upload_header_from_pb(message.update.header)
+            content = require_size(message.update.content, MAX_INLINE_BYTES, "an update on the session")
+            if len(content) != header.num_bytes:
+                raise ProtocolError(f"the update has {len(content)} bytes, but its header announces {header.num_bytes}")
+            return InlineUpdate(message.update.number, header, content)
         case "task_schema":
             reply = message.task_schema
             schema = require_size(reply.schema_json, MAX_SCHEMA_BYTES, "the description of a task")
@@ -204,6 +216,7 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
                 accepts_privacy_reports=message.accepts_privacy_reports,
                 addresses=message.addresses,
                 instance=message.instance,
+                accepts_inline_updates=message.accepts_inline_updates,
             )
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
@@ -227,7 +240,11 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
         case ParcelWaits():
             return session_pb2.ServerMessage(parcel_waits=session_pb2.ParcelWaits(label=message.label))
         case Watermark():
-            return session_pb2.ServerMessage(watermark=session_pb2.Watermark(**asdict(message)))
+            mark = session_pb2.Watermark(run=message.run, token=message.token, rewind=message.rewind)
+            return session_pb2.ServerMessage(watermark=mark)
+        case InlineReceipt(number, receipt):
+            reply = session_pb2.InlineReceipt(number=number, receipt=receipt_to_pb(receipt) if receipt else None)
+            return session_pb2.ServerMessage(receipt=reply)
         case PublishedRoster():
             return session_pb2.ServerMessage(roster=message.signed)
         case Delivery():
@@ -259,7 +276,11 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
                 welcome.accepts_privacy_reports,
                 tuple(map(printable, welcome.addresses[:MAX_ADDRESSES])),
                 welcome.instance,
+                welcome.accepts_inline_updates,
             )
+        case "receipt":
+            reply = message.receipt
+            return InlineReceipt(reply.number, receipt_from_pb(reply.receipt) if reply.HasField("receipt") else None)
         case "assignment":
             return assignment_from_pb(message.assignment)
         case "release":

@@ -181,7 +181,7 @@ async def _serving(
     grpc_server = grpc.aio.server(interceptors=[interceptor], options=[*SERVER_OPTIONS, *access.list_grpc_options()])
     enrolment_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(fed, authority), grpc_server)
     handler = SessionHandler(fed, queries, relay, RollbackGuard(fed, runs, read_pem(home.authority_key, "PRIVATE KEY")))
-    session_pb2_grpc.add_SessionServicer_to_server(SessionService(handler, access), grpc_server)
+    session_pb2_grpc.add_SessionServicer_to_server(SessionService(handler, access, intake), grpc_server)
     TransferService(fed, intake, relay, access).add_to(grpc_server)
     RelayService(fed, relay).add_to(grpc_server)
     CommitteeService(fed, access).add_to(grpc_server)

@@ -16,12 +16,13 @@ from ...errors import FoedusError, InvalidUpdate, SiteVeto, StaleRound
 from ...privacy.secagg.client.member import BufferedUpdate
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.config_digest import training_sha256
-from ...protos.messages import ActivityKind, Assignment, Phase, Work
+from ...protos.messages import ActivityKind, Assignment, Phase, Receipt, Work
 from ..policy import Policy, check_round
 from ..secagg.client import SecAggClient, compute_weight, read_update
 from ..secagg.steps import Update
 from ..storage.outbox import Outbox
 from ..transport.backoff import Backoff
+from ..transport.inline import InlineUploads
 from ..transport.payload import UploadPayload
 from ..transport.transfer import Connect, ProgressCallback, is_retryable, upload
 from .budget import PrivacyBudgets, log_spent
@@ -84,6 +85,7 @@ class Uploader:
     connect: Connect
     on_progress: ProgressCallback
     reporter: PrivacyReporter
+    inline: InlineUploads
 
     async def deliver(self, job: Job) -> None:
         """Upload a job's update, if the outbox has one, retrying after transient failures.
@@ -103,7 +105,7 @@ class Uploader:
             try:
                 outgoing = await self._mask(job, payload) if protected else payload
                 with job.timer.measure(ActivityKind.UPLOAD):
-                    receipt = await upload(self.connect, outgoing, self.on_progress)
+                    receipt = await self._upload(outgoing)
             except FoedusError as error:
                 if job.stop.is_set():
                     raise Interrupted from None
@@ -121,6 +123,10 @@ class Uploader:
             if not protected and not receipt.accepted:
                 self.outbox.release(work.run, work.round)
             return
+
+    async def _upload(self, payload: UploadPayload) -> Receipt:
+        receipt = await self.inline.upload(payload, self.on_progress)
+        return receipt or await upload(self.connect, payload, self.on_progress)
 
     async def _mask(self, job: Job, payload: UploadPayload) -> UploadPayload:
         """Mask an update once the other sites' shares have arrived. The result is the same within a session."""

@@ -1,4 +1,5 @@
 from foedus.protos.v1 import common_pb2 as _common_pb2
+from foedus.protos.v1 import transfer_pb2 as _transfer_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -21,7 +22,7 @@ OUTCOME_LATE: Outcome
 OUTCOME_CANCELLED: Outcome
 
 class SiteMessage(_message.Message):
-    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema")
+    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema", "update")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
@@ -32,6 +33,7 @@ class SiteMessage(_message.Message):
     READY_FIELD_NUMBER: _ClassVar[int]
     PRIVACY_REPORT_FIELD_NUMBER: _ClassVar[int]
     TASK_SCHEMA_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     heartbeat: Heartbeat
     refusal: Refusal
@@ -42,7 +44,26 @@ class SiteMessage(_message.Message):
     ready: Ready
     privacy_report: _common_pb2.PrivacyReport
     task_schema: TaskSchema
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ...) -> None: ...
+    update: InlineUpdate
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ...) -> None: ...
+
+class InlineUpdate(_message.Message):
+    __slots__ = ("number", "header", "content")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    header: _transfer_pb2.UploadHeader
+    content: bytes
+    def __init__(self, number: _Optional[int] = ..., header: _Optional[_Union[_transfer_pb2.UploadHeader, _Mapping]] = ..., content: _Optional[bytes] = ...) -> None: ...
+
+class InlineReceipt(_message.Message):
+    __slots__ = ("number", "receipt")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    receipt: _transfer_pb2.Receipt
+    def __init__(self, number: _Optional[int] = ..., receipt: _Optional[_Union[_transfer_pb2.Receipt, _Mapping]] = ...) -> None: ...
 
 class Ready(_message.Message):
     __slots__ = ("work", "model_sha256")
@@ -178,7 +199,7 @@ class Evaluation(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "schema_request", "split_request", "following")
+    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "schema_request", "split_request", "receipt", "following")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -192,6 +213,7 @@ class ServerMessage(_message.Message):
     COMMITTEE_RELEASE_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_REQUEST_FIELD_NUMBER: _ClassVar[int]
     SPLIT_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     assignment: Assignment
@@ -206,8 +228,9 @@ class ServerMessage(_message.Message):
     committee_release: CommitteeRelease
     schema_request: SchemaRequest
     split_request: SplitRequest
+    receipt: InlineReceipt
     following: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class SplitRequest(_message.Message):
     __slots__ = ("link", "site", "assignment")
@@ -278,7 +301,7 @@ class ParcelTaken(_message.Message):
     def __init__(self, sealed_sha256: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance")
+    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -286,6 +309,7 @@ class Welcome(_message.Message):
     ACCEPTS_PRIVACY_REPORTS_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_INLINE_UPDATES_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     unix_seconds: float
@@ -293,7 +317,8 @@ class Welcome(_message.Message):
     accepts_privacy_reports: bool
     addresses: _containers.RepeatedScalarFieldContainer[str]
     instance: int
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ...) -> None: ...
+    accepts_inline_updates: bool
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "patches", "model_content")

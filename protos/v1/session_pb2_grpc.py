@@ -6,8 +6,8 @@ from foedus.protos.v1 import session_pb2 as foedus_dot_protos_dot_v1_dot_session
 
 
 class SessionStub(object):
-    """One bidirectional stream per site carries control messages; models and updates use Transfer. Any message may be
-    repeated after a reconnection, and both sides tolerate duplicates.
+    """One bidirectional stream per site carries control messages; all but small models and updates use Transfer.
+    Any message may be repeated after a reconnection, and both sides tolerate duplicates.
     """
 
     def __init__(self, channel):
@@ -24,8 +24,8 @@ class SessionStub(object):
 
 
 class SessionServicer(object):
-    """One bidirectional stream per site carries control messages; models and updates use Transfer. Any message may be
-    repeated after a reconnection, and both sides tolerate duplicates.
+    """One bidirectional stream per site carries control messages; all but small models and updates use Transfer.
+    Any message may be repeated after a reconnection, and both sides tolerate duplicates.
     """
 
     def Open(self, request_iterator, context):
@@ -50,8 +50,8 @@ def add_SessionServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Session(object):
-    """One bidirectional stream per site carries control messages; models and updates use Transfer. Any message may be
-    repeated after a reconnection, and both sides tolerate duplicates.
+    """One bidirectional stream per site carries control messages; all but small models and updates use Transfer.
+    Any message may be repeated after a reconnection, and both sides tolerate duplicates.
     """
 
     @staticmethod

@@ -18,13 +18,14 @@ from ...errors import (
     VersionMismatch,
 )
 from ...protos.features import describe_missing_features
-from ...protos.messages import Assignment, Evaluation, Hello, Refusal, ServerMessage
+from ...protos.messages import Assignment, Evaluation, Hello, InlineUpdate, Refusal, ServerMessage
 from ...protos.v1 import session_pb2, session_pb2_grpc
 from ...protos.wire import site_message_from_pb
+from ..rounds.uploads import UploadReceiver
 from ..rounds.whole_models import adapt_assignment, translate_digest
 from ..sessions import LiveSession
 from .access import AccessControl, Caller, Context, caller
-from .outgoing import attach_model, encode_messages
+from .inline import attach_model, encode_messages, receive_update
 from .site_messages import SessionHandler
 
 SILENCE_SECONDS = 60.0  # idle timeout of a stream; after Hello, at least four heartbeat intervals
@@ -33,10 +34,11 @@ SILENCE_SECONDS = 60.0  # idle timeout of a stream; after Hello, at least four h
 class SessionService(session_pb2_grpc.SessionServicer):
     """gRPC transport for ``SessionHandler``, with one stream per site."""
 
-    def __init__(self, conversation: SessionHandler, access: AccessControl) -> None:
+    def __init__(self, conversation: SessionHandler, access: AccessControl, intake: UploadReceiver) -> None:
         self._handler = conversation
         self._fed = conversation.fed
         self._access = access
+        self._intake = intake
 
     async def Open(
         self, request_iterator: AsyncIterator[session_pb2.SiteMessage], context: Context
@@ -93,7 +95,11 @@ class SessionService(session_pb2_grpc.SessionServicer):
                 if isinstance(decoded, Evaluation):
                     sha256 = await translate_digest(self._fed, session.site, decoded.work, decoded.model_sha256)
                     decoded = replace(decoded, model_sha256=sha256)
-                if not session.closing:
+                if session.closing:
+                    return
+                if isinstance(decoded, InlineUpdate):
+                    session.send(await receive_update(self._fed, self._intake, session.site, decoded))
+                else:
                     self._handler.handle(session, decoded)
         except TimeoutError:
             session.closing = f"the site sent no message for {silence:g} s"

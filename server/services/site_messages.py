@@ -69,6 +69,7 @@ class SessionHandler:
                 accepts_privacy_reports=True,
                 addresses=fed.config.announced_addresses,
                 instance=fed.instance,
+                accepts_inline_updates=True,
             )
         )
         if self.rollbacks is not None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 
 from ...errors import AccessDenied, ProtocolError
-from ...protos.bounds import MAX_INLINE_BYTES, require_digest, require_size
+from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView, decode_upload, encode_chunk
 from ...protos.incoming import Admit, receive_next
 from ...protos.messages import Phase, Receipt, Work
@@ -87,18 +87,12 @@ class TransferService:
     async def Upload(
         self, request_iterator: AsyncIterator[ChunkView | transfer_pb2.UploadMessage], context: Context
     ) -> AsyncIterator[transfer_pb2.UploadReply]:
-        """Receive an update. The stream carries a header, a resume offset, chunks and a receipt, in that order.
-
-        A small update may come with its header, and then needs neither the offset nor chunks.
-        """
+        """Receive an update. The stream carries a header, a resume offset, chunks and a receipt, in that order."""
         site = caller.get().name
         first = await receive_next(request_iterator)
         if first is None or isinstance(first, ChunkView) or not first.HasField("header"):
             raise ProtocolError("an upload must begin with its header")
         header = upload_header_from_pb(first.header)
-        content = require_size(first.content, MAX_INLINE_BYTES, "an update that comes with its header")
-        if len(content) not in (0, header.num_bytes):
-            raise ProtocolError(f"the upload has {len(content)} bytes, but its header announces {header.num_bytes}")
         work = Work(header.run, header.round, Phase.TRAIN)
         if first.split_link:  # the update counts for the data site
             site = self._fed.split_relay.find_uploader(site, first.split_link, work)
@@ -109,16 +103,12 @@ class TransferService:
             yield transfer_pb2.UploadReply(receipt=receipt_to_pb(upload))
             return
         try:
-            if not content:
-                admit = bind_admission(self._fed, context, site)
-                async with admit(request_iterator, upload.file.received, upload.file.missing_bytes) as chunks:
-                    yield transfer_pb2.UploadReply(resume_offset=upload.file.received)
-                    async for chunk in chunks:
-                        self._intake.write(upload, chunk.offset, chunk.data)
-                        self._fed.activity.count_upload(caller.get().name, work, len(chunk.data))
-            elif rest := memoryview(content)[upload.file.received :]:
-                self._intake.write(upload, upload.file.received, rest)
-                self._fed.activity.count_upload(caller.get().name, work, len(content))
+            admit = bind_admission(self._fed, context, site)
+            async with admit(request_iterator, upload.file.received, upload.file.missing_bytes) as chunks:
+                yield transfer_pb2.UploadReply(resume_offset=upload.file.received)
+                async for chunk in chunks:
+                    self._intake.write(upload, chunk.offset, chunk.data)
+                    self._fed.activity.count_upload(caller.get().name, work, len(chunk.data))
             receipt = await self._intake.finish(upload)
         finally:
             self._intake.abandon(upload)

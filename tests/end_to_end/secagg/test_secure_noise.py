@@ -232,6 +232,7 @@ async def test_a_site_started_again_after_masking_sends_the_same_words(tmp_path,
         return await upload(connect, parcel, moved)
 
     monkeypatch.setattr(delivery, "upload", noted)
+    monkeypatch.setattr("foedus.client_sdk.transport.inline.MAX_INLINE_BYTES", 0)
     async with loopback(tmp_path) as local:
         homes = await sites_of(local, operator, VALUES)
         first = site_id(homes[0].signer().public_key().public_bytes_raw())

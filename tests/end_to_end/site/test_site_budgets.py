@@ -65,6 +65,7 @@ async def test_a_site_whose_budget_is_spent_says_so_and_the_run_goes_on_without_
         return await upload(connect, parcel, moved)
 
     monkeypatch.setattr(delivery, "upload", watched)
+    monkeypatch.setattr("foedus.client_sdk.transport.inline.MAX_INLINE_BYTES", 0)
     async with loopback(tmp_path) as local:
         homes += [
             await enrolled(local, "rich", source=PRIVATE),

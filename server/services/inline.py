@@ -1,4 +1,4 @@
-"""Encoding of a session's outgoing messages, with few writes to its stream."""
+"""Small models and updates on a site's session, and batches of its messages."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from pathlib import Path
 
 from ...errors import FoedusError
 from ...protos.bounds import MAX_INLINE_BYTES
-from ...protos.messages import INLINE_MODELS, Assignment, ServerMessage
+from ...protos.messages import INLINE_MODELS, Assignment, InlineReceipt, InlineUpdate, Receipt, ServerMessage
 from ...protos.v1 import session_pb2
 from ...protos.wire import server_message_to_pb
 from ..federation import Federation
+from ..rounds.uploads import UploadReceiver
+from ..run_files import fetch_layout
 from ..sessions import LiveSession
 
 BATCH_BYTES = 64 << 10  # messages are joined up to this size
@@ -37,6 +39,24 @@ def attach_model(fed: Federation, session: LiveSession, assignment: Assignment) 
         fed.activity.count_download(session.site, assignment.work, len(content))
         return replace(assignment, model_content=content)
     return assignment
+
+
+async def receive_update(fed: Federation, intake: UploadReceiver, site: str, update: InlineUpdate) -> InlineReceipt:
+    """Receive an update like a stream with one chunk. After an error, the site repeats it as a stream."""
+    try:
+        await fetch_layout(fed, site, update.header.work)
+        upload = await intake.begin(site, update.header)
+        if isinstance(upload, Receipt):
+            return InlineReceipt(update.number, upload)
+        try:
+            if rest := memoryview(update.content)[upload.file.received :]:
+                intake.write(upload, upload.file.received, rest)
+            fed.activity.count_upload(site, update.header.work, len(update.content))
+            return InlineReceipt(update.number, await intake.finish(upload))
+        finally:
+            intake.abandon(upload)
+    except FoedusError:
+        return InlineReceipt(update.number, None)
 
 
 def encode_messages(messages: list[ServerMessage]) -> Iterator[session_pb2.ServerMessage]:
