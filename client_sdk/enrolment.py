@@ -7,6 +7,7 @@ server before anything is sent. Joining is idempotent: after a crash, the same i
 from __future__ import annotations
 
 import asyncio
+import random
 import shutil
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
@@ -45,6 +46,7 @@ from .transport.rpc import translate_rpc_errors
 from .transport.transfer import DOWNLOADS
 
 POLL_SECONDS: Final = 5.0  # interval between requests while approval is pending
+RATE_LIMIT_RETRIES: Final = 24
 CALL_SECONDS: Final = 30.0  # timeout of each RPC
 
 
@@ -76,6 +78,7 @@ async def join(
         TokenRefused, NotApproved: the server rejected the request.
         PeerUntrusted: the server does not match the invitation, or returned a wrong certificate.
         ServerUnreachable: the first call failed; later calls are retried.
+        RateLimited: the server was too busy for about two minutes.
     """
     tasks = tasks or {}
     if not verify_issued(invitation.authority_pem, invitation.authority_pem):
@@ -242,11 +245,16 @@ async def _poll_certificate(
         request_pem=new_request(key, invitation.name).decode(),
         signing_key=signing_key,
     )
-    waiting = False
+    waiting, num_limited = False, 0
     while True:
         try:
             certificate = await _request_certificate(invitation, request, clock, connect)
-        except (ServerUnreachable, Draining, RateLimited):
+        except RateLimited:  # sites that join from one address share its limit
+            if not waiting and (num_limited := num_limited + 1) > RATE_LIMIT_RETRIES:
+                raise
+            await sleep(POLL_SECONDS * random.uniform(0.5, 1.5))
+            continue
+        except (ServerUnreachable, Draining):
             if not waiting:
                 raise
             certificate = b""

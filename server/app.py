@@ -42,6 +42,7 @@ from .database import Store
 from .federation import Federation
 from .gossip.relay import Relay
 from .hosting.binding import open_bound_store
+from .monitoring.open_files import raise_open_file_limit, warn_if_too_few_files
 from .monitoring.service import abort_start_on, run_as_service
 from .monitoring.status import Status, serve_status
 from .objects.lifecycle import open_files
@@ -113,6 +114,7 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
     """
     share_one_heap()
     tune_collector()
+    raise_open_file_limit()
     async with run_as_service() as service, _open_home(home, config) as status:
         if config.database is None:
             with closing(open_bound_store(home, config)) as own:
@@ -198,6 +200,7 @@ async def _serving(
     standby_page, status.metrics = status.metrics, partial(metrics_page, fed, asyncio.get_running_loop())
     await grpc_server.start()
     server = Server(fed, runs, port, status.port, draining)
+    warn_if_too_few_files(len(fed.registry.active_sites()))
     suspend_distrusted(fed)
     runs.recover()
     queries.recover()

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import io
 import os
-import resource
 import shutil
 import sqlite3
 import tempfile
@@ -29,6 +28,7 @@ from ..database.migrations import MIGRATIONS
 from ..database.tables import copy_tables
 from ..hosting.binding import open_bound_store, require_binding, require_database_file
 from ..hosting.config_file import strip_urls
+from ..monitoring.open_files import raise_open_file_limit
 from ..objects.client import ObjectClient
 from ..storage.audit_log import verify_audit_log
 from ..storage.records import ALIVE
@@ -67,7 +67,7 @@ def create_backup(home: ServerHome, path: Path, clock: Clock) -> Backup:
         config = home.read_config()
         require_database_file(home, config)
         header = Header(config.federation, __version__, clock.now())
-        _raise_open_file_limit()
+        raise_open_file_limit()
         with tempfile.TemporaryDirectory(prefix=".foedus-backup-", dir=path.parent) as name, ExitStack() as stack:
             database, archive = Path(name) / "foedus.db", Path(name) / "archive"
             files, missing = _take_snapshot(home, config, database, stack, clock)
@@ -102,12 +102,6 @@ def _require_paths(home: ServerHome, path: Path) -> None:
         raise ConfigError(f"there is no folder {path.parent}", hint="create it, or choose another path")
     if home.folder.resolve() in path.resolve().parents:
         raise ConfigError(f"{path} is inside the server's home", hint="write the backup to another folder or disk")
-
-
-def _raise_open_file_limit() -> None:
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def _take_snapshot(

@@ -1,4 +1,5 @@
 import itertools
+from contextlib import nullcontext
 
 import pytest
 from foedus.client_sdk import enrolment as enrol
@@ -9,7 +10,15 @@ from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.task_source import code_sha256
 from foedus.core.clock import SystemClock
 from foedus.core.configuration import load
-from foedus.errors import ConfigError, EnrolmentError, NotApproved, PeerUntrusted, ServerUnreachable, TokenRefused
+from foedus.errors import (
+    ConfigError,
+    EnrolmentError,
+    NotApproved,
+    PeerUntrusted,
+    RateLimited,
+    ServerUnreachable,
+    TokenRefused,
+)
 from foedus.privacy.pki import certificates as c
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.invitation import Invitation
@@ -93,6 +102,22 @@ async def test_waiting_outlasts_a_restart_of_the_server(federation, home):
     async with fed.running() as address:
         await join(fed.invitation(address), home, clock=CLOCK, sleep=Sleeper(), connect=connect)
     assert len(attempts) == 3
+
+
+@pytest.mark.parametrize("refusals", [2, enrol.RATE_LIMIT_RETRIES + 1])
+async def test_joining_retries_while_the_address_is_rate_limited(federation, home, refusals):
+    fed, sleep, shown = federation(), Sleeper(), []
+
+    def connect(address, **credentials):
+        if len(sleep.slept) < refusals:
+            raise RateLimited("rate limit exceeded")
+        return enrol.secure_channel(address, **credentials)
+
+    async with fed.running() as address:
+        with pytest.raises(RateLimited) if refusals > enrol.RATE_LIMIT_RETRIES else nullcontext():
+            await join(fed.invitation(address), home, clock=CLOCK, pending=shown.append, sleep=sleep, connect=connect)
+    assert home.certificate.exists() == (refusals == 2)
+    assert not shown
 
 
 async def test_nobody_at_the_address(federation, home):

@@ -1,0 +1,29 @@
+"""The process's limit on open files, which bounds the number of sites that a server can serve."""
+
+from __future__ import annotations
+
+import logging
+import resource
+from contextlib import suppress
+
+from ...core.logs import log_event
+
+log = logging.getLogger(__name__)
+
+FILES_PER_SITE = 3  # its connection, an upload and a download
+OTHER_FILES = 256
+
+
+def raise_open_file_limit() -> None:
+    """Raise the soft limit, which is often 1,024, to the hard limit."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def warn_if_too_few_files(num_sites: int) -> None:
+    """Log a warning if this many sites may exhaust the limit."""
+    limit, needed = resource.getrlimit(resource.RLIMIT_NOFILE)[0], FILES_PER_SITE * num_sites + OTHER_FILES
+    if 0 <= limit < needed:
+        hint = "raise the hard limit (LimitNOFILE under systemd, --ulimit nofile under Docker) and restart the server"
+        log_event(log, "open_file_limit_low", logging.WARNING, limit=limit, needed=needed, sites=num_sites, hint=hint)
