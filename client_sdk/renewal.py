@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -30,6 +31,8 @@ log = logging.getLogger(__name__)
 # The wall clock is polled because a long sleep would not count the time for which the machine is suspended. The pause
 # also prevents a busy loop if a wrong clock makes every certificate appear due.
 TICK_SECONDS: Final = 1.0
+# A diagnosis opens a second connection. It waits after a lost session, or a server's restart would get twice the load.
+DIAGNOSIS_DELAY_SECONDS: Final = (10.0, 30.0)
 UNSUPPORTED: Final = (AccessDenied, VersionMismatch)  # the responses of a server without ``Enrolment.Recover``
 
 
@@ -52,6 +55,8 @@ class CertificateKeeper:
     listens: bool = False
     _credentials: Credentials = field(init=False)  # those of the current channel
     _failed: bool = False
+    _was_connected: bool = False
+    _quiet_until: float = 0.0  # monotonic time before which a valid certificate needs no diagnosis
     _problem: str = ""
 
     @property
@@ -60,7 +65,12 @@ class CertificateKeeper:
         return "" if self.connected.is_set() else self._problem
 
     def note_failure(self, failure: FoedusError | None) -> None:
-        """Note the end of a session, so that its cause is diagnosed unless the site reconnects at once."""
+        """Note the end of a session, so that its cause is diagnosed unless the site reconnects soon."""
+        if isinstance(failure, CertificateExpired):
+            self._quiet_until = 0.0
+        elif self._was_connected and isinstance(failure, ConnectionFailed):
+            self._quiet_until = time.monotonic() + random.uniform(*DIAGNOSIS_DELAY_SECONDS)
+        self._was_connected = False
         self._failed = self._failed or isinstance(failure, ConnectionFailed | CertificateExpired)
 
     async def run(self) -> None:
@@ -73,8 +83,9 @@ class CertificateKeeper:
             await asyncio.sleep(TICK_SECONDS)
             certificate = self._credentials.certificate_pem
             if self.connected.is_set():
-                self._failed, self._problem = False, ""
-            if self._failed and time.monotonic() >= next_check:
+                self._failed, self._problem, self._was_connected = False, "", True
+            may_check = self._failed and (time.monotonic() >= self._quiet_until or expires(certificate) <= time.time())
+            if may_check and time.monotonic() >= next_check:
                 await self._check()
                 next_check = time.monotonic() + POLL_SECONDS
             elif (due_now or time.time() >= renew_at(certificate)) and time.monotonic() >= next_renewal:
