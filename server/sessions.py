@@ -11,7 +11,9 @@ from ..protos.messages import BATCHES, SPLIT_WORKER, Hello, ServerMessage, TaskS
 
 MAX_QUEUED = 256  # outgoing messages per site
 FEW_SITES = 20
+MANY_SITES = 100
 ARRIVAL_SECONDS = 1.0
+SCAN_SECONDS_PER_SITE = 0.001  # between scans; a scan takes about a hundredth of this
 
 
 @dataclass(slots=True, eq=False)
@@ -69,6 +71,7 @@ class Sessions:
         self.address: Callable[[str, ServerMessage], ServerMessage] = lambda _site, message: message
         self._live: dict[str, LiveSession] = {}
         self._changed = asyncio.Event()
+        self._next_scan = 0.0  # in the event loop's time
 
     def open(self, session: LiveSession) -> None:
         """Register a session and end the one it replaces."""
@@ -158,6 +161,14 @@ class Sessions:
                 async with asyncio.timeout(ARRIVAL_SECONDS):
                     while len(self) < num_before + num_missing // 2:
                         await self.wait_for_change()
+
+    async def wait_to_scan(self, num_sites: int) -> None:
+        """Space out scans of a large federation's sites, which a waiting run would repeat for every reconnection."""
+        if num_sites > MANY_SITES:
+            loop = asyncio.get_running_loop()
+            if (seconds := self._next_scan - loop.time()) > 0:
+                await asyncio.sleep(seconds)
+            self._next_scan = loop.time() + min(ARRIVAL_SECONDS, num_sites * SCAN_SECONDS_PER_SITE)
 
     def _announce_change(self) -> None:
         self._changed.set()

@@ -87,6 +87,7 @@ async def _wait_for_sites(fed: Federation, stored: StoredQuery, work: Work) -> l
         with suppress(TimeoutError):
             async with asyncio.timeout(left):
                 await fed.sessions.wait_for_change()
+                await fed.sessions.wait_to_scan(len(wanted))
 
 
 def _list_eligible(fed: Federation, stored: StoredQuery, work: Work) -> list[str]:

@@ -192,6 +192,7 @@ async def _sample_cohort(
         except TimeoutError:
             raise TooFewSites(f"round {number}: {text} after {plan.cohort.patience_seconds} s") from None
         await fed.sessions.wait_for_arrivals(num_before, num_missing)
+        await fed.sessions.wait_to_scan(len(fed.registry.active_sites()))
 
 
 def _shrink_cohort(plan: Plan, num_available: int) -> list[Cohort]:

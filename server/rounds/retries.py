@@ -135,6 +135,7 @@ async def wait_for_sites(
             async with asyncio.timeout(seconds):
                 await fed.sessions.wait_for_change()
                 await fed.sessions.wait_for_arrivals(num_before, num_missing)
+                await fed.sessions.wait_to_scan(len(fed.registry.active_sites()))
 
 
 def pause_run(fed: Federation, run: Run, reason: str) -> NoReturn:

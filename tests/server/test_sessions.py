@@ -9,6 +9,7 @@ from foedus.protos.messages import Hello, Outcome, Phase, Release, TaskOffer, Wo
 from foedus.server.services.access import ALLOWED, TokenBucket
 from foedus.server.services.session import is_compatible
 from foedus.server.sessions import MAX_QUEUED, LiveSession, Sessions
+from foedus.simulations.virtual.loop import run_virtually
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -79,6 +80,19 @@ async def test_every_change_wakes_whoever_waits():
         assert not waiting.done()
         change()
         await waiting
+
+
+@pytest.mark.parametrize(("num_sites", "expected"), [(100, [0, 0, 0]), (500, [0, 0.5, 1]), (5000, [0, 1, 2])])
+def test_scans_are_spaced_out_only_in_large_federations(num_sites, expected):
+    async def scan():
+        sessions, loop, times = Sessions(), asyncio.get_running_loop(), []
+        started = loop.time()
+        for _ in range(3):
+            await sessions.wait_to_scan(num_sites)
+            times.append(loop.time() - started)
+        return times
+
+    assert run_virtually(scan()) == pytest.approx(expected)
 
 
 class TestBucket:
