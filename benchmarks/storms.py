@@ -16,7 +16,7 @@ from typing import Any
 
 from support.load.federation import open_federation
 from support.load.storms import SCENARIOS, Storms
-from support.report import make_parser, print_json, table
+from support.report import make_parser, print_json, table, update_page
 from support.timing import machine
 
 
@@ -45,12 +45,15 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10.0, help="shortest duration of each scenario")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=SCENARIOS, help="the scenarios to run")
     parser.add_argument("--cache", type=Path, help="a folder that keeps enrolled homes for later runs")
+    parser.add_argument("--page", type=Path, help="a results page whose table to replace")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # stops the server and removes the homes
     with open_federation(options.sites, cache=options.cache) as federation:
         storms = Storms(federation, options.seconds)
         rows = [storms.measure_idle()]
         rows += [storms.measure(scenario, rows[0]["seconds"]) for scenario in options.only]
+    if options.page:
+        update_page(options.page, "storms", f"With {options.sites:,} sites:\n\n{format_rows(rows)}")
     if options.json:
         print_json("storms", {"sites": options.sites, "seconds": options.seconds}, machine(), rows)
     else:

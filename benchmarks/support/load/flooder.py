@@ -106,7 +106,8 @@ async def main(kind: str, port: int, home: Path) -> None:
 
     def exit_with_parent() -> None:
         os.read(0, 1)
-        print(flooder.attempts, flush=True)
+        with contextlib.suppress(BrokenPipeError):
+            print(flooder.attempts, flush=True)
         os._exit(0)
 
     threading.Thread(target=exit_with_parent, daemon=True).start()

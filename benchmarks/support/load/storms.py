@@ -25,6 +25,7 @@ from .federation import LoadFederation
 
 PAUSE_SECONDS = 0.021  # between the operator's calls, which keeps them within the default rate limit
 NICENESS = 19  # of the load generators, relative to the server and the operator
+QUEUE_SECONDS = 15.0  # longest wait for the sites' connections, which time out after 20 s
 FLOODS = tuple(flooder.CONCURRENCY)
 SCENARIOS = ("rounds", "reconnection", *FLOODS)
 
@@ -70,7 +71,7 @@ class Storms:
         with self._flood(scenario, extra):
             while not runs or time.monotonic() < started + self.seconds:
                 if scenario == "reconnection":
-                    latencies += self._reconnect(runs)
+                    latencies += self._reconnect(runs, extra)
                 else:
                     runs.append(federation.start_run(1, max_failed_rounds=0))
                     latencies += self._probe(runs[-1], _has_ended)
@@ -79,7 +80,7 @@ class Storms:
         federation.check_model(runs[-1], 1)
         return _summarise(scenario, latencies, idle_seconds, rounds=len(runs), round_seconds=seconds, **extra)
 
-    def _reconnect(self, runs: list[str]) -> list[float]:
+    def _reconnect(self, runs: list[str], extra: dict[str, Any]) -> list[float]:
         """Kill the server in an open round, and let its successor find every site's connection in its listen queue."""
         federation, hosts = self.federation, [self.federation.processes[host] for host in self._hosts]
 
@@ -87,9 +88,10 @@ class Storms:
             with _suspend([federation.processes["server"]]):
                 for host in hosts:
                     host.send_signal(signal.SIGCONT)
-                deadline = time.monotonic() + 10
+                deadline = time.monotonic() + QUEUE_SECONDS
                 while _count_connections(federation.port) <= len(federation.sites) and time.monotonic() < deadline:
                     time.sleep(0.1)
+                extra["queued_connections"] = _count_connections(federation.port) - 1  # one is the operator's
 
         with _suspend(hosts):
             runs.append(federation.start_run(1, max_failed_rounds=0))
