@@ -20,6 +20,7 @@ import numpy.typing as npt
 from .errors import ConfigError, LayoutMismatch
 
 MAX_TENSORS = 100_000
+_SCAN_VALUES = 1 << 18  # per block, so that its mask stays in the cache
 MAX_NAME_LENGTH = 512
 MAX_VALUES = 1 << 40  # scalar values in one model
 RESERVED_NAME = "__metadata__"  # reserved by safetensors
@@ -223,12 +224,12 @@ def stored_bytes(tensor: TensorSpec) -> int:
 
 def first_not_finite(values: npt.NDArray[Any]) -> int | None:
     """Return the index of the first NaN or infinity, or None."""
-    # A finite sum proves that all values are finite, and is faster to compute than a mask.
-    with np.errstate(over="ignore", invalid="ignore"):
-        if np.isfinite(values.sum()):
-            return None
-    bad = np.flatnonzero(~np.isfinite(values))
-    return int(bad[0]) if bad.size else None
+    flat = values.reshape(-1)
+    for start in range(0, flat.size, _SCAN_VALUES):
+        finite = np.isfinite(flat[start : start + _SCAN_VALUES])
+        if not finite.all():
+            return start + int(finite.argmin())
+    return None
 
 
 def names(tensors: Iterable[TensorSpec]) -> tuple[str, ...]:

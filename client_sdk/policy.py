@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import time
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, NonNegativeInt, PositiveInt, field_validator, model_validator
 
@@ -280,6 +280,8 @@ class Policy(Settings):
         peers: The sites allowed as gossip peers. Each name, or "*" for all sites, maps to a signing key ID or to "any"
             key on the operator's roster.
     """
+
+    _cached: ClassVar[bool] = True  # the file is read several times per job
 
     tasks: dict[Name, TaskPolicy] = Field(default_factory=dict)
     datasets: dict[Name, DatasetSettings] = Field(default_factory=dict)

@@ -1,7 +1,8 @@
-"""Tuning of glibc's allocator, which keeps resident memory low, and of the garbage collector.
+"""Tuning of glibc's allocator, which keeps resident memory and page faults low, and of the garbage collector.
 
 Many threads allocate megabyte-sized chunks. glibc gives each thread an arena that rarely shrinks, which would nearly
-double the server's size within a hundred rounds. These calls are skipped if the C library lacks them.
+double the server's size within a hundred rounds. It also returns each such chunk to the kernel, which must clear new
+pages for the next one. These calls are skipped if the C library lacks them.
 """
 
 from __future__ import annotations
@@ -10,20 +11,41 @@ import ctypes
 import gc
 from contextlib import suppress
 
-M_ARENA_MAX = -8  # mallopt() parameter number, from glibc's malloc.h
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # mallopt() parameter numbers, from glibc's malloc.h
+REUSED_BLOCK_BYTES = 32 << 20  # larger allocations are mapped one by one; glibc's own adaptive limit ends here too
+SPARE_BYTES = 32 << 20  # free memory that the heap may keep for reuse
 YOUNG_OBJECTS = 10_000  # net allocations between garbage collections
 
 
+class _HeapStatistics(ctypes.Structure):
+    """glibc's ``struct mallinfo2``, in which ``free_bytes`` is ``fordblks``."""
+
+    _fields_ = (("before", ctypes.c_size_t * 8), ("free_bytes", ctypes.c_size_t), ("after", ctypes.c_size_t))
+
+
 def share_one_heap() -> None:
-    """Make all threads use one malloc arena. Call this before starting any thread."""
+    """Make all threads use one malloc arena that reuses transfer buffers. Call this before starting any thread."""
     with suppress(AttributeError, OSError):
-        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(M_ARENA_MAX, 1)
+        mallopt(M_MMAP_THRESHOLD, REUSED_BLOCK_BYTES)
+        mallopt(M_TRIM_THRESHOLD, SPARE_BYTES)
 
 
 def trim_heap() -> None:
     """Return free heap memory to the operating system."""
     with suppress(AttributeError, OSError):
         ctypes.CDLL(None).malloc_trim(0)
+
+
+def trim_large_heap() -> None:
+    """Call ``trim_heap`` if more than ``SPARE_BYTES`` are free. Less is kept for the next round's buffers."""
+    with suppress(AttributeError, OSError):
+        statistics = ctypes.CDLL(None).mallinfo2
+        statistics.restype = _HeapStatistics
+        if statistics().free_bytes <= SPARE_BYTES:
+            return
+    trim_heap()
 
 
 def tune_collector() -> None:

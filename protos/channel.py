@@ -19,14 +19,19 @@ KEEPALIVE_MS: Final = 20_000
 # as the TLS server name (SNI).
 SERVER_NAME: Final = "foedus.server"
 
-_MESSAGES: Final = (
+_SHARED: Final = (
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    # Fewer frames cost less CPU. Much larger ones would delay window updates on a slow link until pings time out.
+    ("grpc.http2.max_frame_size", 64 << 10),
+    # Encrypt and decrypt in the thread that has the data. Handing it to another thread costs more than it saves.
+    ("grpc.secure_endpoint.encryption_offload_threshold", 2 * MAX_MESSAGE_BYTES),
+    ("grpc.secure_endpoint.decryption_offload_threshold", 2 * MAX_MESSAGE_BYTES),
 )
 
 # HTTP proxies (https_proxy, no_proxy) are followed, as is gRPC's default.
 CHANNEL_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
-    *_MESSAGES,
+    *_SHARED,
     ("grpc.ssl_target_name_override", SERVER_NAME),
     # A fixed window: the pings that probe for bandwidth would time out behind a download on a slow link.
     ("grpc.http2.bdp_probe", 0),
@@ -49,7 +54,7 @@ SERVER_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     # A fixed window bounds the memory of each stream. Uploads that need more use several connections (see ``link``).
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", UPLOAD_WINDOW_BYTES),
-    *_MESSAGES,
+    *_SHARED,
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     # Longer than the channel's, because the server's ping may wait behind the channel's larger window.
     ("grpc.keepalive_timeout_ms", 40_000),

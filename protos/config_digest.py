@@ -37,7 +37,8 @@ def evaluation_sha256(assignment: Assignment) -> str:
 
 def _fields(assignment: Assignment) -> dict[str, Any]:
     plans = {name: plan and plan.model_dump(mode="json") for name, plan in _plans(assignment).items()}
-    fields = asdict(replace(assignment, peers=None, committee=None)) | plans
+    uncopied: dict[str, Any] = dict.fromkeys((*plans, "evaluation", "peers", "committee"))  # asdict copies deeply
+    fields = asdict(replace(assignment, **uncopied)) | plans
     del fields["evaluation"], fields["metric"]  # they do not affect training, and older sites do not know them
     del fields["peers"]  # it does not affect training, and is unset under secure aggregation
     del fields["committee"]  # it contains these digests, and changes between the stages of a round

@@ -70,7 +70,9 @@ class IncomingFile:
         if offset + len(data) > self.num_bytes:
             raise ProtocolError(f"file transfer: received more bytes than the {self.num_bytes} announced")
         with storage_errors("receiving a file"):
-            self.file.write(data)
+            written = 0
+            while written < len(data):  # an unbuffered write stops short when the disk fills up
+                written += self.file.write(data[written:])
         self.digest.update(data)
         self.received += len(data)
 

@@ -21,7 +21,8 @@ WIDE_WINDOW_BYTES: Final = 32 << 20
 MAX_UPLOAD_STREAMS: Final = 32
 # Shorter round trips need no further connections. Longer ones are taken for a busy server.
 MIN_ROUND_TRIP_SECONDS, MAX_ROUND_TRIP_SECONDS = 0.02, 0.6
-FULL_SHARE: Final = 0.6  # a window counts as the bottleneck once this share of it is in flight
+PLANNED_SHARE: Final = 0.6  # of a window; with more in flight, the next transfer gets further windows
+FIRST_UPLOAD_STREAMS: Final = 8  # if downloads have shown a fast link before the first upload
 
 
 @dataclass(slots=True)
@@ -30,37 +31,41 @@ class LinkEstimate:
 
     Attributes:
         round_trip_seconds: The shortest time that the server has taken to reply.
-        upload_streams: The number of connections with which the next upload starts.
+        upload_streams: The number of connections with which the next upload starts; 0 before the first.
         max_upload_streams: 1 if the server does not support stripes.
         wide_downloads: Whether downloads need the larger window.
     """
 
     round_trip_seconds: float = math.inf
-    upload_streams: int = 1
+    upload_streams: int = 0
     max_upload_streams: int = MAX_UPLOAD_STREAMS
     wide_downloads: bool = False
+
+    def plan_upload(self) -> int:
+        """Return the number of connections with which to start an upload."""
+        return self.upload_streams or (FIRST_UPLOAD_STREAMS if self.wide_downloads else 1)
 
     def record_round_trip(self, seconds: float) -> None:
         """Record the time between a request and its first reply."""
         self.round_trip_seconds = min(self.round_trip_seconds, seconds)
 
-    def count_full_windows(self, num_bytes: int, seconds: float, window_bytes: int) -> float:
-        """Return the number of windows that a transfer of ``num_bytes`` in ``seconds`` has kept full."""
+    def count_windows(self, num_bytes: int, seconds: float, window_bytes: int) -> float:
+        """Return the number of windows that a transfer of ``num_bytes`` in ``seconds`` has kept in flight."""
         if not MIN_ROUND_TRIP_SECONDS <= self.round_trip_seconds < math.inf:
             return 0.0
         round_trip = min(self.round_trip_seconds, MAX_ROUND_TRIP_SECONDS)
-        return num_bytes * round_trip / max(seconds, round_trip) / (FULL_SHARE * window_bytes)
+        return num_bytes * round_trip / max(seconds, round_trip) / window_bytes
 
     def record_upload(self, num_bytes: int, seconds: float) -> None:
         """Record the time from an upload's first chunk to its receipt."""
         if num_bytes > 2 * UPLOAD_WINDOW_BYTES:
-            windows = self.count_full_windows(num_bytes, seconds - self.round_trip_seconds, UPLOAD_WINDOW_BYTES)
-            self.upload_streams = min(self.max_upload_streams, int(windows) + 1)
+            windows = self.count_windows(num_bytes, seconds - self.round_trip_seconds, UPLOAD_WINDOW_BYTES)
+            self.upload_streams = min(self.max_upload_streams, int(windows / PLANNED_SHARE) + 1)
 
     def record_download(self, num_bytes: int, seconds: float) -> None:
-        """Record the time from a download's first chunk to its last."""
+        """Record the time from a download's first chunk to its latest."""
         if num_bytes > 2 * DOWNLOAD_WINDOW_BYTES:
-            self.wide_downloads = self.count_full_windows(num_bytes, seconds, DOWNLOAD_WINDOW_BYTES) >= 1
+            self.wide_downloads = self.count_windows(num_bytes, seconds, DOWNLOAD_WINDOW_BYTES) >= PLANNED_SHARE
 
 
 class AdaptiveChannel(grpc.aio.Channel):
@@ -145,3 +150,8 @@ class AdaptiveChannel(grpc.aio.Channel):
 def find_estimate(channel: grpc.aio.Channel) -> LinkEstimate:
     """Return a channel's estimate, or an unused one if the channel does not adapt."""
     return channel.estimate if isinstance(channel, AdaptiveChannel) else LinkEstimate()
+
+
+def select_download_connection(channel: grpc.aio.Channel) -> grpc.aio.Channel:
+    """Return the best connection of any channel for a download."""
+    return channel.select_download_connection() if isinstance(channel, AdaptiveChannel) else channel

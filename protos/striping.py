@@ -27,6 +27,7 @@ TOKEN_KEY: Final = "foedus-upload"  # noqa: S105  (the name of a metadata entry)
 UPLOAD_CHUNK_BYTES: Final = UPLOAD_WINDOW_BYTES - 64
 IN_FLIGHT_BYTES: Final = 2 * UPLOAD_WINDOW_BYTES  # the most that a stream can have sent and the server not received
 GROWTH: Final = 8  # factor on the number of streams while their windows are the bottleneck
+CONNECT_ROUND_TRIPS: Final = 3  # until a new stripe can send: TCP, TLS and its admission
 VERDICT_SECONDS: Final = 2.0  # after a stripe has broken, the main stream may still bring the server's reason
 _UNSUPPORTED: Final = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNIMPLEMENTED)
 
@@ -107,8 +108,8 @@ class UploadSender:
         elif self.started:
             estimate.record_upload(self._offset - self._start[0], time.monotonic() - self._start[1])
         if self._num_refused:
-            estimate.upload_streams = min(estimate.upload_streams, self._num_streams)
-        await self._channel.close_stripe_connections(estimate.upload_streams - 1)
+            estimate.upload_streams = min(estimate.plan_upload(), self._num_streams)
+        await self._channel.close_stripe_connections(estimate.plan_upload() - 1)
 
     def _grow(self) -> None:
         """Add stripes if the bytes that the server has certainly received show that the windows are full."""
@@ -116,8 +117,9 @@ class UploadSender:
             return
         offset, since = self._changed
         received = self._offset - offset - self._num_streams * IN_FLIGHT_BYTES
-        windows = self._channel.estimate.count_full_windows(received, time.monotonic() - since, UPLOAD_WINDOW_BYTES)
-        if windows >= self._num_streams:
+        windows = self._channel.estimate.count_windows(received, time.monotonic() - since, UPLOAD_WINDOW_BYTES)
+        remaining = (self._num_bytes - self._offset) / UPLOAD_WINDOW_BYTES
+        if self._num_streams <= windows < remaining / CONNECT_ROUND_TRIPS:
             self.open_stripes(GROWTH * self._num_streams)
 
     async def _send_stripe(self, channel: AdaptiveChannel, index: int) -> None:
@@ -162,7 +164,7 @@ async def open_upload(
     sender, succeeded = UploadSender(striped, num_bytes, read, moved), False
     if striped:
         striped.striping = True
-        sender.open_stripes(striped.estimate.upload_streams)
+        sender.open_stripes(striped.estimate.plan_upload())
     try:
         yield sender
         succeeded = True

@@ -60,6 +60,10 @@ class FedAvg:
         return ()
 
     def step(self, params_C: Block, mean_C: Block, states: States) -> tuple[Block, States]:
+        if self.learning_rate == 1 and params_C.dtype == mean_C.dtype == np.float32:
+            # float64 has over twice the digits of float32, so rounding a sum through it never changes the result.
+            with np.errstate(over="ignore"):
+                return params_C + mean_C, states
         return _apply_step(params_C, self.learning_rate, _to_float64(mean_C)), states
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
 
-from ...core.files import atomic_write
+from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
 from ...frozen_base import FrozenBase, Manifest, locate_tensors
 from ...modelfile import Model, ModelFile, parse_round_model, write_round_model
@@ -88,7 +88,7 @@ class StoredModel:
 
     def _read_file(self) -> Model:
         if self.content is None:
-            return ModelFile.open(self.path).read()
+            return ModelFile.open(self.path).read(mapped=True)
         return parse_round_model(base64.b64decode(self.content), self.path)
 
 
@@ -123,6 +123,8 @@ class TrainUpdate(Call[Summary]):
             save_local_buffers(result.model, self.buffers.folder, self.buffers.work)
         digest = hashlib.sha256()
         with atomic_write(self.output, mode=0o600, durable=False) as file:  # the outbox detects a damaged file
+            if self.compressor is None:
+                preallocate(file, received.layout.update_bytes)
             for block in encode_upload(received, result, self.compressor, state, self.job.seed):
                 digest.update(block)
                 file.write(block)

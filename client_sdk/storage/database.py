@@ -98,7 +98,7 @@ def _use_rollback_journal(db: sqlite3.Connection, path: Path) -> None:
     # In exclusive mode SQLite rebuilds the log's index in memory, instead of mapping a file that another host wrote.
     db.execute("PRAGMA locking_mode = EXCLUSIVE")
     db.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-    db.execute("PRAGMA journal_mode = TRUNCATE")
+    db.execute("PRAGMA journal_mode = PERSIST")  # reusing the journal's blocks spares each sync a metadata update
     db.execute("PRAGMA locking_mode = NORMAL")
     with suppress(OSError):
         path.with_name(f"{path.name}-shm").unlink()

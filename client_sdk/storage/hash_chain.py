@@ -39,6 +39,7 @@ class ChainedFile(Generic[T]):
     entries: list[T] = field(default_factory=list)
     hashes: list[bytes] = field(default_factory=list)
     _num_bytes: int = 0  # length of the verified prefix, which is not read again
+    _synced_inode: int | None = None  # of the file whose folder entry is known to be durable
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -72,12 +73,15 @@ class ChainedFile(Generic[T]):
         digest = hash_line(self.last, text)
         written = b"%s %s\n" % (digest.hex().encode(), text)
         with storage_errors(f"writing {self.path}"), open(self.path, "ab", opener=_open_private) as file:
-            file.truncate(self._num_bytes)
+            if file.tell() != self._num_bytes:
+                file.truncate(self._num_bytes)
             file.write(written)
             file.flush()
             if is_fsync_enabled():
                 os.fsync(file.fileno())
-            sync_folder(self.path.parent)
+            if (inode := os.fstat(file.fileno()).st_ino) != self._synced_inode:
+                sync_folder(self.path.parent)
+                self._synced_inode = inode
         self._add_entry(text, digest)
 
     def _read(self) -> None:

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError, InvalidUpdate, LayoutMismatch
-from ...layout import Layout, Role, infer_layout
+from ...layout import Layout, Role, first_not_finite, infer_layout
 from ...modelfile import Model
 from ..algorithm.runner import with_proximal_term
 from ..continual.row_set import Rows, RowSet
@@ -148,7 +148,7 @@ class ArrayTask:
         if unknown:
             raise LayoutMismatch(f"task {self.name!r} returned an array {unknown[0]!r} that its initial model lacks")
         for name, array in arrays.items():
-            if not np.isfinite(array).all():
+            if first_not_finite(np.asarray(array)) is not None:
                 raise InvalidUpdate(
                     f"task {self.name!r}: array {name!r} holds values that are not finite",
                     hint="lower the learning rate, or look for broken examples in the data",

@@ -23,7 +23,7 @@ with explain_imports():
     from torch.nn.parameter import is_lazy
 
 from ...errors import ConfigError, InvalidUpdate
-from ...layout import Layout, Role, TensorSpec
+from ...layout import Layout, Role, TensorSpec, first_not_finite
 from ...modelfile import Model
 from .frozen import load_frozen, locate_parameters, view_bytes
 
@@ -85,7 +85,7 @@ def load_model(module: nn.Module, model: Model, *, device: torch.device | None =
     with torch.no_grad():
         for name, tensor, role in _federated_tensors(module):
             if role is not Role.FROZEN:
-                tensor.copy_(torch.from_numpy(np.array(arrays[name])))
+                tensor.copy_(torch.from_numpy(np.require(arrays[name], requirements="CAW")))
     load_frozen(frozen_parameters(module), model.frozen, sources)
 
 
@@ -128,7 +128,7 @@ def export_values(name: str, trained: Tensor, before: npt.NDArray[np.float32] | 
     if before is not None and trained.dtype in HALF:
         rounded = torch.from_numpy(np.array(before)).to(trained.dtype).float().numpy()
         values = before + (values - rounded)
-    if not np.isfinite(values).all():
+    if first_not_finite(values) is not None:
         raise InvalidUpdate(
             f"tensor {name!r} holds values that are not finite",
             hint="lower the learning rate, or look for broken examples in the data",

@@ -6,16 +6,14 @@ import asyncio
 import hashlib
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from pathlib import Path
 
 import grpc
 
-from ...core.files import hash_file, sha256_file, storage_errors
+from ...core.files import hash_file, preallocate, sha256_file, storage_errors
 from ...errors import ConnectionFailed, CorruptTransfer, FoedusError, InvalidUpdate, PeerUntrusted, ProtocolError
-from ...protos.bounds import MAX_INLINE_BYTES
 from ...protos.chunks import decode_chunk, serialise_upload
-from ...protos.link import AdaptiveChannel, find_estimate
+from ...protos.link import DOWNLOAD_WINDOW_BYTES, find_estimate, select_download_connection
 from ...protos.messages import Receipt
 from ...protos.striping import ChunkReader, open_upload
 from ...protos.v1 import peers_pb2, transfer_pb2
@@ -25,6 +23,7 @@ from .rpc import translate_rpc_errors
 
 DOWNLOADS = "[0-9a-f]" * 64 + "*"  # matches complete and partial downloads
 MODELS_KEPT = 3  # downloaded models cached on disk
+MIN_MOVED_BYTES = 4 * DOWNLOAD_WINDOW_BYTES  # a shorter rest of a download is not worth moving to a larger window
 DOWNLOAD = "/foedus.v1.Transfer/Download"
 UPLOAD = "/foedus.v1.Transfer/Upload"
 
@@ -61,6 +60,7 @@ async def download(
         return path
     with storage_errors(f"receiving model {sha256[:12]}…"), partial.open("ab") as file:
         received, digest = await asyncio.to_thread(hash_file, partial)
+        preallocate(file, num_bytes)
 
         def store(data: bytes | memoryview) -> None:
             file.write(data)
@@ -94,13 +94,7 @@ async def upload(connect: Connect, payload: UploadPayload, moved: ProgressCallba
     A split worker passes the ``split_link`` of the site for which it uploads.
     """
     header = transfer_pb2.UploadMessage(header=upload_header_to_pb(payload.header), split_link=split_link)
-    num_bytes = payload.header.num_bytes
-    if num_bytes <= MAX_INLINE_BYTES:
-        with suppress(OSError):  # the same error occurs again when the server asks for the chunks
-            content = b"".join(payload.read_chunks(0, lambda: MAX_INLINE_BYTES))
-            header.content = content if len(content) == num_bytes else b""
-            moved(len(header.content))
-    return await send(connect, UPLOAD, header, num_bytes, payload.read_chunks, moved)
+    return await send(connect, UPLOAD, header, payload.header.num_bytes, payload.read_chunks, moved)
 
 
 async def send(
@@ -179,24 +173,32 @@ async def _receive(
     run: str = "",
 ) -> int:
     """Pass a file's content from ``offset`` on to ``store``, and return the offset at which it ended."""
-    channel, start, requested, first = connect(), offset, time.monotonic(), None
+    channel = connect()
     estimate = find_estimate(channel)
-    connection = channel.select_download_connection() if isinstance(channel, AdaptiveChannel) else channel
-    with translate_rpc_errors():
+    while True:
+        connection, start, requested, first = select_download_connection(channel), offset, time.monotonic(), None
         receive = connection.unary_stream(DOWNLOAD, transfer_pb2.DownloadRequest.SerializeToString, decode_chunk)
-        async for chunk in receive(transfer_pb2.DownloadRequest(sha256=sha256, offset=offset, run=run)):
-            if chunk.offset != offset or offset + len(chunk.data) > num_bytes:
-                raise ProtocolError(
-                    f"model download failed: a chunk at byte {chunk.offset} does not fit the model's {num_bytes} bytes"
-                )
-            if first is None:
-                first = time.monotonic()
-                estimate.record_round_trip(first - requested)
-            store(chunk.data)
-            offset += len(chunk.data)
-            moved(len(chunk.data))
-    estimate.record_download(offset - start, time.monotonic() - (first or requested))
-    return offset
+        with translate_rpc_errors():
+            call = receive(transfer_pb2.DownloadRequest(sha256=sha256, offset=offset, run=run))
+            async for chunk in call:
+                if chunk.offset != offset or offset + len(chunk.data) > num_bytes:
+                    raise ProtocolError(
+                        f"model download failed: a chunk at byte {chunk.offset} does not fit the model's {num_bytes} "
+                        "bytes"
+                    )
+                if first is None:
+                    first = time.monotonic()
+                    estimate.record_round_trip(first - requested)
+                store(chunk.data)
+                offset += len(chunk.data)
+                moved(len(chunk.data))
+                estimate.record_download(offset - start, time.monotonic() - first)
+                better = select_download_connection(channel) if estimate.wide_downloads else connection
+                if better is not connection and num_bytes - offset > MIN_MOVED_BYTES:
+                    call.cancel()
+                    break
+            else:
+                return offset
 
 
 def _corrupt_download(sha256: str) -> CorruptTransfer:

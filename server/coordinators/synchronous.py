@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from ...algorithms.registry import algorithm_for
-from ...core.memory import trim_heap
+from ...core.memory import trim_large_heap
 from ...errors import SecureSumFailed
 from ...plan import Plan
 from ...protos.messages import Outcome, Phase, Release, Work
@@ -170,7 +170,7 @@ async def store_model(
     )
     suspend_distrusted(fed)
     if fed.blobs.path(step.model.sha256).stat().st_size > TRIM_HEAP_ABOVE_BYTES:
-        await asyncio.to_thread(trim_heap)
+        await asyncio.to_thread(trim_large_heap)
     return round
 
 

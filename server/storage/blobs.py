@@ -19,9 +19,19 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from ...core.files import atomic_write, hash_file, is_fsync_enabled, sha256_file, storage_errors, sync_folder
+from ...core.files import (
+    atomic_write,
+    hash_file,
+    is_fsync_enabled,
+    sha256_file,
+    start_writeback,
+    storage_errors,
+    sync_folder,
+)
 from ...errors import Corrupt, NotFound
 from ..objects.files import StateFiles
+
+WRITEBACK_BYTES = 4 << 20  # written between two requests to start writing to disk
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,7 +327,9 @@ class HashedFile:
 
     def write(self, data: bytes | memoryview) -> None:
         self.hash.update(data)
-        self.file.write(data)
+        num_bytes = self.file.write(data)
+        if self.file.tell() % WRITEBACK_BYTES < num_bytes:  # the disk works while the next blocks are computed
+            start_writeback(self.file)
 
     @property
     def written(self) -> WrittenFile:
