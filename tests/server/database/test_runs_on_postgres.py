@@ -17,7 +17,9 @@ FEATURES = {
     "committee": ["server/committee/test_committee_runs.py::test_trimmed_mean_with_an_attacker_and_server_momentum"],
     "analytics": ["end_to_end/analytics/test_queries.py::test_every_kind_is_answered_exactly_from_one_sum"],
     "privacy": ["server/backup/test_watermarks.py::test_a_late_site_adds_the_lost_rounds_that_only_it_saw"],
-    "compression": ["update_compression/test_simulated.py::test_the_last_model_is_exact_however_coarse_the_downloads"],
+    "compression": [
+        "update_compression/test_simulated.py::test_the_real_server_gives_the_same_model_as_the_in_process_loop"
+    ],
     "dashboard": ["server/activity/test_history_calls.py"],
 }
 
