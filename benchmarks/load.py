@@ -53,6 +53,7 @@ def measure(options: argparse.Namespace, cache: Path) -> list[dict[str, Any]]:
 def format_rows(rows: list[dict[str, Any]]) -> str:
     """Format the rows of ``measure`` as a table."""
     header = ["Server", "CPU per site and round (ms)", "Ratio to 0.1.0", "Round (s)", "Peak memory (MB)", "Open files"]
+    header += ["Database per site and round (bytes)"]
     cells = [
         [
             row["name"],
@@ -61,6 +62,7 @@ def format_rows(rows: list[dict[str, Any]]) -> str:
             f"{row['round_seconds']:.2f}",
             f"{row['peak_mb']:.0f}",
             str(row["open_files"]),
+            f"{row['database_bytes']:.0f}",
         ]
         for row in rows
     ]

@@ -41,16 +41,14 @@ class Result(_message.Message):
     def __init__(self, run: _Optional[str] = ..., name: _Optional[str] = ..., sha256: _Optional[str] = ..., num_bytes: _Optional[int] = ...) -> None: ...
 
 class UploadMessage(_message.Message):
-    __slots__ = ("header", "chunk", "split_link", "content")
+    __slots__ = ("header", "chunk", "split_link")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     SPLIT_LINK_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_FIELD_NUMBER: _ClassVar[int]
     header: UploadHeader
     chunk: _common_pb2.Chunk
     split_link: str
-    content: bytes
-    def __init__(self, header: _Optional[_Union[UploadHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ..., split_link: _Optional[str] = ..., content: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[UploadHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ..., split_link: _Optional[str] = ...) -> None: ...
 
 class UploadHeader(_message.Message):
     __slots__ = ("run", "round", "model_sha256", "layout_sha256", "num_bytes", "sha256", "num_examples", "num_steps", "metrics", "masked", "allows_repeats")

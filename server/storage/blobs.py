@@ -252,7 +252,9 @@ class Inbox:
                 for other in partials.get(site, set()) - {path}:
                     other.unlink(missing_ok=True)
                 partials[site] = {path}
-                path.touch()
+                with suppress(FileExistsError):
+                    path.touch(exist_ok=False)
+                    return 0, hashlib.sha256()
             return hash_file(path)
 
     def _index_partials(self, folder: Path) -> dict[str, set[Path]]:

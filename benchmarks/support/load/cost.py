@@ -14,6 +14,7 @@ def measure_cost(federation: LoadFederation, rounds: int, protection: str = "non
     num_sites = len(federation.sites)
     federation.start_sites()
     federation.finish_run(federation.start_run(1, protection=protection))
+    database_bytes, log_bytes = federation.measure_database(), len(federation.log("server"))
     before, started = federation.read_usage(), time.monotonic()
     run = federation.start_run(rounds, protection=protection)
     federation.finish_run(run)
@@ -25,4 +26,6 @@ def measure_cost(federation: LoadFederation, rounds: int, protection: str = "non
         round_seconds=seconds / rounds,
         peak_mb=after.peak_mb,
         open_files=after.open_files,
+        database_bytes=(federation.measure_database() - database_bytes) / rounds / num_sites,
+        log_bytes=(len(federation.log("server")) - log_bytes) / rounds / num_sites,
     )

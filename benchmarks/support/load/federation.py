@@ -8,12 +8,13 @@ import json
 import os
 import resource
 import shutil
+import sqlite3
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from foedus.plan import Plan
 from foedus.protos.channel import CHUNK_BYTES
 from foedus.protos.v1 import common_pb2, operations_pb2, operations_pb2_grpc
 from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
+from foedus.server.config import URL_VARIABLES, ServerHome
 from foedus.server.operator import ask
 from foedus.simulations.local import FOEDUS, LocalFederation, free_port
 
@@ -82,9 +84,9 @@ class LoadFederation(LocalFederation):
 
     def enrol(self) -> None:
         """Create the server's home, enrol the sites and sign their roster. The server is stopped afterwards."""
-        options = [part for key, url in self.backend.items() for part in (f"--{key}", url)]
+        self.environment = {**self.environment, **{URL_VARIABLES[key]: url for key, url in self.backend.items()}}
         init = ["server", "init", str(self.folder / "server"), "--federation", self.name, "--address", self.address]
-        self._spawn("init", [*FOEDUS, *init, *options])
+        self._spawn("init", [*FOEDUS, *init])
         if self.processes.pop("init").wait():
             raise SystemExit(f"foedus server init failed: {self.log('init')[-2000:]}")
         make_roster_key(self.roster_key)
@@ -158,6 +160,18 @@ class LoadFederation(LocalFederation):
         self.fetch(run, "last", self.folder / "last.safetensors")
         model_D = ModelFile.open(self.folder / "last.safetensors").read().trainable_D
         np.testing.assert_allclose(model_D - self._num_runs, rounds * STEP, atol=STEP / 10)
+
+    def measure_database(self) -> int:
+        """Return the bytes in use in the server's database, including indexes."""
+        if url := self.backend.get("database"):
+            import psycopg
+
+            with psycopg.connect(url) as connection:
+                return connection.execute("SELECT pg_database_size(current_database())").fetchall()[0][0]
+        path = ServerHome(self.folder / "server").database
+        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as db:
+            sql = "SELECT (page_count - freelist_count) * page_size"
+            return db.execute(f"{sql} FROM pragma_page_count, pragma_freelist_count, pragma_page_size").fetchone()[0]
 
     def read_usage(self) -> Usage:
         """Return the server's CPU time in all threads, resident memory and open files."""
