@@ -20,9 +20,19 @@ def pack(values) -> str:
     return "foedus1." + base64.urlsafe_b64encode(zlib.compress(json.dumps(values).encode())).decode().rstrip("=")
 
 
-def unpacked() -> dict:
-    text = INVITATION.encode().removeprefix("foedus1.")
+def unpacked(invitation=INVITATION) -> dict:
+    text = invitation.encode().removeprefix("foedus1.")
     return json.loads(zlib.decompress(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))))
+
+
+def test_other_addresses_are_invisible_to_the_parser_of_the_release():
+    """Release 0.1.0 uses plain ``json.loads``, and rejects unknown keys."""
+    invitation = replace(INVITATION, other_addresses=("b.example.org:8443", "[::1]:1"))
+    assert Invitation.decode(invitation.encode()) == invitation
+    assert unpacked(invitation) == unpacked()
+    for others in (("b",), (5,), ("b:1",) * 8):
+        with pytest.raises(ConfigError):
+            Invitation.decode(replace(INVITATION, other_addresses=others).encode())
 
 
 def test_an_invitation_is_one_short_line_and_survives_it():

@@ -100,15 +100,20 @@ class ServerPair(Trial):
 
     def start(self, name):
         """Start a server, and wait until it is active or a standby."""
-        if name == "server":
+        self.launch(name)
+        self.wait_for_role(name)
+
+    def launch(self, name):
+        with (self.folder / f"{name}.log").open("a") as log:
+            log.write('\n{"time": "", "event": "launched"}\n')
+        if name in self.web_ports:
             self.spawn(name, [*FAULTY, "server", "up", str(self.folder / name)])
         else:
             self.web_ports[name] = self.fed.start_standby(command=FAULTY)
-        self.wait_for_role(name)
 
     def wait_for_role(self, name, *events):
         """Wait until the server's latest change of role is one of these, by default to active or standby."""
-        changes = ("server_started", "standby_began", "database_awaited", "lease_lost", "server_stopped", "killed")
+        changes = ("server_started", "standby_began", "database_awaited", "lease_lost", "server_stopped", "launched")
 
         def find_latest():
             return [None, *(entry["event"] for entry in self.read_log(name) if entry.get("event") in changes)][-1]
@@ -166,8 +171,6 @@ class ServerPair(Trial):
         """Kill a server, and delete everything in its home but the three files that an operator would copy."""
         self.fed.kill(name)
         shutil.rmtree(self.folder / name / "state")
-        with (self.folder / f"{name}.log").open("a") as log:
-            log.write('\n{"time": "", "event": "killed"}\n')
 
     def replace_killed(self, name):
         """Wait until a server has been killed, delete its disk, and start it again once the other has the lease."""
