@@ -76,6 +76,7 @@ class EnrolmentServicer(object):
 
     def Locate(self, request, context):
         """Returns the addresses of the federation's servers. Only the active server listens, so clients use this call to find it.
+        For a caller that is not enrolled yet, the refusal serves that purpose.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -37,7 +37,7 @@ _SERVICES: dict[str, dict[str, frozenset[Role]]] = {
         "Renew": MEMBER,
         "Recover": ANYBODY,
         "GetCandidates": SITE,
-        "Locate": ANYBODY,
+        "Locate": MEMBER,
     },
     "foedus.v1.Session": {"Open": SITE},
     "foedus.v1.Transfer": {"Download": SITE, "FindResult": SITE, "Upload": SITE, "UploadStripe": MEMBER},

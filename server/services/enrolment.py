@@ -94,10 +94,8 @@ class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
         return enrolment_pb2.CandidatesReply(roster=roster.to_bytes(), committee_roster=committee.to_bytes())
 
     async def Locate(self, request: enrolment_pb2.LocateRequest, context: Context) -> enrolment_pb2.LocateReply:
-        """Identify this start of the server, and tell a member the addresses of all servers."""
-        is_member = caller.get().identity.role != "anonymous"
-        addresses = self._fed.config.announced_addresses if is_member else ()
-        return enrolment_pb2.LocateReply(addresses=addresses, instance=self._fed.instance)
+        """Identify this start of the server, and return the addresses of all servers."""
+        return enrolment_pb2.LocateReply(addresses=self._fed.config.announced_addresses, instance=self._fed.instance)
 
     def _authenticate(self, certificate: bytes, connection_key_sha256: str) -> Member:
         """Return the active member that a possibly expired certificate names, if the connection used its key.

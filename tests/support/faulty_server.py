@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from foedus.cli import main
+from foedus.committee.member.locks import StageLocks
 from foedus.server.database import Store
 
 ORDER = Path(f"{sys.argv[-1]}.order")
@@ -41,7 +42,7 @@ def obey(name, side, db=None):
         spin(order["fault"])
 
 
-real_transaction = Store.transaction
+real_transaction, real_lock = Store.transaction, StageLocks.lock
 
 
 @contextmanager
@@ -52,6 +53,12 @@ def transaction(store, name):
     obey(name, "after")
 
 
+def lock(*arguments):
+    """Count the server's lock on a committee stage, which lies in the middle of a job, as a transaction."""
+    real_lock(*arguments)
+    obey("locking a committee stage", "after")
+
+
 if __name__ == "__main__":
-    Store.transaction = transaction
+    Store.transaction, StageLocks.lock = transaction, lock
     main()

@@ -9,7 +9,7 @@ import time
 import urllib.error
 import urllib.request
 from collections import Counter
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import failover_task
@@ -22,7 +22,8 @@ from foedus.plan import Plan
 from foedus.server.database import Store
 from foedus.server.database.postgres import PostgresBackend
 from foedus.server.storage.audit_log import verify_audit_log
-from foedus.simulations.local import LocalFederation, free_port
+from foedus.simulations.local import LocalFederation
+from services import reserve_port
 
 FAULTY = [sys.executable, str(Path(__file__).with_name("faulty_server.py"))]
 PATIENCE_SECONDS = 90
@@ -257,9 +258,9 @@ def open_federation(folder, **options):
 @contextmanager
 def open_pair(folder, database, storage, **settings):
     """Yield a pair whose servers have not been started."""
-    options = {"database": database, "storage": storage, "other_addresses": [f"127.0.0.1:{free_port()}"]}
-    with open_federation(folder, settings=settings, **options) as fed:
-        yield ServerPair(fed)
+    with ExitStack() as stack:
+        options = {"database": database, "storage": storage, "other_addresses": [f"127.0.0.1:{reserve_port(stack)}"]}
+        yield ServerPair(stack.enter_context(open_federation(folder, settings=settings, **options)))
 
 
 @contextmanager

@@ -38,16 +38,19 @@ def measure_accuracy(model, batches):
 
 
 def make_task(part=0, trap=None, **options):
-    """Return a site's task. In a training step, a file ``trap`` that holds "N PID" kills PID at the Nth step."""
+    """Return a site's task. In a training step, a file ``trap`` that holds "N PID" kills PID at the Nth step.
+
+    A third number replaces SIGKILL.
+    """
 
     def loss(model, batch):
         if trap and torch.is_grad_enabled() and Path(trap).exists():
-            left, pid = map(int, Path(trap).read_text().split())
+            left, pid, *number = map(int, Path(trap).read_text().split())
             if left > 1:
-                Path(trap).write_text(f"{left - 1} {pid}")
+                Path(trap).write_text(" ".join(map(str, (left - 1, pid, *number))))
             else:
                 Path(trap).unlink()
-                os.kill(pid or os.getpid(), signal.SIGKILL)
+                os.kill(pid or os.getpid(), *number or [signal.SIGKILL])
         return compute_loss(model, batch)
 
     fields = {

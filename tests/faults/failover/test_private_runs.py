@@ -86,7 +86,7 @@ def test_committee_with_the_server_as_a_member(tmp_path, database_url, storage_u
         fields = {"protection": "committee", "aggregator": {"name": "trimmed-mean", "f": 1}, "rounds": 2}
         undisturbed = pair.finish(pair.submit(**fields))
         with pair.in_mid_round(**fields) as run:
-            pair.order("server", "recording a committee job", "inside", "SIGSTOP")
+            pair.order("server", "locking a committee stage", "after", "SIGSTOP")
         pair.wait_until_frozen("server")
         assert pair.list_rounds(run)[1][0] == "collecting"
         np.testing.assert_array_equal(pair.finish(run), undisturbed)

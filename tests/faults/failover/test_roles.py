@@ -141,7 +141,7 @@ def copy_other_authority(home, *names):
     ("edit", "message"),
     [
         (lambda home: replace_setting(home, "password-7f3a", "password-7f3ab"), "password authentication failed"),
-        (lambda home: replace_setting(home, "s3-secret", "other-secret"), "credentials"),
+        (lambda home: replace_setting(home, "s3-secret", "other-secret"), "check the access key"),
         (lambda home: replace_setting(home, "\nstorage =", "\n# storage ="), "no storage is configured"),
         (lambda home: replace_setting(home, "?endpoint", "-other?endpoint"), "the federation's files are in"),
         (lambda home: copy_other_authority(home, "authority.key", "authority.pem"), "belongs to another federation"),
