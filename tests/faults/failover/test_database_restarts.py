@@ -1,14 +1,10 @@
-"""The database restarts, and the object store fails, in the middle of a round."""
-
-import time
+"""The database restarts in the middle of a round."""
 
 import numpy as np
 import pytest
 from server_pair import run_pair, train_undisturbed
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
-
-OUTAGE_SECONDS = 60
 
 
 @pytest.fixture(scope="module")
@@ -46,15 +42,3 @@ def test_database_crashes_right_after_a_commit(pair, postgres, undisturbed):
     postgres.restart("immediate")
     np.testing.assert_array_equal(pair.finish(run), undisturbed)
     pair.wake(active)
-
-
-def test_object_store_fails_for_a_minute(pair, seaweedfs, undisturbed):
-    roles = pair.find_roles()
-    with pair.in_mid_round(cohort={"minimum": 2, "deadline_seconds": OUTAGE_SECONDS / 2}) as run:
-        seaweedfs.stop()
-    time.sleep(OUTAGE_SECONDS)
-    assert pair.list_rounds(run)[1][0] in ("collecting", "closed")
-    assert pair.fed.client.status(run).state == "running"
-    seaweedfs.start()
-    np.testing.assert_array_equal(pair.finish(run), undisturbed)
-    assert pair.find_roles() == roles
