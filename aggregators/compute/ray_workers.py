@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ...core.logs import log_event
+from ...core.ray_start import quiet_ray_start
 from ...errors import ConfigError, StoreError
 from .object_ranges import ObjectLink, ReadFailure
 from .shipping import Part, Shipment, ShippedFunction
@@ -55,7 +56,8 @@ class RayWorkers:
         ray = _import_ray()
         try:
             if not ray.is_initialized():
-                ray.init(self.address, log_to_driver=False, configure_logging=False)
+                with quiet_ray_start():
+                    ray.init(self.address, log_to_driver=False, configure_logging=False)
             yield from _Pass(ray, Shipment(function, ray.cloudpickle.CloudPickler, self.link)).run(spans)
         except ray.exceptions.RayTaskError as error:
             raise error.cause from None  # the function's own exception

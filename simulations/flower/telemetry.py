@@ -1,4 +1,4 @@
-"""Keep simulations local: Flower reports usage to its makers by default, and Ray may."""
+"""Keep simulations local: Flower reports usage to its makers by default."""
 
 from __future__ import annotations
 
@@ -9,6 +9,5 @@ from flwr.supercore import telemetry
 
 def disable_telemetry() -> None:
     """Turn off usage reporting in this process and its children, unless the environment turns it on."""
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     # Flower has read the variable already, at import.
     telemetry.FLWR_TELEMETRY_ENABLED = os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")

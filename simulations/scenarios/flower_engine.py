@@ -15,6 +15,7 @@ from flwr.simulation import run_simulation
 
 from ...aggregators.registry import aggregator_for
 from ...client_sdk.task import Task
+from ...core.ray_start import quiet_ray_start
 from ...errors import ConfigError, RoundFailed
 from ...modelfile import Model
 from ...plan import Plan, SecureAggregation
@@ -93,7 +94,8 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     def main(grid: Grid, _context: Context) -> None:
         histories.append(_run_on_grid(plan, model, grid, len(tasks)))
 
-    run_simulation(server, app, len(tasks), backend_config=ONE_CORE)
+    with quiet_ray_start():
+        run_simulation(server, app, len(tasks), backend_config=ONE_CORE)
     if not histories:
         raise RoundFailed("Flower stopped before the run finished; see its log")
     return histories[0]

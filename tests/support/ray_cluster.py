@@ -12,10 +12,12 @@ import pytest
 HEAD = """
 import sys
 import ray
-cluster = ray.init(
-    num_cpus=2, include_dashboard=False, log_to_driver=False, _node_ip_address="127.0.0.1", _temp_dir=sys.argv[1],
-    object_store_memory=200 << 20,
-)
+from foedus.core.ray_start import quiet_ray_start
+with quiet_ray_start():
+    cluster = ray.init(
+        num_cpus=2, include_dashboard=False, log_to_driver=False, _node_ip_address="127.0.0.1", _temp_dir=sys.argv[1],
+        object_store_memory=200 << 20,
+    )
 print(cluster.address_info["gcs_address"], flush=True)
 sys.stdin.read()
 """
@@ -31,8 +33,6 @@ def ray_cluster(hidden):
     if subprocess.run([*HIDE, hidden, "true"], capture_output=True, check=False).returncode:
         pytest.skip("hiding a folder needs root or unprivileged user namespaces")
     with tempfile.TemporaryDirectory(prefix="ray-") as folder, pytest.MonkeyPatch.context() as patch:
-        # Without this file in its home, Ray asks cloud metadata services where it runs, even with statistics off.
-        (Path(folder) / "ray_bootstrap_config.yaml").write_text("{}")
         patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
         patch.setenv("RAY_AUTH_MODE", "disabled")  # it is reached from this machine alone
         patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # on Linux too, this keeps Ray on loopback
@@ -42,7 +42,7 @@ def ray_cluster(hidden):
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env=os.environ | {"HOME": folder},
+            env=os.environ | {"TMPDIR": folder},
         ) as head:
             try:
                 address = head.stdout.readline().strip()
