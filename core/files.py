@@ -133,14 +133,14 @@ def sync_folder(path: Path) -> None:
     sync_file(path)
 
 
-def preallocate(file: BinaryIO, num_bytes: int) -> None:
-    """Allocate the blocks of a file that will grow to ``num_bytes``, if possible. Its size does not change.
+def preallocate(file: BinaryIO, num_bytes: int, offset: int = 0) -> None:
+    """Allocate the blocks of a range that will be written, if possible. The file's size does not change.
 
     On ext4 this nearly halves the CPU time of the writes.
     """
     if num_bytes >= MIN_PREALLOCATED_BYTES:
         _bind_hint("fallocate64", ctypes.c_int, ctypes.c_int64, ctypes.c_int64)(
-            file.fileno(), FALLOC_FL_KEEP_SIZE, 0, num_bytes
+            file.fileno(), FALLOC_FL_KEEP_SIZE, offset, num_bytes
         )
 
 

@@ -27,6 +27,8 @@ _SHARED: Final = (
     # Encrypt and decrypt in the thread that has the data. Handing it to another thread costs more than it saves.
     ("grpc.secure_endpoint.encryption_offload_threshold", 2 * MAX_MESSAGE_BYTES),
     ("grpc.secure_endpoint.decryption_offload_threshold", 2 * MAX_MESSAGE_BYTES),
+    # After a fast transfer, an idle connection would otherwise keep a read buffer of megabytes.
+    ("grpc.experimental.tcp_max_read_buffer_size", 64 << 10),
 )
 
 # HTTP proxies (https_proxy, no_proxy) are followed, as is gRPC's default.

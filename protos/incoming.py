@@ -10,13 +10,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from ..core.files import hash_file, storage_errors
+from ..core.files import hash_file, preallocate, storage_errors
 from ..errors import CorruptTransfer, ProtocolError, StaleRound
 from .bounds import MAX_LABEL_BYTES, require_size
 from .chunks import ChunkView
 from .v1 import peers_pb2, transfer_pb2
 
 STALL_SECONDS: Final = 300.0
+AHEAD_BYTES: Final = 8 << 20  # disk space allocated at a time, so that a mere announcement occupies none
 
 M = TypeVar("M")
 # Takes a stream, the resume offset and the number of missing bytes. Provides the chunks once they may be requested.
@@ -69,6 +70,8 @@ class IncomingFile:
             raise ProtocolError(f"file transfer: a chunk starts at byte {offset}, expected {self.received}")
         if offset + len(data) > self.num_bytes:
             raise ProtocolError(f"file transfer: received more bytes than the {self.num_bytes} announced")
+        if offset % AHEAD_BYTES < len(data):
+            preallocate(self.file, min(AHEAD_BYTES, self.missing_bytes), offset)
         with storage_errors("receiving a file"):
             written = 0
             while written < len(data):  # an unbuffered write stops short when the disk fills up

@@ -109,7 +109,7 @@ class TransferService:
                 async for chunk in chunks:
                     self._intake.write(upload, chunk.offset, chunk.data)
                     self._fed.activity.count_upload(caller.get().name, work, len(chunk.data))
-            receipt = await self._intake.finish(upload)
+                receipt = await self._intake.finish(upload)  # the last chunk and the scan need memory too
         finally:
             self._intake.abandon(upload)
         yield transfer_pb2.UploadReply(receipt=receipt_to_pb(receipt))

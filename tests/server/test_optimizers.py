@@ -142,3 +142,14 @@ def test_overflow_comes_back_as_infinity() -> None:
     )
     assert np.isinf(v_D[0])
     assert np.isfinite(w_D[0])
+
+
+def test_fedavg_without_a_rate_equals_the_float64_step_bit_for_bit() -> None:
+    rng = np.random.default_rng(0)
+    any_bits = rng.integers(0, 1 << 32, (2, 200_000), np.uint32).view(np.float32)
+    near = rng.standard_normal((2, 200_000), np.float32) * np.exp2(rng.integers(-30, 1, (2, 200_000))).astype("f4")
+    values = np.concatenate([any_bits, near], axis=1)
+    params, mean = values[:, np.isfinite(values).all(axis=0)]
+    with np.errstate(over="ignore"):
+        expected = (params.astype(np.float64) + mean.astype(np.float64)).astype(np.float32)
+    assert build_optimizer(FedAvg()).step(params, mean, ())[0].tobytes() == expected.tobytes()
