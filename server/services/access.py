@@ -81,6 +81,7 @@ ALLOWED = {f"/{service}/{method}": roles for service, methods in _SERVICES.items
 
 MAX_DELAY_SECONDS = 2.0  # a caller above its rate waits up to this long, and is refused beyond that
 REFUSAL_SECONDS = 0.25  # delay of a refusal, so that a caller that retries at once costs little
+MAX_PENDING_CALLS = 30_000  # that wait for the event loop; by default gRPC cancels calls at random beyond 1,000
 SPARE_STREAMS = 16  # per connection, beyond ``limits.open_calls``; a gRPC client queues any further calls itself
 
 ANONYMOUS = Identity("anonymous", "anonymous", "anonymous")
@@ -143,11 +144,13 @@ class AccessControl:
     _scheduler: FairScheduler = field(default_factory=FairScheduler)
 
     def list_grpc_options(self) -> list[tuple[str, int]]:
-        """Return the server options that make a client queue its excess calls."""
+        """Return the server options that queue excess calls, at the client or in gRPC, instead of dropping them."""
         return [
             ("grpc.max_concurrent_streams", self.limits.open_calls + SPARE_STREAMS),
             # Otherwise finished calls count against the limit until they are freed, and gRPC refuses new ones.
             ("grpc.http.overload_protection", 0),
+            ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
+            ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING_CALLS),
         ]
 
     def authorise(self, method: str, who: Caller) -> None:

@@ -56,6 +56,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
             is_open = True
             while is_open:
                 queued = await session.take_queued()
+                await self._access.wait_turn(who)  # a broadcast wakes all sessions at once
                 is_open = queued[-1] is not None
                 adapted = [await self._adapt(session, message) for message in queued]
                 for encoded in encode_messages([message for message in adapted if message is not None]):

@@ -1,7 +1,9 @@
 """Fair turns on the event loop, and back-pressure on callers that exceed their rate."""
 
 import asyncio
+from contextlib import ExitStack
 
+import grpc
 import pytest
 from foedus.errors import RateLimited
 from foedus.privacy.pki.identity import Identity
@@ -136,3 +138,15 @@ async def test_operator_is_served_while_sites_wait_for_their_turns(tmp_path, mon
         assert (await local.operator().Status(operations_pb2.StatusRequest())).sites_connected == 0
         release.set()
         await connecting
+
+
+@pytest.mark.slow
+async def test_calls_that_arrive_during_a_stall_are_not_dropped(tmp_path):
+    async with loopback(tmp_path) as local:
+        with ExitStack() as stack:
+            members = [local.member("site", f"s{number}") for number in range(25)]
+            stubs = [health_pb2_grpc.HealthStub(stack.enter_context(one.blocking_channel())) for one in members]
+            request = health_pb2.HealthCheckRequest()
+            await asyncio.to_thread(lambda: [stub.Check(request) for stub in stubs])
+            calls = [stub.Check.future(request) for stub in stubs for _ in range(90)]  # the event loop does not run
+            assert await asyncio.to_thread(lambda: {call.code() for call in calls}) == {grpc.StatusCode.OK}
