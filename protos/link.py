@@ -21,7 +21,7 @@ WIDE_WINDOW_BYTES: Final = 32 << 20
 MAX_UPLOAD_STREAMS: Final = 32
 # Shorter round trips need no further connections. Longer ones are taken for a busy server.
 MIN_ROUND_TRIP_SECONDS, MAX_ROUND_TRIP_SECONDS = 0.02, 0.6
-PLANNED_SHARE: Final = 0.6  # of a window; with more in flight, the next transfer gets further windows
+PLANNED_SHARE: Final = 0.5  # of a window; with more in flight, the next transfer gets further windows
 FIRST_UPLOAD_STREAMS: Final = 8  # if downloads have shown a fast link before the first upload
 
 

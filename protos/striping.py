@@ -68,7 +68,9 @@ class UploadSender:
         """Let the streams send the content from ``offset`` on."""
         self._offset = offset
         self._start = self._changed = (offset, time.monotonic())
-        self._chunks = iter(self._read(offset, ChunkSizer(max_bytes=lambda: UPLOAD_CHUNK_BYTES).next_bytes))
+        pace = ChunkSizer(max_bytes=lambda: UPLOAD_CHUNK_BYTES).next_bytes
+        # Stripes are planned only for a fast link, where small first chunks would leave the main stream behind.
+        self._chunks = iter(self._read(offset, (lambda: UPLOAD_CHUNK_BYTES) if self._stripes else pace))
         self._ready.set()
 
     async def messages(self) -> AsyncIterator[bytes]:

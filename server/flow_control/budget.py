@@ -16,7 +16,9 @@ from typing import Final
 from ...protos.channel import CHUNK_BYTES
 from ...protos.link import MAX_UPLOAD_STREAMS, UPLOAD_WINDOW_BYTES
 
-STREAM_BYTES: Final = UPLOAD_WINDOW_BYTES + 2 * CHUNK_BYTES  # the window, the chunk in gRPC, and its copy in Python
+STREAM_BYTES: Final = (
+    UPLOAD_WINDOW_BYTES + 2 * CHUNK_BYTES
+)  # the window, the chunk being received, and the one before it
 DOWNLOAD_SHARE: Final = 0.25  # of the budget
 DOWNLOAD_COPIES: Final = 4  # a chunk is read, encoded, handed to gRPC and encrypted
 MAX_UPLOADS_PER_CALLER: Final = 8  # admitted at once, so that one caller's stalled uploads cannot block the others

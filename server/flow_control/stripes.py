@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
 
 from ...errors import ConnectionFailed, CorruptTransfer, FoedusError, ProtocolError
 from ...protos.chunks import ChunkView
 
 
+@dataclass(frozen=True, slots=True)
+class _WaitingChunk:
+    chunk: ChunkView
+    stream: object
+    on_merged: Callable[[], None]
+    merged: asyncio.Event
+
+
 class StripeMerger:
-    """Orders the chunks of several streams by offset. A stream is not read while its latest chunk waits.
+    """Orders the chunks of several streams by offset. A stream is not read while two of its chunks wait.
+
+    Reading one chunk ahead keeps a stream's window open while another stream is late.
 
     Attributes:
         claimed: Whether the upload's main stream has arrived. Its stripes may arrive first.
@@ -19,7 +30,7 @@ class StripeMerger:
 
     def __init__(self) -> None:
         self.claimed, self.num_users = False, 0
-        self._waiting: dict[int, tuple[ChunkView, asyncio.Event, Callable[[], None]]] = {}  # by offset
+        self._waiting: dict[int, _WaitingChunk] = {}  # by offset
         self._readers: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
@@ -44,11 +55,11 @@ class StripeMerger:
         """
         while True:
             if offset in self._waiting:
-                chunk, resume, on_merged = self._waiting.pop(offset)
-                on_merged()
-                resume.set()
-                yield chunk
-                offset += len(chunk.data)
+                waiting = self._waiting.pop(offset)
+                waiting.on_merged()
+                waiting.merged.set()
+                yield waiting.chunk
+                offset += len(waiting.chunk.data)
                 continue
             if self._failure is not None:
                 raise self._failure
@@ -56,7 +67,7 @@ class StripeMerger:
                 return
             if min(self._waiting, default=offset) < offset:
                 raise ProtocolError(f"file transfer: a chunk starts at byte {min(self._waiting)}, expected {offset}")
-            if len(self._waiting) == len(self._readers):
+            if len({id(waiting.stream) for waiting in self._waiting.values()}) == len(self._readers):
                 raise CorruptTransfer(f"file transfer: the chunk at byte {offset} is missing")
             self._changed.clear()
             await self._changed.wait()
@@ -69,16 +80,19 @@ class StripeMerger:
             reader.cancel()
 
     async def _read(self, messages: AsyncIterator[object], on_merged: Callable[[], None]) -> None:
+        merged: list[asyncio.Event] = []  # of this stream's chunks that may still be waiting
         async for chunk in messages:
             if not isinstance(chunk, ChunkView):
                 raise ProtocolError("file transfer: expected only chunks after the header")
             if chunk.offset in self._waiting:
                 raise ProtocolError(f"file transfer: two chunks start at byte {chunk.offset}")
-            resume = asyncio.Event()
-            self._waiting[chunk.offset] = chunk, resume, on_merged
-            del chunk  # do not keep it during the next read
+            merged.append(asyncio.Event())
+            self._waiting[chunk.offset] = _WaitingChunk(chunk, messages, on_merged, merged[-1])
             self._changed.set()
-            await resume.wait()
+            if len(merged) > 1:
+                await merged.pop(0).wait()
+        for event in merged:  # the stream's memory stays reserved until then
+            await event.wait()
 
     def _remove(self, reader: asyncio.Task[None]) -> None:
         self._readers.discard(reader)

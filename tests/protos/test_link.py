@@ -14,8 +14,8 @@ from foedus.protos.link import MAX_UPLOAD_STREAMS, AdaptiveChannel, LinkEstimate
         (0.6, 0.5, 1, False),
         (0.1, 20, 1, False),
         (30.0, 5, 1, False),  # a busy server on a slow link
-        (0.1, 100, 2, False),
-        (0.1, 1000, 20, True),
+        (0.1, 100, 3, False),
+        (0.1, 1000, 24, True),
         (0.3, 2000, MAX_UPLOAD_STREAMS, True),
     ],
 )
