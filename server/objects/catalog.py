@@ -61,10 +61,6 @@ class Catalog:
 
     store: Store
 
-    def is_in_use(self) -> bool:
-        """Return whether this database has ever kept its files in an object store."""
-        return bool(self.store.query("SELECT 1 FROM object_namespace"))
-
     def start_generation(self) -> KeySequence:
         """Start a generation, and on first use the namespace. Its keys may be used once this commit is durable."""
         rows = self.store.query("SELECT namespace, generation FROM object_namespace")

@@ -36,21 +36,13 @@ async def open_files(home: ServerHome, config: ServerConfig, store: Store, clock
     """Yield the server's state files. With an object store, first wait until it works.
 
     Raises:
-        ConfigError: The store rejects the settings, or the database keeps its files elsewhere.
+        ConfigError: The store rejects the settings.
     """
-    catalog = Catalog(store)
     if config.storage is None:
-        if catalog.is_in_use():
-            raise ConfigError("this server's models are in an object store", hint="set storage in server.toml")
         yield StateFiles(store.after_flush)
         return
-    if not catalog.is_in_use() and store.query("SELECT 1 FROM runs WHERE deletion = '' LIMIT 1"):
-        raise ConfigError(
-            "this server's models are in its home, not in the object store",
-            hint="remove storage from server.toml, and move them with 'foedus server migrate --storage URL'",
-        )
     state, client = home.blobs.parent, ObjectClient.from_url(config.storage.get_secret_value())
-    files = MirroredFiles(state, client, catalog, clock)
+    files = MirroredFiles(state, client, Catalog(store), clock)
     await store.flush()
     await files.retrier.run(partial(files.threads.run, client.check), final=ConfigError)
     await asyncio.to_thread(_prepare_cache, state, files.entries)
