@@ -92,7 +92,7 @@ def _summarise(done: Migration, home: Path) -> list[str]:
     ]
     if done.obsolete:
         lines.append("The old database can no longer be served, but it contains DP noise seeds.")
-        lines.append(f"Delete it once the server runs: {' '.join(map(str, done.obsolete))}")
+        lines.append(f"Delete it once the server runs: {done.obsolete[0]}*")
     if not done.storage:
         lines.append("Keep the rest of the folder 'state': it has the only copy of the models.")
     elif not done.database:
