@@ -12,7 +12,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
 import grpc
 
@@ -127,9 +127,10 @@ class UploadSender:
     async def _send_stripe(self, channel: AdaptiveChannel, index: int) -> None:
         admitted = False
         with suppress(grpc.aio.UsageError):  # the channel is closed, which also ends the main stream
-            call = channel.open_stripe_connection(index).stream_stream(UPLOAD_STRIPE)(metadata=self.metadata)
+            connection: Any = channel.open_stripe_connection(index)  # the type stubs lack calls without an iterator
+            call = connection.stream_stream(UPLOAD_STRIPE)(metadata=self.metadata)
             try:
-                if await call.read() is grpc.aio.EOF:
+                if await call.read() is grpc.aio.EOF:  # type: ignore[attr-defined]  # missing from the type stubs
                     self._num_refused += 1
                     return
                 admitted, self._changed = True, (self._offset, time.monotonic())

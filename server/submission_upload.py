@@ -30,7 +30,7 @@ class ChannelStub(operations_pb2_grpc.OperationsStub):
     """A stub that keeps its channel, so that a large submission can be striped."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        super().__init__(channel)
+        super().__init__(channel)  # type: ignore[no-untyped-call]  # generated code
         self.channel = channel
         self.SubmitRun = channel.stream_unary(SUBMIT_RUN, serialise_upload, operations_pb2.Run.FromString)
 
@@ -96,5 +96,5 @@ async def _measure_round_trip(channel: grpc.aio.Channel) -> None:
     with suppress(grpc.aio.AioRpcError):  # the submission reports any error
         for _ in range(1 if channel.get_state() is grpc.ChannelConnectivity.READY else 2):  # the first call connects
             sent = time.monotonic()
-            await channel.unary_unary(HEALTH_CHECK)(b"")
+            await channel.unary_unary(HEALTH_CHECK, None, None)(b"")
             find_estimate(channel).record_round_trip(time.monotonic() - sent)

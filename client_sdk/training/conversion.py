@@ -85,7 +85,7 @@ def load_model(module: nn.Module, model: Model, *, device: torch.device | None =
     with torch.no_grad():
         for name, tensor, role in _federated_tensors(module):
             if role is not Role.FROZEN:
-                tensor.copy_(torch.from_numpy(np.require(arrays[name], requirements="CAW")))
+                tensor.copy_(torch.from_numpy(np.require(arrays[name], requirements=("C", "A", "W"))))
     load_frozen(frozen_parameters(module), model.frozen, sources)
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from ...errors import ProtocolError, RateLimited
 from ...protos.chunks import ChunkView
@@ -132,9 +132,8 @@ async def _wait_for_admission(
                     hint="retry the upload, or raise limits.transfer_memory_bytes",
                 )
             on_wait()
-            await asyncio.wait(
-                [*reads, reservation.admitted], timeout=PROGRESS_SECONDS, return_when=asyncio.FIRST_COMPLETED
-            )
+            events: list[asyncio.Future[Any]] = [*reads, reservation.admitted]
+            await asyncio.wait(events, timeout=PROGRESS_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         yield read_all()
     finally:
         for read in reads:
