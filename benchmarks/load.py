@@ -20,7 +20,7 @@ from typing import Any
 from support.load.cost import measure_cost
 from support.load.federation import open_federation
 from support.load.versions import CURRENT, export_release
-from support.report import make_parser, print_json, table
+from support.report import make_parser, print_json, table, update_page
 from support.timing import machine
 
 SITE_ROUNDS = 2000  # the default number of rounds is chosen to give about this many updates
@@ -81,12 +81,15 @@ def main() -> None:
     parser.add_argument("--without-release", action="store_true", help="do not measure release 0.1.0")
     parser.add_argument("--release-sites", action="store_true", help="connect 0.1.0 sites to the current server too")
     parser.add_argument("--cache", type=Path, help="a folder that keeps enrolled homes for later runs")
+    parser.add_argument("--page", type=Path, help="a results page in which to replace the table")
     options = parser.parse_args()
     if (options.database or options.storage) and len(options.sites) > 1:
         parser.error("a database or bucket serves one federation: give one number to --sites")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # stops the server and removes the homes
     with tempfile.TemporaryDirectory(prefix="foedus-load-") as scratch:
         rows = measure(options, options.cache or Path(scratch))
+    if options.page:
+        update_page(options.page, "load-services" if options.database or options.storage else "load", format_rows(rows))
     if options.json:
         params = {key: getattr(options, key) for key in ("sites", "rounds", "values", "protection", "release_sites")}
         params |= {"postgresql": bool(options.database), "s3": bool(options.storage)}

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import grpc
 import numpy as np
 from foedus.client_sdk.config import TaskEntry, format_toml_value
 from foedus.modelfile import ModelFile, write_model
@@ -146,7 +147,12 @@ class LoadFederation(LocalFederation):
         async def poll(stub: operations_pb2_grpc.OperationsStub) -> operations_pb2.Run:
             deadline = time.monotonic() + seconds
             while True:
-                shown = await stub.ShowRun(operations_pb2.RunRequest(run=run))
+                try:
+                    shown = await stub.ShowRun(operations_pb2.RunRequest(run=run))
+                except grpc.aio.AioRpcError as error:  # gRPC cancels calls that queue at an overloaded server
+                    if error.code() is not grpc.StatusCode.CANCELLED or time.monotonic() > deadline:
+                        raise
+                    continue
                 if shown.state not in ("queued", "running") or time.monotonic() > deadline:
                     return shown
                 await asyncio.sleep(POLL_SECONDS)
