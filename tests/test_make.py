@@ -106,14 +106,16 @@ def ci(checkout: Path):
     script(checkout / "benchmarks" / "constraints.txt", "")
     script(checkout / "bin" / "git", "echo abc123")
     tool = (
-        'line="$(basename "$0") $*${REQUIRE_CHROMIUM:+ browser-required}"; echo "$line DEMO_JSON=" >> calls; echo .; '
+        'line="$(basename "$0") $*${REQUIRE_CHROMIUM:+ browser-required}${REQUIRE_SERVICES:+ services-required}"; '
+        'echo "$line DEMO_JSON=" >> calls; echo .; '
         'case "$line" in *"$FAIL"*) exit 1; esac'
     )
     for name in ("python", "pip", "pytest", "ruff", "mypy", "lint-imports"):
         for venv in (".venv", ".venv-flower"):
             script(checkout / venv / "bin" / name, tool)
     script(checkout / "protos" / "check.sh", tool)
-    script(checkout / "tests" / "support" / "install_chromium.sh", tool)
+    for name in ("chromium", "services"):
+        script(checkout / "tests" / "support" / f"install_{name}.sh", tool)
     return lambda fail: run(checkout, ".ci/run", FAIL=fail, PATH=f"{checkout / 'bin'}:{os.environ['PATH']}")
 
 
@@ -122,13 +124,23 @@ def test_ci_runs_the_quick_tier_flower_and_a_part_of_the_slow_tier(checkout: Pat
     assert ran.returncode == 0, ran.stderr
     assert "== all passed" in ran.stdout
     quick, flower, slow = (call.split() for call in calls(checkout) if "pytest" in call)
-    assert "--tier=quick" in quick
+    assert {"--tier=quick", "services-required"} <= set(quick)
     assert "tests/simulations/flower" in flower
-    assert {"--tier=slow", "--part=abc123", "browser-required"} <= set(slow)
+    assert {"--tier=slow", "--part=abc123", "browser-required", "services-required"} <= set(slow)
 
 
 @pytest.mark.parametrize(
-    "fail", [".[dev]", "mypy", "--tier=quick", "flwr grpcio", "import flwr", "install_chromium", "--tier=slow"]
+    "fail",
+    [
+        ".[dev]",
+        "mypy",
+        "install_services",
+        "--tier=quick",
+        "flwr grpcio",
+        "import flwr",
+        "install_chromium",
+        "--tier=slow",
+    ],
 )
 def test_ci_stops_at_a_failed_install_check_or_test(checkout: Path, ci, fail: str) -> None:
     ran = ci(fail)
