@@ -87,6 +87,9 @@ class UploadReceiver:
             DiskFull: The update does not fit on the disk.
         """
         header = limit_report(self._fed, header)
+        if (deciding := self._deciding.get((header.run, header.round, site))) is not None:
+            async with deciding:  # a new stream could otherwise replace a file that has passed its checks
+                pass
         admitted = self._admit(site, header)
         return admitted if isinstance(admitted, Receipt) else await self._open(site, header)
 
@@ -136,8 +139,7 @@ class UploadReceiver:
             StaleRound: A newer stream of the same site took over.
             DiskFull: The chunk cannot be stored. Earlier chunks are kept.
         """
-        if incoming.replaced:
-            raise StaleRound("this upload was replaced by a newer attempt from the same site")
+        _require_newest(incoming)
         with self._pause_on_store_error(incoming.header):
             incoming.file.write(offset, data)
         self._fed.collector.keep_alive(incoming.site)
@@ -147,7 +149,18 @@ class UploadReceiver:
 
         Raises:
             CorruptTransfer: The content does not match the header, and the site must resend it.
+            StaleRound: A newer stream of the same site took over.
         """
+        header = incoming.header
+        async with self._deciding.setdefault((header.run, header.round, incoming.site), asyncio.Lock()):
+            _require_newest(incoming)
+            return await self._finish(incoming)
+
+    def abandon(self, incoming: IncomingUpdate) -> None:
+        """Close an interrupted upload, keeping the received bytes for a retry."""
+        self._close(incoming)
+
+    async def _finish(self, incoming: IncomingUpdate) -> Receipt:
         fed, header, site = self._fed, incoming.header, incoming.site
         partial = fed.inbox.partial(header.run, header.round, site, header.sha256)
         self._close(incoming)
@@ -170,20 +183,13 @@ class UploadReceiver:
                 await _process(num_bytes, scan_upload, plan, header.round, incoming.layout, partial)
         except (InvalidUpdate, StoreError, SecureSumFailed) as error:  # a finished round deletes the file
             failed = error
-        async with self._deciding.setdefault((header.run, header.round, site), asyncio.Lock()):
-            if failed is None:
-                try:
-                    if (receipt := await self._store(incoming, kind, partial)) is not None:
-                        return receipt
-                except StoreError as error:
-                    failed = error
-            if kind is _Kind.SUM_SHARES:
-                return self._decide_sums(incoming, failed)
-            return self._decide(incoming, failed, deal)
-
-    def abandon(self, incoming: IncomingUpdate) -> None:
-        """Close an interrupted upload, keeping the received bytes for a retry."""
-        self._close(incoming)
+        if failed is None:
+            try:
+                if (receipt := await self._store(incoming, kind, partial)) is not None:
+                    return receipt
+            except StoreError as error:
+                failed = error
+        return self._decide_sums(incoming, failed) if kind is _Kind.SUM_SHARES else self._decide(incoming, failed, deal)
 
     async def _store(self, incoming: IncomingUpdate, kind: _Kind, partial: Path) -> Receipt | None:
         """Move a valid upload into place, as durably as its receipt requires. Return a receipt if it is not wanted.
@@ -363,6 +369,11 @@ class UploadReceiver:
         except StoreError as error:
             self._fed.hold(header.run, str(error))
             raise
+
+
+def _require_newest(incoming: IncomingUpdate) -> None:
+    if incoming.replaced:
+        raise StaleRound("this upload was replaced by a newer attempt from the same site")
 
 
 async def _process(num_bytes: int, function: Callable[..., T], *arguments: object) -> T:
