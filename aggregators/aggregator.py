@@ -23,7 +23,7 @@ from .compute.rows import ArrayRows, Rows, select_rows, stack_rows
 from .compute.workers import Threads, Workers
 from .decision import Combination, Decision, WeightedSum
 from .preaggregation import NearestNeighbourMixing
-from .protocols import DistanceRule, Rule, SampleRule, replace_f, require_count, require_positive
+from .protocols import Rule, is_distance_rule, is_sample_rule, replace_f, require_count, require_positive
 from .rule_input import Mixing, RuleInput
 
 
@@ -221,9 +221,9 @@ class Aggregator:
             reference,
             history=self.rule.reference == "history",
         )
-        if isinstance(self.rule, DistanceRule) or any(step.needs_distances for step in self.pre):
+        if is_distance_rule(self.rule) or any(step.needs_distances for step in self.pre):
             inputs = inputs.compute_geometry(workers)
-        if isinstance(self.rule, SampleRule):
+        if is_sample_rule(self.rule):
             inputs = inputs.sample_geometries(self.rule, seed, workers)
         bad = inputs.find_non_finite(workers)
         refused |= {inputs.indices[position]: NOT_FINITE for position in bad}

@@ -52,8 +52,8 @@ class Geometry:
     def cliques(self) -> tuple[tuple[int, ...], ...]:
         """Sorted groups of updates at squared distance 0 in float32, which suggest free riders or Sybils."""
         equal_NN = self.squared_NN == 0
-        groups = {tuple(np.flatnonzero(row_N).tolist()) for row_N in equal_NN}
-        return tuple(sorted(group for group in groups if len(group) > 1))
+        groups = {tuple(np.flatnonzero(row_N).tolist()) for row_N in equal_NN[equal_NN.sum(axis=1) > 1]}
+        return tuple(sorted(groups))
 
 
 # Largest usable ratio of two distances. Their squares then differ by 1e10, which leaves six digits of float64.

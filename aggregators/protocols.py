@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, Literal, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
+from typing import Any, ClassVar, Literal, Protocol, TypeAlias, TypeGuard, TypeVar, cast, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -92,6 +92,24 @@ class SampleRule(_RuleBase, Protocol):
 
 
 Rule: TypeAlias = PlainRule | DistanceRule | SampleRule
+
+
+# On Python 3.11, isinstance with a protocol takes about 0.1 ms. These check only the method that identifies the kind.
+
+
+def is_plain_rule(rule: Rule) -> TypeGuard[PlainRule]:
+    """Return whether the rule is a ``PlainRule``."""
+    return callable(getattr(rule, "decide", None))
+
+
+def is_distance_rule(rule: Rule) -> TypeGuard[DistanceRule]:
+    """Return whether the rule is a ``DistanceRule``."""
+    return callable(getattr(rule, "judge", None))
+
+
+def is_sample_rule(rule: Rule) -> TypeGuard[SampleRule]:
+    """Return whether the rule is a ``SampleRule``."""
+    return hasattr(rule, "judge_samples") and isinstance(rule, SampleRule)
 
 
 R = TypeVar("R", bound=_RuleBase)

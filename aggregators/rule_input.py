@@ -20,7 +20,7 @@ from .compute.workers import Workers
 from .decision import Combination, Coordinatewise, Decision, WeightedSum
 from .geometry import Geometry
 from .preaggregation import Bucketing, NearestNeighbourMixing, mix_geometry
-from .protocols import DistanceRule, PlainRule, Rule, SampleRule
+from .protocols import Rule, SampleRule, is_distance_rule, is_plain_rule, is_sample_rule
 
 Mixing: TypeAlias = NearestNeighbourMixing | Bucketing
 
@@ -124,12 +124,13 @@ class RuleInput:
         """
         mix_MK, mixture_K = np.eye(len(self.indices)), np.arange(len(self.indices))
         geometry = self.geometry
-        for step in pre:
+        for number, step in enumerate(pre, 1):
             step_MM = step.mix(len(mix_MK), geometry, seed)
             mix_MK = step_MM @ mix_MK
             if isinstance(step, Bucketing):  # nearest-neighbour mixing preserves positions
                 mixture_K = np.argmax(step_MM[:, mixture_K] > 0, axis=0)
-            geometry = geometry and mix_geometry(geometry, step_MM)
+            needed = is_distance_rule(rule) or any(later.needs_distances for later in pre[number:])
+            geometry = mix_geometry(geometry, step_MM) if geometry and needed else None
         shares_M = mix_MK @ shares_N[list(self.indices)]
         if not shares_M.any():
             raise TooFewExamples(
@@ -137,15 +138,15 @@ class RuleInput:
                 hint="check that the sites' data loaders find their data",
             )
         shares_M = shares_M / shares_M.sum()
-        match rule:
-            case PlainRule():
-                decision = rule.decide(shares_M)
-            case SampleRule():
-                samples = [mix_geometry(sample, mix_MK) if pre else sample for sample in self.samples]
-                decision = rule.judge_samples(samples, shares_M)
-            case DistanceRule():
-                assert geometry is not None  # noqa: S101  (computed for every DistanceRule)
-                decision = rule.judge(geometry, shares_M)
+        if is_plain_rule(rule):
+            decision = rule.decide(shares_M)
+        elif is_sample_rule(rule):
+            samples = [mix_geometry(sample, mix_MK) if pre else sample for sample in self.samples]
+            decision = rule.judge_samples(samples, shares_M)
+        else:
+            assert is_distance_rule(rule)  # noqa: S101  (the only other kind)
+            assert geometry is not None  # noqa: S101  (computed for every DistanceRule)
+            decision = rule.judge(geometry, shares_M)
         cliques = () if self.geometry is None else self.geometry.cliques
         return replace(
             self._map_decision(decision, mix_MK if pre else None, mixture_K),

@@ -10,7 +10,7 @@ after pre-aggregation, P = N + 1 points (the last is the origin). A span is the 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
@@ -23,7 +23,8 @@ from ...layout import first_not_finite
 from ..decision import Closest, Combination, Coordinatewise, Middle, WeightedSum
 from .kernel import CHUNK_COLUMNS, Kernel
 from .kernel_compiled import best_kernel
-from .rows import FLOAT_BYTES, ArrayRows, Rows, select_rows
+from .mixing import Mixing, plan_mixing
+from .rows import FLOAT_BYTES, ArrayRows, Rows, needs_scratch, select_rows
 from .sorting_network import Network, middle_network, sorting_network
 from .workers import Span, Threads, Workers
 
@@ -188,8 +189,12 @@ class _ScratchPool:
         self._shape = num_rows, columns
         self._free: SimpleQueue[npt.NDArray[np.float32]] = SimpleQueue()
 
+    def borrow(self) -> AbstractContextManager[npt.NDArray[np.float32] | None]:
+        """Lend an array for the duration of a ``with`` block, or None if the pool's arrays would be empty."""
+        return self._lend() if self._shape[0] else nullcontext()
+
     @contextmanager
-    def borrow(self) -> Iterator[npt.NDArray[np.float32]]:
+    def _lend(self) -> Iterator[npt.NDArray[np.float32]]:
         try:
             scratch_NC = self._free.get_nowait()
         except Empty:
@@ -204,7 +209,8 @@ class _ScratchPool:
 
 
 def _create_pool(rows: Rows, columns: int) -> _ScratchPool:
-    return _ScratchPool(rows.num_rows, min(columns, rows.num_columns))
+    # Even an unused array is costly: it grows the heap, so that the next output block needs fresh pages.
+    return _ScratchPool(rows.num_rows if needs_scratch(rows) else 0, min(columns, rows.num_columns))
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,11 +270,11 @@ class _Sum:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _OrderStatistic:
-    """Order statistic with its sorting network and an optional pre-aggregation matrix."""
+    """Order statistic with its sorting network and optional pre-aggregation."""
 
     statistic: Middle | Closest
     network: Network
-    mix_MN: npt.NDArray[np.float64] | None
+    mixing: Mixing | None
 
 
 def _plan_operation(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | _OrderStatistic]:
@@ -286,7 +292,8 @@ def _plan_operation(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | 
             if mix_MN is None:
                 return select_rows(rows, taken), _OrderStatistic(statistic, network, None)
             used = combination.used
-            return select_rows(rows, used), _OrderStatistic(statistic, network, mix_MN[np.ix_(taken, used)])
+            mixing = plan_mixing(mix_MN[np.ix_(taken, used)])
+            return select_rows(rows, used), _OrderStatistic(statistic, network, mixing)
 
 
 def _build_network(statistic: Middle | Closest, num_lines: int) -> Network:
@@ -315,16 +322,11 @@ class _CombineTask:
             match self.work:
                 case _Sum(weights_N):
                     self.kernel.weighted_sum(block, weights_N, out_C)
-                case _OrderStatistic(statistic, network, mix_MN):
-                    if mix_MN is not None:
-                        mixed_MC = np.empty((len(mix_MN), out_C.size), out_C.dtype)
-                        for weights_N, mixed_C in zip(mix_MN, mixed_MC, strict=True):
-                            self.kernel.weighted_sum(block, weights_N, mixed_C)
-                        block = list(mixed_MC)
+                case _OrderStatistic(statistic, network, mixing):
                     if isinstance(statistic, Closest):
-                        finite = self.kernel.closest(block, network, statistic.count, out_C)
+                        finite = self.kernel.closest(block, network, statistic.count, out_C, mixing)
                     else:
-                        finite = self.kernel.middle(block, network, out_C)
+                        finite = self.kernel.middle(block, network, out_C, mixing)
                     if not finite:
                         raise NotFinite("an update has a value that is not finite")
         return self.then(span[0], out_C)

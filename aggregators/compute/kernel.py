@@ -14,6 +14,7 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
+from .mixing import Mixing
 from .rows import Block
 from .sorting_network import Network
 
@@ -47,21 +48,29 @@ class Kernel(Protocol):
         """
         ...
 
-    def middle(self, block: Block, network: Network, out_C: npt.NDArray[np.float32]) -> bool:
+    def middle(
+        self, block: Block, network: Network, out_C: npt.NDArray[np.float32], mixing: Mixing | None = None
+    ) -> bool:
         """Write the mean of the network's kept lines for each column, and return whether the block is finite.
 
         The lines are summed in order from +0 and divided in float64. The output is undefined for a non-finite block.
         Checking here, while the values are in the cache, saves a pass.
+
+        With ``mixing``, the block is first replaced by its mixtures: one ``weighted_sum`` per row of the mixing matrix.
         """
         ...
 
-    def closest(self, block: Block, network: Network, count: int, out_C: npt.NDArray[np.float32]) -> bool:
+    def closest(
+        self, block: Block, network: Network, count: int, out_C: npt.NDArray[np.float32], mixing: Mixing | None = None
+    ) -> bool:
         """Write the mean of the ``count`` values closest to each median, and return whether the block is finite.
 
         The network must sort the lines l fully. Let m = l[(n-1)//2] + l[n//2], and fill ``count`` slots with the first
         lines. For k = 0 … n-count-1 in order, slot k mod count becomes l[k+count] if l[k+count] + l[k] < m, which means
         that it is closer to the median than l[k]. The slots are summed in order from +0 and divided by ``count``, all
         in float64. A sliding-window sum would lose all precision to one large negative outlier.
+
+        See ``middle`` for ``mixing``.
         """
         ...
 

@@ -9,9 +9,11 @@ from __future__ import annotations
 import ctypes
 import importlib.util
 import logging
-from ctypes import byref, c_char_p, c_int, c_ssize_t, c_void_p
+import struct
+from ctypes import POINTER, byref, c_char_p, c_int, c_int32, c_ssize_t, c_void_p
 from dataclasses import dataclass
 from functools import cache, lru_cache
+from itertools import chain
 from pathlib import Path
 from typing import Any, Self
 
@@ -21,7 +23,8 @@ import numpy.typing as npt
 from ...core.logs import log_event
 from .kernel import Kernel
 from .kernel_numpy import NumpyKernel
-from .rows import Block
+from .mixing import Mixing
+from .rows import FLOAT_BYTES, Block, MatrixBlock, select_block
 from .sorting_network import Network
 
 log = logging.getLogger(__name__)
@@ -40,15 +43,14 @@ def best_kernel() -> Kernel:
 
 
 # Must equal VERSION in kernels.c. Increment both when a function's parameters or results change.
-VERSION = 2
+VERSION = 3
 
 _ROWS = (c_void_p, c_int, c_ssize_t)  # row pointers, number of rows, number of columns
 _SIGNATURES: dict[str, tuple[Any, tuple[Any, ...]]] = {
     "foedus_variant": (c_char_p, ()),
     "foedus_squared_distances": (c_int, (*_ROWS, c_void_p)),
     "foedus_weighted_sum": (None, (*_ROWS, c_void_p, c_void_p)),
-    "foedus_middle": (c_int, (*_ROWS, c_void_p, c_ssize_t, c_void_p, c_int, c_void_p, c_void_p)),
-    "foedus_closest": (c_int, (*_ROWS, c_void_p, c_ssize_t, c_void_p, c_int, c_void_p, c_void_p)),
+    "foedus_order_statistic": (c_int, (*_ROWS, c_void_p, c_void_p, c_int, c_void_p, c_void_p)),
     "foedus_finite": (None, (*_ROWS, c_void_p)),
 }
 
@@ -70,14 +72,13 @@ class CompiledKernel:
         path = path or _find_library()
         try:
             library = ctypes.CDLL(str(path))
-            version = library.foedus_version()
+            if (version := library.foedus_version()) != VERSION:
+                raise ImportError(f"{path} is version {version}, expected {VERSION}")
             for name, (result, parameters) in _SIGNATURES.items():
                 function = getattr(library, name)
                 function.restype, function.argtypes = result, parameters
         except (OSError, AttributeError) as error:
             raise ImportError(f"{path} cannot be used: {error}") from None
-        if version != VERSION:
-            raise ImportError(f"{path} is version {version}, expected {VERSION}")
         return cls(library)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -90,44 +91,51 @@ class CompiledKernel:
 
     def squared_distances(self, block: Block, sums_PP: npt.NDArray[np.float64]) -> None:
         """See ``Kernel.squared_distances``."""
-        rows = _to_contiguous(block, block[0].size if block else 0)
-        sums = _address(sums_PP, np.float64, (len(rows) + 1, len(rows) + 1))
-        _check(self.library.foedus_squared_distances(*_pointers(rows), sums))
+        rows = _Rows(block)
+        sums = _address(sums_PP, np.float64, (len(block) + 1, len(block) + 1))
+        _check(self.library.foedus_squared_distances(*rows.arguments, sums))
 
     def weighted_sum(self, block: Block, weights_N: npt.NDArray[np.float64], out_C: npt.NDArray[np.float32]) -> None:
         """See ``Kernel.weighted_sum``."""
-        read = np.flatnonzero(weights_N).tolist()
-        rows = _to_contiguous([block[row] for row in read], out_C.size)
-        weights = np.ascontiguousarray(weights_N[read], np.float64)
-        addresses, num_rows, _ = _pointers(rows)
-        out = _address(out_C, np.float32, out_C.shape)
-        self.library.foedus_weighted_sum(addresses, num_rows, out_C.size, weights.ctypes.data, out)
+        weights: list[float] = weights_N.tolist()
+        if len(weights) != len(block):
+            raise ValueError(f"got {len(weights)} weights for {len(block)} rows")
+        if not all(weights):
+            block = select_block(block, [row for row, weight in enumerate(weights) if weight])
+            weights = [weight for weight in weights if weight]
+        rows, out = _Rows(block, out_C.size), _address(out_C, np.float32, out_C.shape)
+        self.library.foedus_weighted_sum(*rows.arguments, struct.pack(f"{len(weights)}d", *weights), out)
 
-    def middle(self, block: Block, network: Network, out_C: npt.NDArray[np.float32]) -> bool:
-        """See ``Kernel.middle``."""
-        rows = _to_contiguous(block, out_C.size)
-        return self._combine(self.library.foedus_middle, rows, network, len(network.kept), out_C)
-
-    def closest(self, block: Block, network: Network, count: int, out_C: npt.NDArray[np.float32]) -> bool:
-        """See ``Kernel.closest``."""
-        rows = _to_contiguous(block, out_C.size)
-        if not 1 <= count <= len(rows):
-            raise ValueError(f"cannot select the {count} closest of {len(rows)} values")
-        return self._combine(self.library.foedus_closest, rows, network, count, out_C)
-
-    def _combine(
-        self, function: Any, rows: list[npt.NDArray[np.float32]], network: Network, count: int, out_C: npt.NDArray[Any]
+    def middle(
+        self, block: Block, network: Network, out_C: npt.NDArray[np.float32], mixing: Mixing | None = None
     ) -> bool:
-        runs, kept = _pack_network(network, len(rows))
+        """See ``Kernel.middle``."""
+        return self._order_statistic(block, network, 0, out_C, mixing)
+
+    def closest(
+        self, block: Block, network: Network, count: int, out_C: npt.NDArray[np.float32], mixing: Mixing | None = None
+    ) -> bool:
+        """See ``Kernel.closest``."""
+        if not 1 <= count <= network.num_lines:
+            raise ValueError(f"cannot select the {count} closest of {network.num_lines} values")
+        return self._order_statistic(block, network, count, out_C, mixing)
+
+    def _order_statistic(
+        self, block: Block, network: Network, closest: int, out_C: npt.NDArray[np.float32], mixing: Mixing | None
+    ) -> bool:
+        rows = _Rows(block, out_C.size)
+        num_inputs = len(block) if mixing is None else len(mixing.mix_MN)
+        if network.num_lines != num_inputs:
+            raise ValueError(f"a sorting network with {network.num_lines} inputs cannot order {num_inputs} rows")
+        plans = None if mixing is None else byref(_pack_mixing(mixing, len(block))), byref(_pack_network(network))
         out, finite = _address(out_C, np.float32, out_C.shape), c_int()
-        _check(function(*_pointers(rows), runs.ctypes.data, len(runs), kept.ctypes.data, count, out, byref(finite)))
+        _check(self.library.foedus_order_statistic(*rows.arguments, *plans, closest, out, byref(finite)))
         return bool(finite)
 
     def finite(self, block: Block) -> npt.NDArray[np.bool_]:
         """See ``Kernel.finite``."""
-        rows = _to_contiguous(block, block[0].size if block else 0)
-        finite_N = np.empty(len(rows), np.bool_)
-        self.library.foedus_finite(*_pointers(rows), finite_N.ctypes.data)
+        rows, finite_N = _Rows(block), np.empty(len(block), np.bool_)
+        self.library.foedus_finite(*rows.arguments, finite_N.ctypes.data)
         return finite_N
 
 
@@ -142,18 +150,31 @@ def _find_library() -> Path:
 # The C functions do not validate their arguments, so these helpers must.
 
 
-def _to_contiguous(block: Block, columns: int) -> list[npt.NDArray[np.float32]]:
-    rows = [np.ascontiguousarray(row_C, np.float32) for row_C in block]
-    for row_C in rows:
-        if row_C.shape != (columns,):
-            raise ValueError(f"a row has shape {row_C.shape}, expected {columns} columns")
-    return rows
+class _Rows:
+    """C arguments (rows, num_rows, columns) of a block, valid while this object is alive."""
+
+    def __init__(self, block: Block, columns: int | None = None) -> None:
+        if columns is None:
+            columns = block[0].size if block else 0
+        if isinstance(block, MatrixBlock) and _has_contiguous_rows(block, columns):
+            self._arrays = [block.matrix_NC]
+            first, stride = block.matrix_NC.ctypes.data, block.matrix_NC.strides[0]
+            addresses = [first + stride * index for index in block.indices]
+        else:
+            self._arrays = [np.ascontiguousarray(row_C, np.float32) for row_C in block]
+            for row_C in self._arrays:
+                if row_C.shape != (columns,):
+                    raise ValueError(f"a row has shape {row_C.shape}, expected {columns} columns")
+            addresses = [row_C.ctypes.data for row_C in self._arrays]
+        self.arguments = struct.pack(f"{len(addresses)}P", *addresses), len(addresses), columns
 
 
-def _pointers(rows: list[npt.NDArray[np.float32]]) -> tuple[ctypes.Array[c_void_p], int, int]:
-    """Return the C arguments (rows, num_rows, columns). The caller must keep ``rows`` alive."""
-    addresses = (c_void_p * len(rows))(*(row_C.ctypes.data for row_C in rows))
-    return addresses, len(rows), rows[0].size if rows else 0
+def _has_contiguous_rows(block: MatrixBlock, columns: int) -> bool:
+    """Return whether each index is a row of the matrix that holds ``columns`` adjacent float32 values."""
+    matrix_NC = block.matrix_NC
+    if matrix_NC.dtype != np.float32 or matrix_NC.shape[1:] != (columns,) or matrix_NC.strides[1] != FLOAT_BYTES:
+        return False
+    return min(block.indices, default=-1) >= 0 and max(block.indices) < len(matrix_NC)
 
 
 def _address(array: npt.NDArray[Any], dtype: type, shape: tuple[int, ...]) -> int:
@@ -162,12 +183,46 @@ def _address(array: npt.NDArray[Any], dtype: type, shape: tuple[int, ...]) -> in
     return int(array.ctypes.data)
 
 
+class _Network(ctypes.Structure):
+    """The ``network`` struct of kernels.c."""
+
+    _fields_ = (
+        ("runs", POINTER(c_int32)),
+        ("kept", POINTER(c_int32)),
+        ("num_runs", c_int),
+        ("num_kept", c_int),
+        ("num_lines", c_int),
+    )
+
+
+class _Mixing(ctypes.Structure):
+    """The ``mixing`` struct of kernels.c."""
+
+    _fields_ = (
+        ("scales", c_void_p),
+        ("steps", c_void_p),
+        ("sources", c_void_p),
+        ("weights", c_void_p),
+        ("num_steps", c_int),
+        ("num_slots", c_int),
+    )
+
+
 @lru_cache(maxsize=64)
-def _pack_network(network: Network, num_rows: int) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.int32]]:
-    """Convert a network's runs and kept lines to int32 arrays for C."""
-    if network.num_lines != num_rows:
-        raise ValueError(f"a sorting network with {network.num_lines} inputs cannot order {num_rows} rows")
-    return np.array(network.runs, np.int32).reshape(-1, 3), np.array(network.kept, np.int32)
+def _pack_network(network: Network) -> _Network:
+    """Convert a network for C. The struct keeps its arrays alive."""
+    runs = (c_int32 * (3 * len(network.runs)))(*chain.from_iterable(network.runs))
+    kept = (c_int32 * len(network.kept))(*network.kept)
+    return _Network(runs, kept, len(network.runs), len(network.kept), network.num_lines)
+
+
+def _pack_mixing(mixing: Mixing, num_rows: int) -> _Mixing:
+    """Convert a mixing plan for C. The caller must keep ``mixing`` alive."""
+    if mixing.mix_MN.shape[1] != num_rows:
+        raise ValueError(f"a mixing matrix with {mixing.mix_MN.shape[1]} columns cannot mix {num_rows} rows")
+    arrays = mixing.scales_N, mixing.steps_S2, mixing.sources_T, mixing.weights_T
+    addresses = (None if array is None else array.ctypes.data for array in arrays)
+    return _Mixing(*addresses, len(mixing.steps_S2), mixing.num_slots)
 
 
 def _check(failed: int) -> None:

@@ -3,7 +3,7 @@
 A block has one row per update and is processed in cache-sized parts. A line is a vector with one value per column.
 Distances are summed in chunks of columns, each split into lanes, to round exactly as the C kernel's SIMD code does.
 Shape suffixes: N rows, C columns of a part, P = N + 1 points (the last is the origin), S shifts, G chunks, K steps
-through a chunk, L lanes.
+through a chunk, L lanes, M mixtures.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from .kernel import CHUNK_COLUMNS, LANES
+from .mixing import Mixing
 from .rows import Block
 from .sorting_network import MAXIMUM, MINIMUM, Network
 
@@ -82,8 +83,9 @@ class NumpyKernel:
                     np.add(sum_C, product_C, out=sum_C)
                 np.copyto(out_C[part], sum_C, casting="same_kind")
 
-    def middle(self, block: Block, network: Network, out_C: Line) -> bool:
+    def middle(self, block: Block, network: Network, out_C: Line, mixing: Mixing | None = None) -> bool:
         """See ``Kernel.middle``."""
+        block = self._mix(block, mixing, out_C)
         scratch = _allocate_scratch(block)
         finite = True
         with np.errstate(all="ignore"):
@@ -96,8 +98,9 @@ class NumpyKernel:
                 np.copyto(out_C[part], sum_C, casting="same_kind")
         return finite
 
-    def closest(self, block: Block, network: Network, count: int, out_C: Line) -> bool:
+    def closest(self, block: Block, network: Network, count: int, out_C: Line, mixing: Mixing | None = None) -> bool:
         """See ``Kernel.closest``."""
+        block = self._mix(block, mixing, out_C)
         scratch = _allocate_scratch(block)
         finite = True
         with np.errstate(all="ignore"):
@@ -118,6 +121,15 @@ class NumpyKernel:
     def finite(self, block: Block) -> npt.NDArray[np.bool_]:
         """See ``Kernel.finite``."""
         return np.array([_all_finite(row_C) for row_C in block], np.bool_)
+
+    def _mix(self, block: Block, mixing: Mixing | None, out_C: Line) -> Block:
+        """Return the block's mixtures in the shape and dtype of ``out_C``, or the block if there is no mixing."""
+        if mixing is None:
+            return block
+        mixed_MC = np.empty((len(mixing.mix_MN), out_C.size), out_C.dtype)
+        for weights_N, mixed_C in zip(mixing.mix_MN, mixed_MC, strict=True):
+            self.weighted_sum(block, weights_N, mixed_C)
+        return list(mixed_MC)
 
 
 def _interleave(block: Block, start: int, points_KPGL: Line) -> None:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +22,37 @@ FLOAT_BYTES = 4
 
 # One float32 row of C values per update. The rows need not be adjacent in memory.
 Block: TypeAlias = Sequence[npt.NDArray[np.float32]]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class MatrixBlock(Sequence[npt.NDArray[np.float32]]):
+    """``Block`` of some rows of one matrix. The compiled kernel finds them without creating an array for each."""
+
+    matrix_NC: npt.NDArray[np.float32]
+    indices: Sequence[int]
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def __iter__(self) -> Iterator[npt.NDArray[np.float32]]:
+        return (self.matrix_NC[index] for index in self.indices)
+
+    @overload
+    def __getitem__(self, position: int) -> npt.NDArray[np.float32]: ...
+    @overload
+    def __getitem__(self, position: slice) -> Block: ...
+    def __getitem__(self, position: int | slice) -> npt.NDArray[np.float32] | Block:
+        if isinstance(position, slice):
+            return MatrixBlock(self.matrix_NC, self.indices[position])
+        row_C: npt.NDArray[np.float32] = self.matrix_NC[self.indices[position]]
+        return row_C
+
+
+def select_block(block: Block, positions: Sequence[int]) -> Block:
+    """Return the rows of a block at the given positions, without copying their values."""
+    if isinstance(block, MatrixBlock):
+        return MatrixBlock(block.matrix_NC, [block.indices[position] for position in positions])
+    return [block[position] for position in positions]
 
 
 @runtime_checkable
@@ -86,12 +117,12 @@ class ArrayRows:
         """Return a view of the columns, or a converted copy if the dtype differs."""
         block_NC = self.updates_ND[:, start:stop]
         if block_NC.dtype == self.dtype:
-            return list(block_NC)
+            return MatrixBlock(block_NC, range(len(block_NC)))
         if room_NC is None or room_NC.dtype != self.dtype:
             room_NC = np.empty(block_NC.shape, self.dtype)
         with np.errstate(over="ignore"):  # overflow gives infinity, which is rejected later
             np.copyto(room_NC[:, : stop - start], block_NC, casting="unsafe")
-        return list(room_NC[:, : stop - start])
+        return MatrixBlock(room_NC[:, : stop - start], range(len(block_NC)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +155,7 @@ class FileRows:
         block_NC = room_NC[:, : stop - start]
         for window, row_C in zip(self.windows, block_NC, strict=True):
             read_exactly(window.path, window.offset_bytes + FLOAT_BYTES * start, row_C.data.cast("B"))
-        return list(block_NC)
+        return MatrixBlock(block_NC, range(len(block_NC)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,8 +236,7 @@ class SelectedRows:
         room_NC: npt.NDArray[np.float32] | None = None,  # noqa: ARG002 (too small for the underlying store)
     ) -> Block:
         """Return the columns of the selected rows."""
-        block = self.rows.read(start, stop)
-        return [block[index] for index in self.indices]
+        return select_block(self.rows.read(start, stop), self.indices)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -233,6 +263,13 @@ class ScaledRows:
             row_C if factor == 1 else np.multiply(row_C, factor, dtype=np.float64).astype(np.float32)
             for row_C, factor in zip(block, self.factors_N.tolist(), strict=True)
         ]
+
+
+def needs_scratch(rows: Rows) -> bool:
+    """Return whether reading a store may use a scratch array."""
+    if isinstance(rows, ArrayRows):
+        return bool(rows.updates_ND.dtype != rows.dtype)
+    return not isinstance(rows, MappedRows | SelectedRows)
 
 
 def stack_rows(first: Rows, second: Rows) -> Rows:

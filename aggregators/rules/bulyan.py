@@ -1,6 +1,7 @@
 """Bulyan: iterated Krum selection, followed by a coordinate-wise mean around the median.
 
-Shape suffixes: N updates. In formulas, n is the number of updates and d the number of parameters.
+Shape suffixes: N updates, R updates not yet selected. In formulas, n is the number of updates and d the
+number of parameters.
 """
 
 from __future__ import annotations
@@ -102,8 +103,9 @@ class BulyanSelection:
         self.require(n)
         remaining, chosen = list(range(n)), []
         for _ in range(self.num_selected(n)):
-            scores = krum_scores(geometry.squared_NN[np.ix_(remaining, remaining)], max(1, len(remaining) - self.f - 2))
-            chosen.append(remaining.pop(int(np.argmin(scores))))
+            squared_RR = geometry.squared_NN.take(remaining, axis=0).take(remaining, axis=1)
+            scores_R = krum_scores(squared_RR, max(1, len(remaining) - self.f - 2))
+            chosen.append(remaining.pop(int(scores_R.argmin())))
         return decide_mean(chosen, krum_scores(geometry.squared_NN, n - self.f - 2))
 
 

@@ -6,6 +6,8 @@ Shape suffixes: N updates, P points.
 from __future__ import annotations
 
 import math
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -16,6 +18,8 @@ from ...errors import ConfigError
 from ..decision import Decision, decide_weighted_sum
 from ..geometry import MAX_DISTANCE_RATIO, Geometry, clip_to_radius
 from ..protocols import Reference, require_count, require_positive, require_sites
+
+_MAX_PERIOD = 16  # longest cycle of iterates to detect
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +74,11 @@ class GeometricMedian:
         points = clip_to_radius(squared_NN, centre, MAX_DISTANCE_RATIO * scale)
         clipped_N = shares_N * np.minimum(1, scale / np.maximum(from_centre_N, scale))
         weights_N = clipped_N + (1 - clipped_N.sum()) * weights_N
-        for _ in range(self.iterations):
-            distances_N = np.sqrt(points.squared_distances(weights_N))
-            weights_N = weiszfeld_step(distances_N, shares_N, self.smoothing * scale)
+
+        def step(current_N: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+            return weiszfeld_step(np.sqrt(points.squared_distances(current_N)), shares_N, self.smoothing * scale)
+
+        weights_N = _iterate(step, weights_N, self.iterations)
         distances_N = np.sqrt(points.squared_distances(weights_N))
         scores_N = np.where(points.factors_P < 1, from_centre_N, distances_N)
         return decide_weighted_sum(points.to_original_weights(weights_N), scores_N)
@@ -84,6 +90,24 @@ def weiszfeld_step(
     """Return the weights of the next iterate, given the points' distances from the current one."""
     beta_P = shares_P / np.maximum(distances_P, smoothing)
     return np.asarray(beta_P / beta_P.sum())
+
+
+def _iterate(
+    step: Callable[[npt.NDArray[np.float64]], npt.NDArray[np.float64]], start_N: npt.NDArray[np.float64], count: int
+) -> npt.NDArray[np.float64]:
+    """Return exactly the result of ``count`` steps, but stop computing once an iterate repeats bit for bit.
+
+    At convergence, rounding leaves a fixed point or a short cycle, and the remaining steps only go around it.
+    """
+    current_N, recent = start_N, deque[bytes](maxlen=_MAX_PERIOD)
+    for done in range(count):
+        bits = current_N.tobytes()
+        if bits in recent:
+            cycle = list(recent)[recent.index(bits) :]
+            return np.frombuffer(cycle[(count - done) % len(cycle)]).copy()
+        recent.append(bits)
+        current_N = step(current_N)
+    return current_N
 
 
 def _find_majority_ball(squared_NN: npt.NDArray[np.float64], shares_N: npt.NDArray[np.float64]) -> tuple[int, float]:

@@ -15,10 +15,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 from foedus.aggregators.compute.kernel import CHUNK_COLUMNS, LANES, Kernel
-from foedus.aggregators.compute.kernel_compiled import CompiledKernel, best_kernel
+from foedus.aggregators.compute.kernel_compiled import VERSION, CompiledKernel, best_kernel
 from foedus.aggregators.compute.kernel_numpy import NumpyKernel
-from foedus.aggregators.compute.rows import Block
+from foedus.aggregators.compute.mixing import plan_mixing
+from foedus.aggregators.compute.rows import Block, MatrixBlock
 from foedus.aggregators.compute.sorting_network import middle_network, sorting_network
+from foedus.aggregators.geometry import Geometry
+from foedus.aggregators.preaggregation import NearestNeighbourMixing, bucket_matrix
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
@@ -124,7 +127,7 @@ def draw(n: int, columns: int, seed: int = 0) -> tuple[Block, np.ndarray]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 7, 8, 20, 51, 100])
+@pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 7, 8, 10, 20, 24, 25, 51, 100])
 def test_the_same_bits_for_every_shape(compiled: CompiledKernel, n: int) -> None:
     for columns in (0, 1, 15, 1023, 1024, 1025, 5000 if n < 50 else 2100):
         assert_same(compiled, *draw(n, columns))
@@ -132,8 +135,9 @@ def test_the_same_bits_for_every_shape(compiled: CompiledKernel, n: int) -> None
 
 @pytest.mark.slow
 def test_the_same_bits_across_the_parts_that_they_work_on(compiled: CompiledKernel) -> None:
-    for columns in (127, 128, 129, 16384, 16385, 40000):
+    for columns in (63, 64, 65, 95, 96, 127, 128, 129, 16384, 16385, 40000):
         assert_same(compiled, *draw(6, columns))
+        assert_same(compiled, *draw(11, columns))
 
 
 def test_the_same_bits_for_many_rows(compiled: CompiledKernel) -> None:
@@ -159,6 +163,81 @@ def test_the_same_bits_for_any_finite_values(compiled: CompiledKernel, data: st.
     )
     weights_N = data.draw(hnp.arrays(np.float64, shape[0], elements=st.floats(-10, 10)))
     assert_same(compiled, list(rows_NC), weights_N)
+
+
+def mixing_matrices(n: int) -> Iterator[np.ndarray]:
+    """Yield matrices with the structures that pre-aggregation and clipping produce, and an arbitrary one."""
+    rng = np.random.default_rng(n)
+    kept = n - n // 5
+    neighbours_NN = np.array([rng.permutation(n) < kept for _ in range(n)]) / kept
+    buckets_MN = bucket_matrix(rng.permutation(n), 2)
+    yield from (neighbours_NN, neighbours_NN * rng.random(n), neighbours_NN[np.arange(n) % 2 * (n - 1)])
+    yield from (buckets_MN, buckets_MN @ neighbours_NN, np.diag(rng.random(n)))
+    yield rng.integers(-1, 2, (n + 2, n)) * 0.3
+    yield np.vstack([np.zeros((2, n)), neighbours_NN[:1]])
+
+
+@pytest.mark.parametrize(("n", "columns"), [(1, 3), (2, 64), (3, 65), (7, 0), (10, 200), (20, 130), (33, 70)])
+def test_mixing_has_the_bits_of_separate_weighted_sums(compiled: CompiledKernel, n: int, columns: int) -> None:
+    block, _ = draw(n, columns)
+    block[n // 2][::3] = 1e30
+    for mix_MN in mixing_matrices(n):
+        m, mixing = len(mix_MN), plan_mixing(mix_MN)
+        mixed_MC, (got_C, expected_C) = np.empty((m, columns), np.float32), np.empty((2, columns), np.float32)
+        for weights_N, mixed_C in zip(mix_MN, mixed_MC, strict=True):
+            NUMPY.weighted_sum(block, weights_N, mixed_C)
+        for kernel in (compiled, NUMPY):
+            for drop in {0, m // 5, (m - 1) // 2}:
+                assert kernel.middle(block, middle_network(m, drop), got_C, mixing)
+                NUMPY.middle(list(mixed_MC), middle_network(m, drop), expected_C)
+                assert got_C.tobytes() == expected_C.tobytes()
+            assert kernel.closest(block, sorting_network(m), m - m // 3, got_C, mixing)
+            NUMPY.closest(list(mixed_MC), sorting_network(m), m - m // 3, expected_C)
+            assert got_C.tobytes() == expected_C.tobytes()
+
+
+@pytest.mark.parametrize("byzantine", [1e30, -3e38])
+def test_huge_updates_do_not_disturb_nearly_equal_ones(kernel: Kernel, byzantine: float) -> None:
+    rng = np.random.default_rng(0)
+    rows_NC = (1 + 1e-6 * rng.standard_normal((20, 1100))).astype(np.float32)
+    honest = [row for row in range(20) if row % 6]
+    rows_NC[::6] = byzantine
+    sums_PP = np.zeros((21, 21))
+    kernel.squared_distances(list(rows_NC), sums_PP)
+    honest_HC = rows_NC[honest].astype(np.float64)
+    exact_HH = ((honest_HC[:, None] - honest_HC) ** 2).sum(axis=-1)
+    np.testing.assert_allclose(sums_PP[np.ix_(honest, honest)], exact_HH, rtol=1e-6)
+
+    mix_NN, out_C = NearestNeighbourMixing(4).mix(20, Geometry(sums_PP), 0), np.empty(1100, np.float32)
+    assert kernel.middle(list(rows_NC), middle_network(20, 4), out_C, plan_mixing(mix_NN))
+    np.testing.assert_array_equal(out_C, honest_HC.mean(axis=0).astype(np.float32))  # exact in float64
+
+
+@pytest.mark.parametrize("bad", [np.nan, np.inf])
+@pytest.mark.parametrize("n", [3, 5])
+def test_mixing_reports_only_non_finite_rows_that_it_uses(kernel: Kernel, bad: float, n: int) -> None:
+    block, _ = draw(n, 100)
+    block[1][99] = bad
+    mix_NN, out_C = np.full((n, n), 0.25), np.empty(100, np.float32)
+    mix_NN[:, 1] = 0
+    assert kernel.middle(block, middle_network(n, 1), out_C, plan_mixing(mix_NN))
+    for mixture in range(n):
+        used_NN = mix_NN.copy()
+        used_NN[mixture, 1] = 0.25
+        assert not kernel.middle(block, middle_network(n, 1), out_C, plan_mixing(used_NN))
+
+
+def test_identical_mixtures_are_summed_once() -> None:
+    assert plan_mixing(np.full((20, 16), 1 / 16)).sources_T.size == 16 + 20
+
+
+@pytest.mark.parametrize("indices", [range(5), [3, 0, 3], [-1, 2]])
+@pytest.mark.parametrize("layout", [np.asarray, np.asfortranarray, np.flipud, lambda rows: rows[:, 7:-3]])
+def test_a_matrix_block_equals_the_list_of_its_rows(kernel: Kernel, indices: list[int], layout: Callable) -> None:
+    rows, weights_N = draw(5, 1100)
+    matrix_NC, weights_N = layout(np.array(rows)), weights_N[indices]
+    expected = list(results(NUMPY, list(matrix_NC[indices]), weights_N))
+    assert list(results(kernel, MatrixBlock(matrix_NC, indices), weights_N)) == expected
 
 
 @pytest.mark.parametrize("offset", [1, 2, 3, 4, 12])
@@ -348,6 +427,10 @@ def test_what_does_not_fit_is_refused_before_memory_is_touched(shipped: Path) ->
         kernel.finite([*block, block[0][:50]])
     with pytest.raises(ValueError, match="a sorting network with 5 inputs cannot order 4 rows"):
         kernel.middle(block, middle_network(5, 2), out_C)
+    with pytest.raises(ValueError, match="with 5 columns cannot mix 4 rows"):
+        kernel.middle(block, middle_network(5, 2), out_C, plan_mixing(np.eye(5)))
+    with pytest.raises(IndexError):
+        kernel.finite(MatrixBlock(np.array(block), [0, 4]))
     with pytest.raises(ValueError, match="the 5 closest of 4"):
         kernel.closest(block, sorting_network(4), 5, out_C)
     with pytest.raises(ValueError, match="expected contiguous float32"):
@@ -373,7 +456,7 @@ def test_no_memory_is_an_error_and_no_crash(compile_c: Compile, tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    "source", ["", "int foedus_version(void) { return 2; }", "int foedus_version(void) { return 99; }"]
+    "source", ["", *(f"int foedus_version(void) {{ return {number}; }}" for number in (2, VERSION, 99))]
 )
 def test_a_file_that_is_stale_is_refused(compile_c: Compile, tmp_path: Path, source: str) -> None:
     (tmp_path / "stale.c").write_text(source + "\nint something;\n")
@@ -383,7 +466,7 @@ def test_a_file_that_is_stale_is_refused(compile_c: Compile, tmp_path: Path, sou
 
 def test_a_file_of_another_version_is_refused(shipped: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("foedus.aggregators.compute.kernel_compiled.VERSION", 0)
-    with pytest.raises(ImportError, match="is version 2, expected 0"):
+    with pytest.raises(ImportError, match=f"is version {VERSION}, expected 0"):
         CompiledKernel.load(shipped)
 
 

@@ -127,3 +127,16 @@ def test_bad_parameters_are_refused() -> None:
         GeometricMedian(iterations=0)
     with pytest.raises(TooFewUpdates, match="geometric-median needs 5 sites to tolerate 2 Byzantine, got 4"):
         GeometricMedian(2).judge(geometry(np.ones((4, 1))), uniform(4))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_skipping_repeated_iterates_gives_the_bits_of_all_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    distances = geometry(np.random.default_rng(seed).standard_normal((12, 200)))
+
+    def weights() -> list[bytes]:
+        rules = [GeometricMedian(iterations=count) for count in (1, 5, 60, 61, 62, 100)]
+        return [rule.judge(distances, uniform(12)).weights_N.tobytes() for rule in rules]
+
+    skipping = weights()
+    monkeypatch.setattr("foedus.aggregators.rules.geometric_median._MAX_PERIOD", 0)
+    assert skipping == weights()
