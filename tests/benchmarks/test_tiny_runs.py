@@ -63,6 +63,13 @@ def test_compressed_runs_are_counted_on_the_wire() -> None:
     assert measured["masks, random-k, int8 down"]["up_mb"] < measured["masks"]["up_mb"] / 2
 
 
+def test_transfers_are_measured_over_a_long_link() -> None:
+    measured = rows("long_link", "--mb", "12", "--round-trip", "30", "--mbits", "1000", "--rounds", "2")
+    assert list(measured) == ["upload, 1000 Mbit/s", "download, 1000 Mbit/s"]
+    for row in measured.values():  # neither system can beat the link
+        assert min(row["seconds"], row["limit_seconds"]) > 12 * 8 / 1000
+
+
 def test_server_load_is_measured_beside_the_release() -> None:
     measured = rows("load", "--sites", "12", "--rounds", "5")
     current = measured["current, 12 sites"]
