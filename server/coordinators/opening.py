@@ -60,7 +60,7 @@ async def _wait_for_reconnects(fed: Federation, run: Run, number: int, expected:
     Otherwise the first site to reconnect after a server restart would train alone.
     """
 
-    def find_missing() -> set[str]:
+    def find_missing() -> frozenset[str]:
         return (expected & fed.registry.active_sites()) - set(fed.available(run.plan.task))
 
     def describe() -> str:

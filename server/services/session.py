@@ -96,11 +96,9 @@ class SessionService(session_pb2_grpc.SessionServicer):
                 if isinstance(decoded, Evaluation):
                     sha256 = await translate_digest(self._fed, session.site, decoded.work, decoded.model_sha256)
                     decoded = replace(decoded, model_sha256=sha256)
-                if session.closing:
-                    return
-                if isinstance(decoded, InlineUpdate):
+                if isinstance(decoded, InlineUpdate) and not session.closing:
                     session.send(await receive_update(self._fed, self._intake, session.site, decoded))
-                else:
+                elif not session.closing:
                     self._handler.handle(session, decoded)
         except TimeoutError:
             session.closing = f"the site sent no message for {silence:g} s"
