@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from browser import find_chromium
 from release import has_history
+from services import find_program
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +42,12 @@ def test_rules_are_measured() -> None:
         assert row["peak_mb"] > 0
     # A mixture of neighbours has no peer anywhere, installed or not.
     assert measured["nnm + trimmed-mean"]["peer"] is None
+
+
+def test_a_takeover_is_measured() -> None:
+    find_program("weed"), find_program("initdb")
+    row = rows("failover", "--sites", "2", "--megabytes", "0.01", "--repeats", "1", "--faults", "kill")["kill"]
+    assert min(row["seconds"], row["connected_seconds"]) > 0
 
 
 def test_files_are_measured_against_memory() -> None:
