@@ -86,6 +86,7 @@ def secure_channel(
 
     def open_connection(window_bytes: int) -> grpc.aio.Channel:
         sized = {**options, "grpc.http2.lookahead_bytes": window_bytes}
-        return grpc.aio.secure_channel(address, credentials, options=list(sized.items()))
+        # With an explicit scheme, a host such as "unix" cannot select another resolver.
+        return grpc.aio.secure_channel(f"dns:///{address}", credentials, options=list(sized.items()))
 
     return AdaptiveChannel(open_connection) if name == SERVER_NAME else open_connection(DOWNLOAD_WINDOW_BYTES)

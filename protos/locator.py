@@ -31,6 +31,7 @@ HEAD_START_SECONDS: Final = 0.5  # of the preferred address over the others
 RETRY_SECONDS: Final = 1.0  # mean interval between a search's calls to one address
 WATCH_SECONDS: Final = 2.0  # interval between the calls that look for a takeover
 WATCH_CALL_SECONDS: Final = 5.0
+CONFIRM_SECONDS: Final = 2.0  # for the current server to show that it has not been replaced
 CANCEL_SECONDS: Final = 0.05
 
 
@@ -153,7 +154,7 @@ class ServerLocator:
         raise _combine(failures)
 
     async def wait_for_takeover(self) -> None:
-        """Return once another server answers at another address, which becomes ``current``.
+        """Return once another server answers and the current one does not. The other's address becomes ``current``.
 
         A frozen server keeps its connections open, and keepalive pings take much longer than a takeover to notice.
         """
@@ -161,17 +162,21 @@ class ServerLocator:
         while True:
             await asyncio.sleep(WATCH_SECONDS)
             for address in self.addresses[1:] if self._instance else ():
-                if address in aliases:
+                if address in aliases or isinstance(reply := await self._ask(address, WATCH_CALL_SECONDS), FoedusError):
                     continue
-                with suppress(ConfigError):  # the credentials cannot be read at the moment
-                    async with self.open_channel(address) as channel:
-                        reply = await _locate(channel, WATCH_CALL_SECONDS)
-                    if isinstance(reply, FoedusError):
-                        continue
-                    if reply.instance != self._instance:
-                        self.current = address
-                        return
+                if reply.instance == self._instance:
                     aliases.add(address)
+                # If both answer, the other is no standby but a copy, such as a restored backup.
+                elif isinstance(await self._ask(self.current, CONFIRM_SECONDS), ConnectionFailed):
+                    self.current = address
+                    return
+
+    async def _ask(self, address: str, seconds: float) -> enrolment_pb2.LocateReply | FoedusError:
+        try:
+            async with self.open_channel(address) as channel:
+                return await _locate(channel, seconds)
+        except ConfigError as error:  # the credentials cannot be read at the moment
+            return error
 
 
 async def _locate(channel: grpc.aio.Channel, seconds: float | None) -> enrolment_pb2.LocateReply | FoedusError:

@@ -15,6 +15,7 @@ from foedus.client_sdk.home import SiteHome
 from foedus.core.clock import SystemClock
 from foedus.errors import ConfigError, ServerUnreachable
 from foedus.protos import locator
+from foedus.protos.channel import secure_channel
 from foedus.protos.invitation import Invitation
 from foedus.protos.v1 import operations_pb2
 from foedus.server.config import ServerConfig
@@ -93,25 +94,31 @@ async def test_site_renews_its_certificate_at_the_second_address(tmp_path, addre
             await until(lambda: local.fed.sessions.get("a"))
 
 
-async def test_second_address_of_the_same_server_is_no_takeover(tmp_path, monkeypatch):
+async def test_only_a_silent_server_is_left(tmp_path, addresses, monkeypatch):
     monkeypatch.setattr(locator, "WATCH_SECONDS", 0.01)
-    async with loopback(tmp_path) as local:
-        credentials, opened = local.member("site", "a"), []
+    monkeypatch.setattr(locator, "CONFIRM_SECONDS", 60)
+    async with loopback(tmp_path / "first") as first, loopback(tmp_path / "copy") as copy:
+        own, opened = first.member("site", "a"), []
+        routes = {"first:1": own, "alias:1": own, "copy:1": copy.member("site", "a")}
 
         def open_channel(address):
             opened.append(address)
-            return credentials.channel()
+            return routes[address].channel()
 
-        found = locator.ServerLocator("inside:1", open_channel, ("outside:1",))
-        await (await found.connect()).close(None)
-        opened.clear()
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(found.wait_for_takeover(), 0.5)
-        assert len(opened) <= 1, "it is asked only once"
-        found.learn((), local.fed.instance + 1)
-        left = found.current
-        await asyncio.wait_for(found.wait_for_takeover(), 60)
-        assert found.current != left
+        found = locator.ServerLocator("first:1", open_channel, ("alias:1", "copy:1"))
+        found.learn((), first.fed.instance)
+        takeover = asyncio.create_task(found.wait_for_takeover())
+        await until(lambda: opened.count("copy:1") >= 3 or takeover.done())
+        assert not takeover.done()
+        assert opened.count("alias:1") == 1
+        routes["first:1"] = replace(own, address=addresses[0])
+        await asyncio.wait_for(takeover, 60)
+        assert found.current == "copy:1"
+
+
+def test_host_name_cannot_select_a_resolver(monkeypatch):
+    monkeypatch.setattr("grpc.aio.secure_channel", lambda target, *_, **__: target)
+    assert secure_channel("unix:1", authority_pem=b"", key_pem=b"k", certificate_pem=b"c", name="a") == "dns:///unix:1"
 
 
 async def test_failed_search_names_every_address(tmp_path, addresses, frozen):
