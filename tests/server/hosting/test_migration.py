@@ -9,7 +9,9 @@ import tracemalloc
 from contextlib import closing, suppress
 
 import pytest
-from foedus.errors import ConfigError, Corrupt, DatabaseInUse, StoreError
+from foedus.core.clock import SystemClock
+from foedus.errors import ConfigError, Corrupt, DatabaseInUse, StorageUnavailable, StoreError
+from foedus.server.app import open_server
 from foedus.server.config import ServerHome
 from foedus.server.database import Store, open_store
 from foedus.server.hosting import migration
@@ -154,6 +156,21 @@ def test_a_failed_verification_changes_nothing(home, both, fault, monkeypatch):
         server("migrate", home.folder, *both)
     assert (read_state(home), home.config.read_text()) == before
     assert list_targets(*both[1::2]) == ([], [])
+
+
+@pytest.mark.parametrize("on_postgres", [False, True], ids=["sqlite", "postgres"])
+async def test_the_server_starts_on_its_local_files_after_a_failed_upload(home, both, monkeypatch, on_postgres):
+    def fail(*_arguments):
+        raise StorageUnavailable("the connection broke")
+
+    if on_postgres:
+        server("migrate", home.folder, *both[:2])
+    monkeypatch.setattr(ObjectClient, "put", fail)
+    with pytest.raises(StorageUnavailable):
+        server("migrate", home.folder, *both[2:])
+    config = home.read_config().model_copy(update={"listen": "127.0.0.1:0", "web": "127.0.0.1:0"})
+    async with open_server(home, config, SystemClock()) as started:
+        assert started.federation.blobs.path(BLOB[-64:]).read_bytes() == FILES[BLOB]
 
 
 # Forks a migration for each line of input, and kills it before or after the given write. Nothing here starts a thread.
