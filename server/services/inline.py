@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -19,6 +20,7 @@ from ..run_files import fetch_layout
 from ..sessions import LiveSession
 
 BATCH_BYTES = 64 << 10  # messages are joined up to this size
+STORAGE_SECONDS = 5.0  # longest wait for the object store, during which the session reads no heartbeats
 
 
 def attach_model(fed: Federation, session: LiveSession, assignment: Assignment) -> Assignment:
@@ -44,19 +46,26 @@ def attach_model(fed: Federation, session: LiveSession, assignment: Assignment) 
 async def receive_update(fed: Federation, intake: UploadReceiver, site: str, update: InlineUpdate) -> InlineReceipt:
     """Receive an update like a stream with one chunk. After an error, the site repeats it as a stream."""
     try:
-        await fetch_layout(fed, site, update.header.work)
-        upload = await intake.begin(site, update.header)
-        if isinstance(upload, Receipt):
-            return InlineReceipt(update.number, upload)
-        try:
-            if rest := memoryview(update.content)[upload.file.received :]:
-                intake.write(upload, upload.file.received, rest)
-            fed.activity.count_upload(site, update.header.work, len(update.content))
-            return InlineReceipt(update.number, await intake.finish(upload))
-        finally:
-            intake.abandon(upload)
-    except FoedusError:
+        if not fed.inbox.files.is_cache:
+            return InlineReceipt(update.number, await _receive(fed, intake, site, update))
+        async with asyncio.timeout(STORAGE_SECONDS):
+            return InlineReceipt(update.number, await _receive(fed, intake, site, update))
+    except (FoedusError, TimeoutError):
         return InlineReceipt(update.number, None)
+
+
+async def _receive(fed: Federation, intake: UploadReceiver, site: str, update: InlineUpdate) -> Receipt:
+    await fetch_layout(fed, site, update.header.work)
+    upload = await intake.begin(site, update.header)
+    if isinstance(upload, Receipt):
+        return upload
+    try:
+        if rest := memoryview(update.content)[upload.file.received :]:
+            intake.write(upload, upload.file.received, rest)
+        fed.activity.count_upload(site, update.header.work, len(update.content))
+        return await intake.finish(upload)
+    finally:
+        intake.abandon(upload)
 
 
 def encode_messages(messages: list[ServerMessage]) -> Iterator[session_pb2.ServerMessage]:
