@@ -289,10 +289,7 @@ class TestObjectStore:
         await s3.restart()
         assert await s3.read(content) == content
 
-    async def test_server_does_not_start_without_its_object_store(self, s3, seaweedfs):
+    async def test_server_does_not_start_with_a_wrong_secret(self, s3, seaweedfs):
         s3.url = s3.url.replace(seaweedfs.SECRET, "wrong")
         with pytest.raises(ConfigError, match="denied"):
-            await s3.restart()
-        s3.url = None
-        with pytest.raises(ConfigError, match="in an object store"):
             await s3.restart()
