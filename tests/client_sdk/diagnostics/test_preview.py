@@ -16,6 +16,7 @@ from foedus.protos.messages import (
     Evaluation,
     Heartbeat,
     Hello,
+    InlineUpdate,
     ParcelTaken,
     Phase,
     PrivacyReport,
@@ -90,7 +91,8 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
     kinds = {"hello": Hello, "heartbeat": Heartbeat, "refusal": Refusal, "evaluation": Evaluation}
     kinds["task_schema"] = TaskSchema
     under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken}
-    assert {*kinds.values(), *under_other_plans} == set(SiteMessage.__args__)
+    assert {*kinds.values(), *under_other_plans, InlineUpdate} == set(SiteMessage.__args__)
+    assert [field.name for field in fields(InlineUpdate)] == ["number", "header", "content"]  # the upload below
     for key, kind in {**kinds, "upload": UploadHeader}.items():
         assert set(shown[key]) == {field.name for field in fields(kind)}, key
     header = UploadHeader(**{**shown["upload"], "masked": b""})
