@@ -41,6 +41,8 @@ enum { HALF = LANES / 2 };          /* lanes in a 256-bit register */
 enum { GROUP = 4 };                 /* rows per side of a tile of the distance matrix */
 enum { FEW_ROWS = 24, PART = 128 }; /* this many rows and columns fit in the L1 cache, with the sums of their pairs */
 enum { STRIP = 64 };                /* columns whose float64 sums fit in registers */
+enum { BATCH = 4, STRETCH = 8192 }; /* rows and columns of one pass of a weighted sum */
+enum { FAR = 512 };                 /* prefetch distance in columns when few rows are read at a time */
 enum { PIECE = 16 };                /* columns per cache line */
 enum { ALIGNMENT = 64 };            /* bytes */
 enum { INFINITE = 0x7f800000 };     /* bit pattern of float infinity */
@@ -88,16 +90,18 @@ INLINE int32_t copy(float *line, const float *row) {
     return largest;
 }
 
-/* Prefetches one cache line. The column may lie past the end of the row, because a prefetch never faults. */
-INLINE void prefetch(const float *row, ptrdiff_t column) {
-    __builtin_prefetch((const void *)((uintptr_t)row + (uintptr_t)column * sizeof(float)));
+/* Returns the address of a column to prefetch. It may lie past the end of the row, because a prefetch never faults. */
+INLINE const float *shifted(const float *row, ptrdiff_t column) {
+    return (const float *)((uintptr_t)row + (uintptr_t)column * sizeof(float));
 }
 
-/* Prefetches `count` columns of row i, some way after `start`. Rows often have the same offset within a page, so
+INLINE void prefetch(const float *row, ptrdiff_t column) { __builtin_prefetch(shifted(row, column)); }
+
+/* Prefetches STRIP columns of row i, some way after `start`. Rows often have the same offset within a page, so
    the distance differs between rows, which spreads the lines over the sets of the L1 cache. */
-INLINE void prefetch_ahead(const float *const *rows, int num_rows, int i, ptrdiff_t start, int count) {
-    ptrdiff_t ahead = (num_rows < 8 ? 512 : 2 * count) + (i & 63) * PIECE;
-    UNROLLED for (int c = 0; c < count; c += PIECE) prefetch(rows[i], start + ahead + c);
+INLINE void prefetch_ahead(const float *const *rows, int num_rows, int i, ptrdiff_t start) {
+    ptrdiff_t ahead = (num_rows < 2 * BATCH ? FAR : 2 * STRIP) + (i & 63) * PIECE;
+    for (int c = 0; c < STRIP; c += PIECE) prefetch(rows[i], start + ahead + c);
 }
 
 /* Copies the columns from `start` on, fewer than `length`, and pads them with zeros. Returns the new rows, to be
@@ -127,7 +131,7 @@ typedef struct {
     group_lanes *sums;            /* sums[j][i] has the pair's lanes in the current chunk */
     group_lanes *x, *y;           /* packed rows of the current part, one entry per LANES columns */
     int first_x, first_y, count;  /* count: number of rows y */
-    int upcoming[2];              /* rows whose later columns this tile prefetches */
+    int upcoming[2];              /* rows whose later columns this tile prefetches, or -1 */
 } tile;
 
 typedef struct {
@@ -135,18 +139,23 @@ typedef struct {
     ptrdiff_t start, columns;
 } part;
 
+/* Returns the later columns of the tile's k-th upcoming row or, if it has none, memory that is already in the cache. */
+INLINE const float *to_prefetch(const tile *t, part p, int k) {
+    if (t->upcoming[k] < 0) return **t->y;
+    return shifted(p.rows[t->upcoming[k]], p.start + (p.columns < CHUNK ? 2 * PART : CHUNK));
+}
+
 /* Defines a function that adds a part's squared differences to one vector of lanes, for `count` rows from y[first]. */
 #define SQUARES(name, vector, add)                                                                                     \
     INLINE void name(const tile *t, part p, int diagonal, int first, int count, int lane) {                            \
-        const float *rows[GROUP] = {0}, *one = p.rows[t->upcoming[lane / HALF]], *other = p.rows[t->upcoming[1]];      \
+        const float *rows[GROUP] = {0}, *one = to_prefetch(t, p, lane / HALF), *other = to_prefetch(t, p, 1);          \
         group_lanes *packed_x = t->x, *packed_y = t->y, *stored = t->sums + first;                                     \
-        ptrdiff_t ahead = p.start + (p.columns < CHUNK ? 2 * PART : CHUNK);                                                  \
         vector sums[GROUP][GROUP] = {{{0}}};                                                                           \
         UNROLLED for (int j = 0; j < count; j++) if (diagonal) rows[j] = p.rows[t->first_y + j] + p.start + lane;      \
         if (p.start % CHUNK) FOR_PAIRS sums[j][i] = *(const vector *)(stored[j][i] + lane);                            \
-        for (ptrdiff_t k = 0; k < p.columns / LANES; k++) {                                                   \
-            prefetch(one, ahead + k * LANES);                                                                          \
-            if (sizeof(vector) == sizeof(f16)) prefetch(other, ahead + k * LANES);                                     \
+        for (ptrdiff_t k = 0; k < p.columns / LANES; k++) {                                                            \
+            prefetch(one, k * LANES);                                                                                  \
+            if (sizeof(vector) == sizeof(f16)) prefetch(other, k * LANES);                                             \
             vector x[GROUP] = {{0}}, y[GROUP] = {{0}};                                                                 \
             UNROLLED for (int i = 0; i < GROUP; i++) {                                                                 \
                 if (!diagonal) {                                                                                       \
@@ -176,6 +185,7 @@ INLINE void add_lanes(const float *lanes, double *total) {
     for (int l = 0; l < 8; l++) eight[l] = (double)lanes[l] + (double)lanes[l + 8];
     for (int l = 0; l < 4; l++) four[l] = eight[l] + eight[l + 4];
     *total += (four[0] + four[2]) + (four[1] + four[3]);
+    __asm__ volatile(""); /* keeps the compiler from vectorising across pairs, which is slower */
 }
 
 #define ADD(sum, square, i) ((sum) + (square))
@@ -184,18 +194,19 @@ SQUARES(half_squares, f8, ADD)
 /* Without AVX-512, the registers hold half of the lanes, for two rows y at a time. */
 INLINE void add_narrow_part(tile *t, const tile *end, part p) {
     for (; t < end; t++) {
-        for (int lane = 0; lane < LANES; lane += HALF) {
-            if (t->x == t->y) {
+        if (t->x == t->y) {
+            for (int lane = 0; lane < LANES; lane += HALF) {
                 if (t->count == GROUP) half_squares(t, p, 1, 0, GROUP, lane);
                 else if (t->count == 3) half_squares(t, p, 1, 0, 3, lane);
                 else if (t->count == 2) half_squares(t, p, 1, 0, 2, lane);
                 else half_squares(t, p, 1, 0, 1, lane);
-                continue;
             }
-            for (int first = 0; first < t->count; first += 2) {
-                if (t->count - first == 1) half_squares(t, p, 0, first, 1, lane);
-                else half_squares(t, p, 0, first, 2, lane);
-            }
+        } else {
+            for (int first = 0; first < t->count; first += 2)
+                for (int lane = 0; lane < LANES; lane += HALF) {
+                    if (t->count - first == 1) half_squares(t, p, 0, first, 1, lane);
+                    else half_squares(t, p, 0, first, 2, lane);
+                }
         }
         if (ends_chunk(p))
             for (int k = 0; k < t->count * GROUP; k++) add_lanes((const float *)t->sums + k * LANES, t->totals + k);
@@ -218,7 +229,7 @@ AVX512 INLINE void wide_squares(const tile *t, part p, int count) {
     else full_squares(t, p, 0, 0, count, 0);
 }
 
-/* Each adds the second half of every pair's lanes to the first half, and packs the results of x and y into one vector. */
+/* Both add the second half of each pair's lanes to the first, and pack the results of x and y into one vector. */
 AVX512 INLINE __m512d halve_eights(__m512d x, __m512d y) {
     return _mm512_shuffle_f64x2(x, y, _MM_SHUFFLE(1, 0, 1, 0)) + _mm512_shuffle_f64x2(x, y, _MM_SHUFFLE(3, 2, 3, 2));
 }
@@ -272,10 +283,8 @@ static void plan_tiles(tile *tiles, ptrdiff_t num_tiles, int num_rows, ptrdiff_t
             t->first_x = first_x, t->first_y = first_y, t->count = (int)smaller(GROUP, num_rows - first_y);
             t->x = packed + first_x / GROUP * (columns / LANES), t->y = packed + first_y / GROUP * (columns / LANES);
             t->sums = columns < CHUNK ? sums + (t - tiles) * GROUP : sums;
-            for (int k = 0; k < 2; k++) {
-                if (prefetched * num_tiles < (t - tiles + 1) * num_rows) prefetched++;
-                t->upcoming[k] = prefetched - 1;
-            }
+            for (int k = 0; k < 2; k++)
+                t->upcoming[k] = prefetched * num_tiles < (t - tiles + 1) * num_rows ? prefetched++ : -1;
         }
 }
 
@@ -317,21 +326,53 @@ INLINE void sum_strip(const float *const *rows, int num_rows, const double *weig
                       float *out) {
     double sum[STRIP];
     for (int c = 0; c < width; c++) sum[c] = 0;
-    UNROLLED for (int c = 0; c < width; c += PIECE) prefetch(out, start + 2 * STRIP + c);
     for (int i = 0; i < num_rows; i++) {
         const row_float *row = rows[i] + start;
         double weight = weights[i];
-        prefetch_ahead(rows, num_rows, i, start, width);
+        prefetch_ahead(rows, num_rows, i, start);
         for (int c = 0; c < width; c++) sum[c] += weight * (double)row[c];
     }
     for (int c = 0; c < width; c++) out[start + c] = (float)sum[c];
 }
 
+/* Adds `count` weighted rows, one after the other, to the sums of the columns from `start` to `stop`. */
+INLINE void add_rows(double *sum, const float *const *rows, const double *weights, int count, ptrdiff_t start,
+                     ptrdiff_t stop) {
+    const row_float *row[BATCH] = {0};
+    double weight[BATCH] = {0};
+    UNROLLED for (int i = 0; i < count; i++) row[i] = rows[i] + start, weight[i] = weights[i];
+    for (ptrdiff_t first = 0; first < stop - start; first += STRIP) {
+        UNROLLED for (int i = 0; i < count; i++)
+            for (int c = 0; c < STRIP; c += PIECE) prefetch(rows[i], start + first + FAR + c);
+        COLUMN_BY_COLUMN
+        for (ptrdiff_t c = first; c < first + STRIP; c++) {
+            double total = sum[c];
+            UNROLLED for (int i = 0; i < count; i++) total += weight[i] * (double)row[i][c];
+            sum[c] = total;
+        }
+    }
+}
+
+/* Writes the weighted sum of at most STRETCH columns, a multiple of STRIP. It reads BATCH rows at a time, because
+   memory can be twice as slow with many concurrent streams. */
+INLINE void sum_stretch(const float *const *rows, int num_rows, const double *weights, ptrdiff_t start, ptrdiff_t stop,
+                        float *out) {
+    double sum[STRETCH] __attribute__((aligned(ALIGNMENT)));
+    for (ptrdiff_t c = 0; c < stop - start; c++) sum[c] = 0;
+    for (int i = 0; i < num_rows;) {
+        int left = num_rows - i, count = left % BATCH ? BATCH - 1 : BATCH; /* from 6 rows on, 3s and 4s add up */
+        if (count == BATCH) add_rows(sum, rows + i, weights + i, BATCH, start, stop);
+        else add_rows(sum, rows + i, weights + i, BATCH - 1, start, stop);
+        i += count;
+    }
+    for (ptrdiff_t c = 0; c < stop - start; c++) out[start + c] = (float)sum[c];
+}
+
 VARIANTS void foedus_weighted_sum(const float *const *rows, int num_rows, ptrdiff_t columns, const double *weights,
                                   float *out) {
-    ptrdiff_t start = 0;
-    if (num_rows >= 8 && num_rows <= FEW_ROWS) /* narrower strips keep the prefetched lines in the L1 cache */
-        for (; start + STRIP <= columns; start += STRIP / 2) sum_strip(rows, num_rows, weights, start, STRIP / 2, out);
+    ptrdiff_t start = 0, batched = num_rows >= 2 * BATCH ? columns / STRIP * STRIP : 0;
+    for (; start < batched; start = smaller(start + STRETCH, batched))
+        sum_stretch(rows, num_rows, weights, start, smaller(start + STRETCH, batched), out);
     for (; start + STRIP <= columns; start += STRIP) sum_strip(rows, num_rows, weights, start, STRIP, out);
     sum_strip(rows, num_rows, weights, start, (int)(columns - start), out);
 }
@@ -433,7 +474,7 @@ INLINE int32_t put_in_place(const float *const *inputs, ptrdiff_t start, int fro
     int prefetched = from_memory ? 0 : n.num_lines, share = n.num_lines / (n.num_runs + 1) + 1;
     for (const int32_t *run = n.runs; run < n.runs + 3 * n.num_runs; run += 3) {
         for (int k = 0; k < share && prefetched < n.num_lines; k++)
-            prefetch_ahead(inputs, n.num_lines, prefetched++, start, STRIP);
+            prefetch_ahead(inputs, n.num_lines, prefetched++, start);
         float *low = lines + (ptrdiff_t)run[0] * STRIP, *high = lines + (ptrdiff_t)run[1] * STRIP;
         if (low == high) {
             const float *copied[RUN] = {low, low + STRIP, low + 2 * STRIP, low + 3 * STRIP}, *taken[RUN];

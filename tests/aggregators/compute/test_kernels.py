@@ -144,6 +144,15 @@ def test_the_same_bits_for_many_rows(compiled: CompiledKernel) -> None:
     assert_same(compiled, *draw(130, 1100))
 
 
+@pytest.mark.parametrize("n", [7, 8, 9, 10, 11, 13])
+def test_a_weighted_sum_in_batches_of_rows_has_the_same_bits(compiled: CompiledKernel, n: int) -> None:
+    block, weights_N = draw(n, 8300)
+    got_C, expected_C = np.empty((2, 8300), np.float32)
+    compiled.weighted_sum(block, weights_N + 0.1, got_C)
+    NUMPY.weighted_sum(block, weights_N + 0.1, expected_C)
+    assert got_C.tobytes() == expected_C.tobytes()
+
+
 @pytest.mark.parametrize("special", [-0.0, 1e-45, -1e-40, 3e38, -3e38, 1e20])
 def test_the_same_bits_for_special_values(compiled: CompiledKernel, special: float) -> None:
     block, weights_N = draw(9, 2000)
