@@ -75,7 +75,8 @@ def time_foedus_rounds(
             run = federation.submit(plan, load_task(entry, {"num_values": num_values}, folder).initial(0))
             federation.wait(run, lambda status: len(status.rounds) > min(1, rounds - 1), seconds=1200)
             started = _cpu_seconds(federation)
-            done = federation.wait(run, seconds=1200)
+            federation.client.wait(run, timeout=1200)  # follows events; polling would take CPU time from the rounds
+            done = federation.show(run)
             assert done.state == "finished", done.reason
             seconds = [r.finished_unix_seconds - r.started_unix_seconds for r in done.rounds]
             cpu_seconds = (_cpu_seconds(federation) - started) / max(1, rounds - 1)
