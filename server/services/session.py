@@ -56,9 +56,11 @@ class SessionService(session_pb2_grpc.SessionServicer):
             is_open = True
             while is_open:
                 queued = await session.take_queued()
-                await self._access.wait_turn(who)  # a broadcast wakes all sessions at once
                 is_open = queued[-1] is not None
-                adapted = [await self._adapt(session, message) for message in queued]
+                # Refusals take no turn: the first may fail the attempt, whose reason should name every such site.
+                sendable = [message for message in queued if not self._refuse_unsupported(session, message)]
+                await self._access.wait_turn(who)  # a broadcast wakes all sessions at once
+                adapted = [await self._adapt(session, message) for message in sendable]
                 for encoded in encode_messages([message for message in adapted if message is not None]):
                     yield encoded
             if reader.done() and not reader.cancelled() and (error := reader.exception()) is not None:
@@ -70,14 +72,18 @@ class SessionService(session_pb2_grpc.SessionServicer):
             reader.cancel()
             self._handler.end(session)
 
+    def _refuse_unsupported(self, session: LiveSession, message: ServerMessage | None) -> bool:
+        """Record a refusal and return True if ``message`` assigns work that needs a feature that the site lacks."""
+        if not isinstance(message, Assignment) or not (missing := describe_missing_features(message, session.hello)):
+            return False
+        with suppress(StaleRound):  # refuse for the site, which cannot know the reason
+            self._handler.handle(session, Refusal(message.work, ConfigError.__name__, missing))
+        return True
+
     async def _adapt(self, session: LiveSession, message: ServerMessage | None) -> ServerMessage | None:
         """Return a message in the form that the site supports, or None if it must not be sent."""
         if not isinstance(message, Assignment):
             return message
-        if missing := describe_missing_features(message, session.hello):
-            with suppress(StaleRound):  # refuse for the site, which cannot know the reason
-                self._handler.handle(session, Refusal(message.work, ConfigError.__name__, missing))
-            return None
         if not session.hello.reads_round_files:
             return await adapt_assignment(self._fed, message)
         return attach_model(self._fed, session, message)
