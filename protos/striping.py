@@ -100,6 +100,8 @@ class UploadSender:
 
     async def close(self, *, succeeded: bool) -> None:
         """End the stripes, and keep the connections that the next upload is expected to need."""
+        started = self.started
+        self._ready.set()  # gRPC keeps waiting for the messages of a call that has failed
         for stripe in self._stripes:
             stripe.cancel()
         if self._channel is None:
@@ -107,7 +109,7 @@ class UploadSender:
         estimate = self._channel.estimate
         if not succeeded:
             estimate.upload_streams = 1
-        elif self.started:
+        elif started:
             estimate.record_upload(self._offset - self._start[0], time.monotonic() - self._start[1])
         if self._num_refused:
             estimate.upload_streams = min(estimate.plan_upload(), self._num_streams)

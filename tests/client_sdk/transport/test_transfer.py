@@ -118,3 +118,27 @@ async def test_download_evicts_only_older_downloads(tmp_path):
     async with serving(stop_after=None) as (address, _), grpc.aio.insecure_channel(address) as channel:
         await download(lambda: channel, tmp_path, DIGEST, len(MODEL), lambda _: None, kept=1)
     assert {path.name for path in tmp_path.iterdir()} == {"network.py", DIGEST}
+
+
+async def test_an_upload_that_fails_before_its_resume_offset_leaves_no_task_waiting():
+    """The garbage collector would report such a task as an error in the site's log."""
+
+    async def fail(requests, context):
+        await anext(requests)
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "stopping")
+
+    server, handlers = grpc.aio.server(), {"Upload": grpc.stream_stream_rpc_method_handler(fail)}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("foedus.v1.Transfer", handlers),))
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    before = asyncio.all_tasks()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            with pytest.raises(ConnectionFailed):
+                await transfer.send(
+                    lambda: channel, transfer.UPLOAD, transfer_pb2.UploadMessage(), 10, lambda *_: [], lambda _: None
+                )
+    finally:
+        await server.stop(None)
+    await asyncio.wait_for(asyncio.gather(*asyncio.all_tasks() - before, return_exceptions=True), 10)
+    assert asyncio.all_tasks() <= before
