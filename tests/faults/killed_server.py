@@ -24,6 +24,7 @@ from typing import Any
 from foedus.cli import main
 from foedus.server import app
 from foedus.server.database import Connection, store
+from foedus.server.services import operations
 from short_messages import shorten
 
 ORDERS = Path(sys.argv[1])
@@ -85,6 +86,18 @@ def count_transactions() -> None:
     store.Store.transaction = counted  # type: ignore[method-assign]
 
 
+def answer_submissions_first() -> None:
+    """Sync a new run before it starts. Otherwise its first steps could kill the server before it has replied."""
+    real = operations.receive_submission
+
+    async def synced(fed: Any, *args: Any) -> Any:
+        run = await real(fed, *args)
+        await fed.runs.store.flush()
+        return run
+
+    operations.receive_submission = synced
+
+
 if __name__ == "__main__":
     assert app
     sys.path.append(str(Path(__file__).parents[1] / "support"))
@@ -93,6 +106,7 @@ if __name__ == "__main__":
     compensate_server_clock()
     shorten()
     count_transactions()
+    answer_submissions_first()
     for owner, name in ((os, "replace"), (os, "fsync"), (os, "unlink"), (shutil, "rmtree")):
         counting(owner, name)
     if sys.stdin.readline() == "go\n":
