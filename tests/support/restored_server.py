@@ -117,7 +117,20 @@ class Trial:
             assert shown.state == "finished", shown.reason
         else:
             held, loop = asyncio.Event(), asyncio.get_running_loop()
-            self.after(transaction, lambda: (loop.call_soon(self.fed.hold, run, "lost"), held.set()))
+            sessions, send = self.fed.sessions, self.fed.sessions.send
+
+            def hold():
+                loop.call_soon(self.fed.hold, run, "lost")
+                held.set()
+
+            def send_then_hold(*args):
+                sessions.send = send
+                hold()
+                return send(*args)
+
+            # A new round is synced before its assignments are sent, and until then no site could report its loss.
+            is_opening = transaction.startswith("opening round")
+            self.after(transaction, (lambda: setattr(sessions, "send", send_then_hold)) if is_opening else hold)
             await held.wait()
         assert not self._hooks
         await self.server.aclose()
