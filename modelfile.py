@@ -273,13 +273,8 @@ class ModelFile:
         yield round_header(manifest)
         yield from _read_blocks(self.path, self.data_offset, self.layout.update_bytes)
 
-    def read(self, *, mapped: bool = False) -> Model:
-        """Load the file into memory. Frozen tensors that it only names are read on access.
-
-        Args:
-            mapped: Map the trainable values copy-on-write instead of copying them. The file must not be modified or
-                truncated while they are in use; it may be deleted or replaced.
-        """
+    def read(self) -> Model:
+        """Load the file into memory. Frozen tensors that it only names are read on access."""
         start, _ = self.window(Role.FROZEN)
         held: dict[str, bytes] = {}
         with self.path.open("rb") as file:
@@ -288,8 +283,9 @@ class ModelFile:
                 if tensor.name not in self.omitted:
                     held[tensor.name] = file.read(stored_bytes(tensor))
         frozen = held if self.base is None else FrozenBase(self.base.manifest, self.base.store, held)
-        trainable_D = np.asarray(self.mapped(Role.TRAINABLE)) if mapped else self.vector(Role.TRAINABLE)
-        return Model(self.layout, trainable_D, self.vector(Role.BUFFER), self.vector(Role.COUNTER), frozen)
+        return Model(
+            self.layout, self.vector(Role.TRAINABLE), self.vector(Role.BUFFER), self.vector(Role.COUNTER), frozen
+        )
 
     def require_finite(self) -> None:
         """Raise ConfigError, naming the tensor, if a trainable value or buffer is NaN or infinite."""

@@ -88,7 +88,7 @@ class StoredModel:
 
     def _read_file(self) -> Model:
         if self.content is None:
-            return ModelFile.open(self.path).read(mapped=True)
+            return ModelFile.open(self.path).read()  # a copy: later damage to the file must not change the update
         return parse_round_model(base64.b64decode(self.content), self.path)
 
 
