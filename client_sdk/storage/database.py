@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from ...core.mounts import MOUNTS, find_filesystem_type
 from ...errors import Corrupt, DiskFull, SchemaTooNew, StoreError
 
 SCHEMA_VERSION: Final = 2
 PAGE_BYTES: Final = 1024  # of a new database; a commit changes a few short rows, but writes whole pages
+CHECKPOINT_PAGES: Final = 256  # length at which the write-ahead log (WAL) is checkpointed and reused
+# WAL mode needs memory that all users of a database share, so it is used only on these single-host file systems.
+LOCAL_TYPES: Final = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "overlay", "tmpfs"})
 
 # One row per trained round. ``order_sha256`` is the digest of the server's training request.
 # The payload columns are set from the state ``ready`` on, and the receipt columns from ``delivered`` on.
@@ -40,7 +45,10 @@ CREATE TABLE work (
 
 
 def open_outbox_database(path: Path) -> sqlite3.Connection:
-    """Open or create the outbox database.
+    """Open or create the outbox database. Every commit is synced.
+
+    On a local disk it uses WAL mode, in which a commit takes one sync. Elsewhere it uses a rollback journal, which
+    takes five and writes three times as much.
 
     Raises:
         SchemaTooNew: a newer foedus wrote it.
@@ -51,9 +59,15 @@ def open_outbox_database(path: Path) -> sqlite3.Connection:
         db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
         try:
             db.row_factory = sqlite3.Row
-            _use_rollback_journal(db, path)
+            uses_wal = _is_local(path)
+            if uses_wal:
+                _use_wal(db)
+            else:
+                _use_rollback_journal(db, path)
             db.execute("PRAGMA synchronous = FULL")
             _migrate(db, path)
+            if uses_wal:
+                _reserve_wal(db, path)
         except BaseException:
             db.close()
             raise
@@ -90,10 +104,32 @@ def database_errors(path: Path) -> Iterator[None]:
         raise StoreError(f"{path}: {error}") from error
 
 
+def _is_local(path: Path) -> bool:
+    with suppress(OSError):
+        return find_filesystem_type(path.resolve(), MOUNTS.read_text(errors="surrogateescape")) in LOCAL_TYPES
+    return False
+
+
+def _use_wal(db: sqlite3.Connection) -> None:
+    db.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+    db.execute("PRAGMA journal_mode = WAL")
+    db.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
+
+
+def _reserve_wal(db: sqlite3.Connection, path: Path) -> None:
+    """Allocate the WAL if possible, so that a site whose disk fills up can still release its updates.
+
+    SQLite ignores the zeros after the last commit. It never locks the WAL, so closing this descriptor drops no lock.
+    """
+    page_bytes = db.execute("PRAGMA page_size").fetchone()[0]
+    with suppress(OSError), open(f"{path.resolve()}-wal", "r+b") as file:
+        os.posix_fallocate(file.fileno(), 0, CHECKPOINT_PAGES * page_bytes * 5 // 4)  # with headers and the last commit
+
+
 def _use_rollback_journal(db: sqlite3.Connection, path: Path) -> None:
     """Select a rollback journal, which unlike WAL mode works on network file systems. Must be the first statement.
 
-    Release 0.1.0 used WAL mode. SQLite moves the committed contents of its log into the database when it switches.
+    A database from a local disk or from release 0.1.0 is in WAL mode. SQLite merges its log when it switches.
     """
     # In exclusive mode SQLite rebuilds the log's index in memory, instead of mapping a file that another host wrote.
     db.execute("PRAGMA locking_mode = EXCLUSIVE")

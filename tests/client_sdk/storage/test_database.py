@@ -1,4 +1,4 @@
-"""A site's databases use a rollback journal, and those that release 0.1.0 left in WAL mode are converted."""
+"""The outbox uses WAL mode only on a local disk, and changes its journal mode without losing a commit."""
 
 import shutil
 import sqlite3
@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 from foedus.client_sdk.secagg.store import SecAggStore
+from foedus.client_sdk.storage import database
 from foedus.client_sdk.storage.database import open_outbox_database
 from foedus.client_sdk.storage.outbox import Outbox
 from foedus.core.clock import ManualClock
@@ -23,7 +24,17 @@ def read_work(path):
         return db.execute("SELECT * FROM work").fetchall()
 
 
-def test_new_databases_need_no_shared_memory(tmp_path):
+@pytest.fixture
+def mount(tmp_path, monkeypatch):
+    """Return a function that sets the type of every file system. Until it is called, there is no mount table."""
+    monkeypatch.setattr(database, "MOUNTS", tmp_path / "mounts")
+    return lambda kind: database.MOUNTS.write_text(f"device / {kind} rw 0 0\n")
+
+
+@pytest.mark.parametrize("kind", ["nfs4", "fuse.unknown", None])
+def test_databases_on_other_than_local_disks_need_no_shared_memory(tmp_path, mount, kind):
+    if kind:
+        mount(kind)
     with closing(Outbox.open(tmp_path, ManualClock())) as outbox, closing(SecAggStore.open(tmp_path)):
         outbox.begin("run", 1, "a" * 64, 7)
         assert [is_wal(path) for path in tmp_path.glob("*.sqlite")] == [False, False]
@@ -31,8 +42,37 @@ def test_new_databases_need_no_shared_memory(tmp_path):
         assert len(read_work(tmp_path / "outbox.sqlite")) == 1, "the database must not stay locked"
 
 
+def test_a_killed_sites_outbox_moves_between_local_and_network_disks(tmp_path, mount):
+    folder = tmp_path / "0"
+    for round, kind in enumerate(["ext4", "ext4", "nfs", "xfs", "lustre"], 1):
+        mount(kind)
+        with closing(Outbox.open(folder, ManualClock())) as outbox:
+            outbox.count_round("run", round, "a" * 64, 7)
+            assert is_wal(folder / "outbox.sqlite") == (kind in ("ext4", "xfs"))
+            assert outbox.rounds_done("run") == len(read_work(folder / "outbox.sqlite")) == round
+            folder = shutil.copytree(folder, tmp_path / str(round))  # the files as a kill leaves them
+
+
+@pytest.mark.parametrize("kind", ["ext4", "nfs"])
+def test_every_commit_is_synced(tmp_path, mount, kind):
+    mount(kind)
+    with closing(open_outbox_database(tmp_path / "outbox.sqlite")) as db:
+        assert db.execute("PRAGMA synchronous").fetchone()[0] == 2  # FULL
+
+
+def test_the_wal_needs_no_further_disk_space(tmp_path, mount):
+    mount("ext4")
+    with closing(Outbox.open(tmp_path, ManualClock())) as outbox:
+        reserved = (wal := tmp_path / "outbox.sqlite-wal").stat().st_size
+        for round in range(database.CHECKPOINT_PAGES // 2):
+            outbox.count_round("run", round, "a" * 64, 7)
+        assert wal.stat().st_size == reserved
+
+
+@pytest.mark.parametrize("kind", ["ext4", "nfs"])
 @pytest.mark.parametrize("index", ["kept", "missing", "damaged", "closed cleanly"])
-def test_log_of_a_killed_site_is_converted_without_loss(tmp_path, index):
+def test_log_of_a_killed_released_site_is_read_without_loss(tmp_path, mount, index, kind):
+    mount(kind)
     with tarfile.open(RECORDED / "homes.tar.xz") as archive:
         archive.extractall(tmp_path, [m for m in archive if m.name.startswith("site-0/outbox/")], filter="data")
     folder = tmp_path / "site-0/outbox"
@@ -49,7 +89,6 @@ def test_log_of_a_killed_site_is_converted_without_loss(tmp_path, index):
         read_work(path)
 
     with closing(open_outbox_database(path)):
-        assert not is_wal(path)
-        assert not [*folder.glob("*-wal"), *folder.glob("*-shm")]
-        assert read_work(shutil.copy(path, tmp_path / "alone.sqlite")) == expected
+        assert is_wal(path) == bool([*folder.glob("*-wal"), *folder.glob("*-shm")]) == (kind == "ext4")
         assert read_work(path) == expected
+    assert read_work(shutil.copy(path, tmp_path / "alone.sqlite")) == expected
