@@ -76,7 +76,13 @@ class StoredState:
                 content = save(tensors)
                 write(_group_path(output, group), content, mode=0o600)
                 digests[group] = hashlib.sha256(content).hexdigest()
-        write(output / _MANIFEST, json.dumps(digests), mode=0o600, durable=state.used or bool(digests))
+        durable = state.used or bool(digests)
+        if not durable and self.folder is not None:  # most tasks have no state, and a link writes no data
+            with suppress(Corrupt, OSError):
+                if not _read_manifest(self.folder):
+                    (output / _MANIFEST).hardlink_to(self.folder / _MANIFEST)
+                    return
+        write(output / _MANIFEST, json.dumps(digests), mode=0o600, durable=durable)
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,6 +67,17 @@ def test_only_counted_updates_change_the_state(store):
     assert len(list(store.folder.glob("run/*.*"))) == 1
 
 
+def test_versions_without_state_share_their_manifest_until_a_group_is_stored(store):
+    for round in (1, 2):
+        stored = store.select(assignment := assign(round, round - 1))
+        with store.stage(assignment) as output:
+            stored.save_next(stored.open(), output)
+    first, second = store.folder.glob("run/*/groups.json")
+    assert first.samefile(second)
+    assert (train(store, assign(3, 2)), train(store, assign(4, 3))) == ([], [3])
+    assert store.select(assign(3, 2)).folder.joinpath("groups.json").read_text() == "{}"
+
+
 def test_a_late_update_can_be_counted_after_the_next_training(store):
     train(store, assign(1, 0))
     train(store, assign(2, 1))
