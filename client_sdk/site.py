@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import shutil
 import signal
@@ -15,7 +14,6 @@ from pathlib import Path
 from typing import Any, cast
 
 from ..core.clock import SystemClock
-from ..core.files import write
 from ..core.inputs import read_text
 from ..core.logs import log_event
 from ..core.memory import share_one_heap
@@ -30,6 +28,7 @@ from .rounds.budget import PrivacyBudgets, open_ledger
 from .secagg.store import SecAggStore
 from .session import ServerConnection
 from .storage.outbox import Outbox
+from .storage.status_file import write_status
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +158,7 @@ class Site:
             "waiting_updates": len(connection.outbox.pending()),
             "last_rejected": connection.worker.last_rejected or None,
         }
-        write(self.home.status, json.dumps(status), durable=False)
+        write_status(self.home.status, status)
 
 
 async def serve_and_drain(serving: asyncio.Task[None], leave: Callable[[], Awaitable[None]], seconds: float) -> None:

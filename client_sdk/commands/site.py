@@ -192,13 +192,11 @@ def status(home: Path, as_json: bool) -> None:
     from ...privacy.pki.certificates import expires
     from ..approval import list_changed_tasks
     from ..home import SiteHome
+    from ..storage.status_file import read_status
 
     site_home = SiteHome(home)
     expiry = expires(site_home.credentials().certificate_pem)
-    try:
-        data = json.loads(site_home.status.read_text())
-    except FileNotFoundError:
-        data = {"running": False, "connected": False, "unix_seconds": 0.0}
+    data = read_status(site_home.status)
     data["running"] = data["running"] and time.time() - data["unix_seconds"] < 10
     data["certificate_expires"] = expiry
     data["signing_key_id"], data["roster_key"] = signing = _read_keys(site_home)

@@ -151,7 +151,7 @@ async def test_a_status_that_cannot_be_written_ends_nothing(tmp_path, monkeypatc
     def full(*_args, **_options):
         raise DiskFull("no space left on the disk")
 
-    monkeypatch.setattr("foedus.client_sdk.site.write", full)
+    monkeypatch.setattr("foedus.client_sdk.site.write_status", full)
     monkeypatch.setattr("foedus.client_sdk.site.STATUS_SECONDS", 0.01)
     closed = []
     real = Outbox.close
