@@ -7,12 +7,13 @@ or deleted together with the ledger, so it belongs on separate storage.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...core.files import storage_errors, write_private
+from ...core.files import is_fsync_enabled, storage_errors, write_private
 from ...errors import Corrupt
 from ..storage.hash_chain import ChainedFile
 from .entries import Entry, format_entry, parse_entry
@@ -22,7 +23,11 @@ HINT = "the privacy ledger may understate the ε spent: restore the newer ledger
 
 def write_counter(path: Path, number: int, digest: bytes) -> None:
     """Durably store the number of entries and the last entry's hash."""
-    write_private(path, json.dumps({"entries": number, "sha256": digest.hex()}))
+    write_private(path, _format_counter(number, digest))
+
+
+def _format_counter(number: int, digest: bytes) -> bytes:
+    return json.dumps({"entries": number, "sha256": digest.hex()}).encode()
 
 
 def read_counter(path: Path) -> tuple[int, bytes]:
@@ -69,6 +74,7 @@ class Chain:
     path: Path
     counter: Path
     _file: ChainedFile[Entry] = field(init=False)
+    _counter_inode: int | None = field(default=None, init=False)  # of the counter, once its folder entry is durable
 
     def __post_init__(self) -> None:
         self._file = ChainedFile(self.path, parse_entry, HINT)
@@ -101,7 +107,25 @@ class Chain:
         """
         self._file.append(format_entry(new).encode())
         # Write the counter last: if it were ahead of a torn line, the ledger would appear to be rolled back.
-        write_counter(self.counter, len(self._file.hashes), self._file.last)
+        number, digest = len(self._file.hashes), self._file.last
+        with storage_errors(f"writing {self.counter}"):
+            if not self._overwrite_counter(_format_counter(number, digest)):
+                write_counter(self.counter, number, digest)
+                self._counter_inode = self.counter.stat().st_ino
+
+    def _overwrite_counter(self, content: bytes) -> bool:
+        """Durably overwrite the counter in place, which changes no folder. Return False if it must be replaced instead.
+
+        The write is atomic, because it lies within one disk sector and leaves the file's size unchanged.
+        """
+        with suppress(FileNotFoundError, PermissionError), self.counter.open("r+b", buffering=0) as file:
+            status = os.fstat(file.fileno())
+            if (status.st_ino, status.st_size) == (self._counter_inode, len(content)):
+                written = file.write(content)
+                if is_fsync_enabled():
+                    os.fsync(file.fileno())
+                return written == len(content)
+        return False
 
     @property
     def hashes(self) -> tuple[str, ...]:

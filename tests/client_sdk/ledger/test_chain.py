@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 
 import pytest
@@ -125,6 +126,20 @@ def test_what_was_cut_off_in_writing_is_no_entry(written):
     with other.held():
         other.append(released(2))
     assert read(written) == (*ENTRIES, released(2))
+
+
+def test_each_append_syncs_the_entry_and_then_the_counter(chain, monkeypatch):
+    synced, replaced = [], []
+    monkeypatch.setattr("os.fsync", lambda file: synced.append(os.fstat(file).st_ino))
+    for number in range(1, 13):
+        synced.clear()
+        with chain.held():
+            chain.append(released(number))
+        assert json.loads(chain.counter.read_text()) == {"entries": number, "sha256": chain.hashes[-1]}
+        assert synced[0] == chain.path.stat().st_ino
+        assert chain.counter.stat().st_ino in synced[1:]
+        replaced += [number] * (synced[-1] == chain.counter.parent.stat().st_ino)
+    assert replaced == [1, 10], "the counter is overwritten in place only if its size is unchanged"
 
 
 def test_a_counter_that_lags_catches_up_and_a_broken_one_is_no_counter(written):
