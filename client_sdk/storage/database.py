@@ -19,7 +19,7 @@ CHECKPOINT_PAGES: Final = 256  # length at which the write-ahead log (WAL) is ch
 LOCAL_TYPES: Final = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "overlay", "tmpfs"})
 
 # One row per trained round. ``order_sha256`` is the digest of the server's training request.
-# The payload columns are set from the state ``ready`` on, and the receipt columns from ``delivered`` on.
+# The receipt columns are set from the state ``delivered`` on. Only release 0.1.0 stores the state ``training``.
 _SCHEMA: Final = """
 CREATE TABLE schema (version INTEGER NOT NULL);
 CREATE TABLE work (

@@ -1,10 +1,10 @@
 """The durable outbox of updates, so that a crash neither loses an upload nor repeats finished training.
 
-A round moves through training → ready → delivered → released. Its file is complete before the row is ``ready`` and
-deleted only after it is ``released``, so recovery finds a whole update or none. Recovery verifies digests, so files
-need no fsync: a power cut costs at most one retraining. Released rows remain, to count the policy's ``max_rounds``.
-Released means that the server no longer needs the update. ``order_sha256`` is the digest of the assignment, the
-server's training request.
+A round moves through training → ready → delivered → released. It has no row while it is training, since a restart
+begins it again. Its file is complete before the row is ``ready`` and deleted only after it is ``released``, so recovery
+finds a whole update or none. Recovery verifies digests, so files need no fsync: a power cut costs at most one
+retraining. Released rows remain, to count the policy's ``max_rounds``. Released means that the server no longer needs
+the update. ``order_sha256`` is the digest of the assignment, the server's training request.
 
 The outbox also keeps the server's watermarks, from which a restored server learns how far its runs had got.
 """
@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from ...core.clock import Clock
 from ...core.files import atomic_write, lock_folder, private_folder, sha256_file, storage_errors, sync_folder
@@ -60,6 +61,7 @@ class Outbox:
     _db: sqlite3.Connection
     _guard: int  # file descriptor that holds the folder's lock
     _lock: threading.RLock = field(default_factory=threading.RLock)
+    _training: dict[tuple[str, int], dict[str, Any]] = field(default_factory=dict)  # by run and round; shaped like rows
 
     @staticmethod
     def open(folder: Path, clock: Clock) -> Outbox:
@@ -98,7 +100,7 @@ class Outbox:
             ProtocolError: the run ID is not a valid file name.
         """
         _require_name(run)
-        with self._transaction() as db:
+        with self._locked():
             row = self._row(run, round)
             if row is not None and row["state"] == "released" and row["accepted"]:
                 raise StaleRound(
@@ -107,20 +109,27 @@ class Outbox:
             same = row is not None and (row["model_sha256"], row["order_sha256"]) == (model_sha256, order_sha256)
             if row is not None and row["state"] in ("ready", "delivered") and same:
                 raise StaleRound(f"the update for round {round} of run {run} is already stored and is not retrained")
-            db.execute(
-                "INSERT OR REPLACE INTO work (run, round, model_sha256, seed, order_sha256, state, began) "
-                "VALUES (?, ?, ?, ?, ?, 'training', ?)",
-                (run, round, model_sha256, seed, order_sha256, self._clock.now()),
-            )
+            if row is not None:
+                with self._transaction() as db:
+                    db.execute("DELETE FROM work WHERE run = ? AND round = ?", (run, round))
+            self._training[run, round] = {
+                "run": run,
+                "round": round,
+                "model_sha256": model_sha256,
+                "seed": seed,
+                "order_sha256": order_sha256,
+                "state": "training",
+                "began": self._clock.now(),
+            }
         # The replaced row may have had a file.
         with storage_errors(f"removing the old update for round {round} of run {run}"):
             self._path(run, round).unlink(missing_ok=True)
 
     def count_round(self, run: str, round: int, model_sha256: str, seed: int) -> None:
         """Count a round in ``rounds_done`` although it stores no update, as in split learning. Idempotent."""
-        self.begin(run, round, model_sha256, seed)
-        with self._transaction() as db:
-            db.execute("UPDATE work SET state = 'released' WHERE run = ? AND round = ?", (run, round))
+        with self._lock:
+            self.begin(run, round, model_sha256, seed)
+            self._finish_training(run, round, state="released")
 
     def put(
         self, run: str, round: int, model_sha256: str, blocks: Iterable[bytes | memoryview], metadata: UpdateMetadata
@@ -156,23 +165,28 @@ class Outbox:
     def _mark_ready(
         self, run: str, round: int, model_sha256: str, num_bytes: int, sha256: str, metadata: UpdateMetadata
     ) -> UploadPayload:
-        with self._transaction() as db:
+        with self._lock:
             self._require(run, round, model_sha256, "training")
-            db.execute(
-                "UPDATE work SET state = 'ready', layout_sha256 = ?, num_bytes = ?, sha256 = ?, num_examples = ?, "
-                "num_steps = ?, metrics = ? WHERE run = ? AND round = ?",
-                (
-                    metadata.layout_sha256,
-                    num_bytes,
-                    sha256,
-                    metadata.num_examples,
-                    metadata.num_steps,
-                    json.dumps(dict(metadata.metrics)),
-                    run,
-                    round,
-                ),
+            self._finish_training(
+                run,
+                round,
+                state="ready",
+                layout_sha256=metadata.layout_sha256,
+                num_bytes=num_bytes,
+                sha256=sha256,
+                num_examples=metadata.num_examples,
+                num_steps=metadata.num_steps,
+                metrics=json.dumps(dict(metadata.metrics)),
             )
             return self._to_payload(self._require(run, round, model_sha256, "ready"))
+
+    def _finish_training(self, run: str, round: int, **columns: object) -> None:
+        """Insert the row of a round that is training. The caller holds the lock."""
+        row = self._training[run, round] | columns
+        with self._transaction() as db:
+            sql = f"INSERT INTO work ({', '.join(row)}) VALUES ({', '.join('?' * len(row))})"  # noqa: S608  (our names)
+            db.execute(sql, tuple(row.values()))
+        del self._training[run, round]
 
     def find(self, run: str, round: int, model_sha256: str, order_sha256: str | None = None) -> UploadPayload | None:
         """Return a round's stored update, if it matches the model and the optional assignment digest."""
@@ -218,7 +232,7 @@ class Outbox:
         """Delete a round's update, leaving a tombstone if training finished. Idempotent; ignores unknown rounds."""
         _require_name(run)
         with self._transaction() as db:
-            db.execute("DELETE FROM work WHERE run = ? AND round = ? AND state = 'training'", (run, round))
+            self._training.pop((run, round), None)
             db.execute("UPDATE work SET state = 'released' WHERE run = ? AND round = ?", (run, round))
         with storage_errors(f"removing the update for round {round} of run {run}"):
             self._path(run, round).unlink(missing_ok=True)
@@ -227,12 +241,13 @@ class Outbox:
         """Return a run's unreleased rounds, up to and including ``through``."""
         with self._locked():
             query = "SELECT round FROM work WHERE run = ? AND round <= ? AND state != 'released'"
-            return [int(row[0]) for row in self._db.execute(query, (run, through))]
+            training = [round for other, round in self._training if other == run and round <= through]
+            return sorted([*training, *(int(row[0]) for row in self._db.execute(query, (run, through)))])
 
     def rounds_done(self, run: str, besides: int = 0) -> int:
         """Return the number of rounds of a run, ``besides`` one, in which this site has finished training."""
         with self._locked():
-            query = "SELECT count(*) FROM work WHERE run = ? AND state != 'training' AND round != ?"
+            query = "SELECT count(*) FROM work WHERE run = ? AND round != ?"
             return int(self._db.execute(query, (run, besides)).fetchone()[0])
 
     def list_watermarks(self) -> tuple[bytes, ...]:
@@ -248,7 +263,10 @@ class Outbox:
         """
         try:
             with self._transaction() as db:
-                db.execute("INSERT OR REPLACE INTO watermarks VALUES (?, ?)", (mark.run, mark.token))
+                # Updating the newest row in place leaves the index unchanged, and so writes fewer pages.
+                query = "UPDATE watermarks SET token = ? WHERE run = ? AND rowid = (SELECT max(rowid) FROM watermarks)"
+                if not db.execute(query, (mark.token, mark.run)).rowcount:
+                    db.execute("INSERT OR REPLACE INTO watermarks VALUES (?, ?)", (mark.run, mark.token))
                 db.execute(
                     "DELETE FROM watermarks WHERE rowid NOT IN (SELECT rowid FROM watermarks ORDER BY 1 DESC LIMIT ?)",
                     (MAX_WATERMARKS,),
@@ -267,6 +285,7 @@ class Outbox:
         with self._transaction() as db:
             # This table needs no schema version, so release 0.1.0 can still open the outbox.
             db.execute("CREATE TABLE IF NOT EXISTS watermarks (run TEXT PRIMARY KEY, token BLOB NOT NULL)")
+            db.execute("DELETE FROM work WHERE state = 'training'")  # release 0.1.0 stored these
             rows = db.execute("SELECT * FROM work WHERE state IN ('ready', 'delivered')").fetchall()
             kept: set[str] = set()
             for row in rows:
@@ -274,9 +293,7 @@ class Outbox:
                 if _is_intact(path, row["num_bytes"], row["sha256"]):
                     kept.add(path.name)
                 elif row["state"] == "ready":
-                    db.execute(
-                        "UPDATE work SET state = 'training' WHERE run = ? AND round = ?", (row["run"], row["round"])
-                    )
+                    db.execute("DELETE FROM work WHERE run = ? AND round = ?", (row["run"], row["round"]))
                 else:
                     db.execute(
                         "UPDATE work SET state = 'released' WHERE run = ? AND round = ?", (row["run"], row["round"])
@@ -291,13 +308,11 @@ class Outbox:
     def _path(self, run: str, round: int) -> Path:
         return self._folder / f"{run}-{round}.update"
 
-    def _row(self, run: str, round: int) -> sqlite3.Row | None:
-        row: sqlite3.Row | None = self._db.execute(
-            "SELECT * FROM work WHERE run = ? AND round = ?", (run, round)
-        ).fetchone()
-        return row
+    def _row(self, run: str, round: int) -> dict[str, Any] | None:
+        row = self._db.execute("SELECT * FROM work WHERE run = ? AND round = ?", (run, round)).fetchone()
+        return dict(row) if row else self._training.get((run, round))
 
-    def _require(self, run: str, round: int, model_sha256: str, *states: str) -> sqlite3.Row:
+    def _require(self, run: str, round: int, model_sha256: str, *states: str) -> dict[str, Any]:
         with self._locked():
             row = self._row(run, round)
         if row is None or row["model_sha256"] != model_sha256 or row["state"] not in states:
@@ -307,7 +322,7 @@ class Outbox:
             )
         return row
 
-    def _to_payload(self, row: sqlite3.Row) -> UploadPayload:
+    def _to_payload(self, row: sqlite3.Row | dict[str, Any]) -> UploadPayload:
         header = UploadHeader(
             run=row["run"],
             round=row["round"],

@@ -36,7 +36,7 @@ def test_databases_on_other_than_local_disks_need_no_shared_memory(tmp_path, mou
     if kind:
         mount(kind)
     with closing(Outbox.open(tmp_path, ManualClock())) as outbox, closing(SecAggStore.open(tmp_path)):
-        outbox.begin("run", 1, "a" * 64, 7)
+        outbox.count_round("run", 1, "a" * 64, 7)
         assert [is_wal(path) for path in tmp_path.glob("*.sqlite")] == [False, False]
         assert not [*tmp_path.glob("*-wal"), *tmp_path.glob("*-shm")]
         assert len(read_work(tmp_path / "outbox.sqlite")) == 1, "the database must not stay locked"
@@ -64,7 +64,7 @@ def test_the_wal_needs_no_further_disk_space(tmp_path, mount):
     mount("ext4")
     with closing(Outbox.open(tmp_path, ManualClock())) as outbox:
         reserved = (wal := tmp_path / "outbox.sqlite-wal").stat().st_size
-        for round in range(database.CHECKPOINT_PAGES // 2):
+        for round in range(database.CHECKPOINT_PAGES):
             outbox.count_round("run", round, "a" * 64, 7)
         assert wal.stat().st_size == reserved
 

@@ -11,7 +11,7 @@ import pytest
 from foedus.client_sdk.storage.outbox import Outbox, UpdateMetadata
 from foedus.core.clock import ManualClock
 from foedus.errors import Corrupt, DiskFull, InvalidUpdate, ProtocolError, SchemaTooNew, StaleRound, StoreError
-from foedus.protos.messages import Receipt
+from foedus.protos.messages import Receipt, Watermark
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -153,7 +153,7 @@ def test_a_full_disk_under_the_database(box):
 
     def fill():
         for round in range(2, 2000):
-            box.begin("run", round, MODEL, 1)
+            filled(box, round)
 
     with pytest.raises(DiskFull):
         fill()
@@ -214,6 +214,25 @@ def test_an_outbox_of_before_orders_were_kept_is_opened(box, folder):
     again = Outbox.open(folder, ManualClock())
     again.begin("run", 1, "a" * 64, 7, "one")
     again.close()
+
+
+def test_a_stored_training_row_is_not_counted_and_is_trained_again(box, folder):
+    filled(box)
+    box.close()
+    db = sqlite3.connect(folder / "outbox.sqlite")
+    db.execute("UPDATE work SET state = 'training'")  # as release 0.1.0 leaves it
+    db.commit()
+    db.close()
+    again = Outbox.open(folder, ManualClock())
+    assert again.rounds_done("run") == 0
+    assert filled(again) == again.find("run", 1, MODEL)
+    again.close()
+
+
+def test_each_run_has_one_watermark_and_the_latest_is_last(box):
+    for run, token in [("a", b"1"), ("b", b"2"), ("b", b"3"), ("a", b"4"), ("a", b"5")]:
+        box.record_watermark(Watermark(run, token, False))
+    assert box.list_watermarks() == (b"3", b"5")
 
 
 def test_a_newer_schema_and_a_damaged_database_are_refused(box, folder):
@@ -307,12 +326,15 @@ class AgainstAPlainDictionary(RuleBasedStateMachine):
     def reopen(self):
         self.box.close()
         self.box = Outbox.open(Path(self.scratch.name), ManualClock())
+        self.rows = {key: row for key, row in self.rows.items() if row[0] != "training"}
 
     @invariant()
     def agree(self):
         for run in ("r", "s-1"):
             done = sum(row[0] != "training" for key, row in self.rows.items() if key[0] == run)
             assert self.box.rounds_done(run) == done
+            unreleased = [key[1] for key, row in self.rows.items() if key[0] == run and row[0] != "released"]
+            assert self.box.list_unreleased(run, 2) == sorted(set(unreleased) - {3})
             for round in (1, 2, 3):
                 for model in MODELS:
                     state, had, content, receipt = self.rows.get((run, round), ["", "", b"", None])
