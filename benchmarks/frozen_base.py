@@ -1,11 +1,12 @@
 """Benchmark the traffic, disk writes and site memory of LoRA rounds, with a server and sites as real processes.
 
-    python benchmarks/frozen_base.py [--model NAME] [--sites 1] [--rounds 4] [--dp] [--json]
+    python benchmarks/frozen_base.py [--model NAME] [--sites 1] [--rounds 30] [--dp] [--json]
 
 The first round is reported apart. Later rounds come from extending the run. ``written`` is the kernel's count of the
 pages that a process and its workers dirtied, including databases and logs. ``stored`` excludes the pages of files that
-were deleted before they reached the disk. ``peak_mb`` is the sum of the peak resident memory of a site's processes, and
-the baseline is one process that trains the same batches with peft alone.
+were deleted before they reached the disk. The databases are checkpointed every 15 to 30 rounds, so fewer rounds
+understate both. ``limit_bytes`` is the target for a later round. ``peak_mb`` is the sum of the peak resident memory of
+a site's processes, and the baseline is one process that trains the same batches with peft alone.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def main() -> None:
     parser = make_parser(__doc__)
     parser.add_argument("--model", default="sentence-transformers/all-MiniLM-L6-v2", help="a Hugging Face model")
     parser.add_argument("--sites", type=int, default=1, help="number of sites")
-    parser.add_argument("--rounds", type=int, default=4, help="number of rounds after the first")
+    parser.add_argument("--rounds", type=int, default=30, help="number of rounds after the first")
     parser.add_argument("--dp", action="store_true", help="train with batched DP-SGD")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="foedus-base-") as folder:
@@ -81,9 +82,10 @@ def measure(folder: Path, name: str, num_sites: int, num_rounds: int, *, dp: boo
         server_mb = read_peak_mb(federation.processes["server"].pid)
     plain_mb = measure_plain(name)
     sizes = {"trained_bytes": initial.layout.update_bytes, "frozen_bytes": sum(map(len, initial.frozen.values()))}
+    limit_bytes = round(1.1 * initial.layout.update_bytes) + 64_000
     return [
         make_row("submission and first round", **sizes, **{key: round(value) for key, value in first.items()}),
-        make_row("later round", **{key: round(value) for key, value in later.items()}),
+        make_row("later round", limit_bytes=limit_bytes, **{key: round(value) for key, value in later.items()}),
         make_row("site", peak_mb=round(peaks["site"]), ratio_to_limit=round(peaks["site"] / plain_mb, 2)),
         make_row("plain peft", peak_mb=round(plain_mb)),
         make_row("server", peak_mb=round(server_mb)),
@@ -91,7 +93,7 @@ def measure(folder: Path, name: str, num_sites: int, num_rounds: int, *, dp: boo
 
 
 def count_bytes(federation: LocalFederation, num_sites: int) -> dict[str, float]:
-    """Return the bytes so far: the traffic per site, and the writes of the server and of one site."""
+    """Return the bytes so far: the traffic per site, the writes of one site, and the server's in all and per site."""
     with urllib.request.urlopen(f"http://127.0.0.1:{federation.web_port}/metrics") as response:
         metrics = dict(line.rsplit(" ", 1) for line in response.read().decode().splitlines())
     counts = {
@@ -101,7 +103,7 @@ def count_bytes(federation: LocalFederation, num_sites: int) -> dict[str, float]
         pids = list_tree(federation.processes[name].pid)
         written, cancelled = (sum(read_field(pid, "io", key) for pid in pids) for key in WRITE_COUNTERS)
         counts |= {f"{label}_written": written, f"{label}_stored": written - cancelled}
-    return counts
+    return counts | {"server_written_per_site": counts["server_written"] / num_sites}
 
 
 def measure_plain(name: str) -> float:
