@@ -1,11 +1,13 @@
 """Benchmark the CPU time and memory of a DP-SGD step against plain SGD and Opacus.
 
-    python benchmarks/privacy.py [--only cnn] [--json]
+    python benchmarks/privacy.py [--only cnn] [--steps foedus hooks] [--repeats 100] [--json]
 
-Times are interleaved single-thread medians of forward, backward, clipping, noise and optimizer step. "foedus" is the
-batched path, and "default" processes one example at a time. Their peer is the fastest mode of Opacus that runs the
-model; its noise here is not cryptographically secure. "noise" compares noise generation with torch's, and "probe" is
-the check of the task before each round. Memory is what a step after the first allocates in addition to the model.
+Times are geometric means of forward, backward, clipping, noise and optimizer step, on one thread and interleaved in
+random order. "foedus" is the batched path, and "default" processes one example at a time. Their peer is the fastest
+mode of Opacus that runs the model; its noise here is not cryptographically secure. "time_to_peer" is their time divided
+by the peer's, with a 95% confidence interval from the paired steps; "samples" allows pooling several runs. "noise"
+compares noise generation with torch's, and "probe" is the check of the task before each round. Memory is what a step
+after the first allocates in addition to the model.
 
 The Hugging Face models need the ``huggingface`` extra. They are built from configs, with random weights.
 """
@@ -14,9 +16,10 @@ from __future__ import annotations
 
 import logging
 import os
+import statistics
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
@@ -34,7 +37,7 @@ from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
 from support.processes import run_isolated
 from support.report import make_parser, make_row, print_json
-from support.timing import Workload, machine, time_interleaved
+from support.timing import Workload, estimate_ratio, machine, sample_cpu_times
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.profiler import ProfilerActivity, profile
@@ -43,6 +46,8 @@ from torch.utils.data import DataLoader, TensorDataset
 CLASSES, WORDS, LENGTH = 10, 1000, 64
 LEARNING_RATE = 0.01
 QUIET = {"KINETO_LOG_LEVEL": "99", "TORCH_CPP_LOG_LEVEL": "ERROR"}  # silences torch's memory profiler
+OPACUS_MODES = ("hooks", "ghost", "functorch")
+STEPS = ("plain", "foedus", "default", "probe", *OPACUS_MODES, "noise")
 Sample = tuple[Tensor, Tensor]
 
 
@@ -98,32 +103,37 @@ def minilm() -> nn.Module:
     return transformers.BertForSequenceClassification(transformers.BertConfig(num_labels=CLASSES, **sizes))
 
 
-def llama() -> nn.Module:
-    """Create a Llama classifier with grouped queries and 10 million parameters."""
+def llama(*, per_token: bool = False) -> nn.Module:
+    """Create a Llama classifier of sequences or of tokens, with grouped queries and 10 million parameters."""
     import transformers
 
     sizes = {"hidden_size": 384, "intermediate_size": 1024, "num_hidden_layers": 4, "vocab_size": 8192}
     heads = {"num_attention_heads": 6, "num_key_value_heads": 2}
     config = transformers.LlamaConfig(num_labels=CLASSES, pad_token_id=0, use_cache=False, **sizes, **heads)
+    if per_token:
+        return transformers.LlamaForTokenClassification(config)
     return transformers.LlamaForSequenceClassification(config)
 
 
-def with_lora(build: Callable[[], nn.Module]) -> nn.Module:
+def with_lora(build: Callable[[], nn.Module], task_type: str = "SEQ_CLS") -> nn.Module:
     """Create a classifier with peft's default LoRA: rank 8, on the queries and values."""
     import peft
 
-    return peft.get_peft_model(build(), peft.LoraConfig(task_type="SEQ_CLS"))
+    return peft.get_peft_model(build(), peft.LoraConfig(task_type=task_type))
 
 
 def classify(model: nn.Module, inputs: Tensor) -> Tensor:
-    """Return the logits. BERT gets position and type ids for every example, without which Opacus cannot run it."""
+    """Return the logits, averaged over the tokens if each token has its own.
+
+    BERT gets position and type ids for every example, without which Opacus cannot run it.
+    """
     if getattr(getattr(model, "config", None), "model_type", None) == "bert":
         positions = torch.arange(inputs.shape[1]).expand_as(inputs)
         output = model(inputs, position_ids=positions, token_type_ids=torch.zeros_like(inputs))
     else:
         output = model(inputs)
     logits: Tensor = getattr(output, "logits", output)
-    return logits
+    return logits.mean(1) if logits.dim() == 3 else logits
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +155,7 @@ SUBJECTS = {
     "minilm+lora": Subject(partial(with_lora, minilm)),
     "llama": Subject(llama),
     "llama+lora": Subject(partial(with_lora, llama)),
+    "llama-tokens+lora": Subject(partial(with_lora, partial(llama, per_token=True), "TOKEN_CLS")),
 }
 
 
@@ -208,10 +219,10 @@ def make_opacus_step(model: nn.Module, data: Batches, mode: str) -> Workload:
     return step
 
 
-def opacus_workloads(subject: Subject, data: Batches) -> dict[str, Workload]:
-    """Return a step for each mode of Opacus that can run the model."""
+def opacus_workloads(subject: Subject, data: Batches, modes: Sequence[str]) -> dict[str, Workload]:
+    """Return a step for each of the modes of Opacus that can run the model."""
     workloads = {}
-    for mode in ("hooks", "ghost", "functorch"):
+    for mode in modes:
         try:
             step = make_opacus_step(subject.model(), data, mode)
             step()
@@ -249,7 +260,7 @@ def allocated_mb(work: Workload) -> float:
     return max(accumulate(size for _, size in changes)) / 1e6
 
 
-def measure(name: str, repeats: int) -> list[dict[str, Any]]:
+def measure(name: str, repeats: int, steps: Sequence[str]) -> list[dict[str, Any]]:
     """Return the result rows for one model."""
     torch.set_num_threads(1)
     logging.getLogger("foedus").addHandler(logging.NullHandler())
@@ -258,35 +269,32 @@ def measure(name: str, repeats: int) -> list[dict[str, Any]]:
     inputs = subject.inputs()
     examples = TensorDataset(inputs, torch.randint(CLASSES, (len(inputs),)))
     data = Batches(examples, len(inputs), torch.utils.data.default_collate, torch.device("cpu"))
-    workloads = {"plain": make_sgd_step(subject.model(), data)}
-    workloads["foedus"] = make_dpsgd_step(subject.model(), data, batched=True)
-    workloads["default"] = make_dpsgd_step(subject.model(), data, batched=False)
-    workloads["probe"] = partial(choose_path, subject.model(), data, Losses(example_losses, example_losses), None)
-    workloads |= (peers := opacus_workloads(subject, data))
-    workloads |= noise_workloads(subject.model())
-    timings = time_interleaved(workloads, repeats)
-    fastest = min(peers, key=lambda work: timings[work].cpu, default=None)
+    builders: dict[str, Callable[[nn.Module], Workload]] = {
+        "plain": lambda model: make_sgd_step(model, data),
+        "foedus": lambda model: make_dpsgd_step(model, data, batched=True),
+        "default": lambda model: make_dpsgd_step(model, data, batched=False),
+        "probe": lambda model: partial(choose_path, model, data, Losses(example_losses, example_losses), None),
+    }
+    workloads = {work: build(subject.model()) for work, build in builders.items() if work in steps}
+    workloads |= (peers := opacus_workloads(subject, data, [mode for mode in OPACUS_MODES if mode in steps]))
+    if "noise" in steps:
+        workloads |= noise_workloads(subject.model())
+    times = sample_cpu_times(workloads, repeats)
+    seconds = {work: statistics.geometric_mean(times[work]) for work in workloads}
+    fastest = min(peers, key=seconds.__getitem__, default=None)
     memory = {work: allocated_mb(workloads[work]) for work in workloads}
 
-    def row(work: str, limit: str | None = "plain", peer: str | None = None) -> dict[str, Any]:
-        seconds = timings[work].cpu
-        return make_row(
-            f"{name}: {work}",
-            seconds,
-            timings[limit].cpu if limit else None,
-            peer=peer,
-            ratio_to_peer=timings[peer].cpu / seconds if peer else None,
-            peak_mb=memory[work],
-            memory_to_limit=memory[work] / memory[limit] if limit else None,
-        )
+    def row(work: str) -> dict[str, Any]:
+        limit = {"plain": "", "noise": "torch's noise"}.get(work, "plain")
+        values: dict[str, Any] = {"peak_mb": memory[work], "memory_to_limit": None, "samples": times[work]}
+        if limit in workloads:
+            values["memory_to_limit"] = memory[work] / memory[limit]
+        if fastest and work in ("foedus", "default"):
+            ratio, *interval = estimate_ratio(times[work], times[fastest])
+            values |= {"peer": fastest, "ratio_to_peer": 1 / ratio, "time_to_peer": ratio, "interval_95": interval}
+        return make_row(f"{name}: {work}", seconds[work], seconds.get(limit), **values)
 
-    return [
-        row("plain", limit=None),
-        row("foedus", peer=fastest),
-        row("default", peer=fastest),
-        *map(row, ["probe", *peers]),
-        row("noise", limit="torch's noise"),
-    ]
+    return [row(work) for work in workloads if work != "torch's noise"]
 
 
 def main() -> None:
@@ -294,11 +302,11 @@ def main() -> None:
     parser = make_parser(__doc__)
     parser.add_argument("--only", choices=SUBJECTS, help="measure only this model")
     parser.add_argument("--repeats", type=int, default=9, help="number of measurements")
+    parser.add_argument("--steps", nargs="+", choices=STEPS, default=STEPS, help="measure only these workloads")
     options = parser.parse_args()
     os.environ.update(QUIET)
-    rows = [
-        row for name in SUBJECTS if options.only in (None, name) for row in run_isolated(measure, name, options.repeats)
-    ]
+    names = [options.only] if options.only else SUBJECTS
+    rows = [row for name in names for row in run_isolated(measure, name, options.repeats, options.steps)]
     params = {name: value for name, value in vars(options).items() if name != "json"}
     print_json("privacy", params, machine() | {"torch": torch.__version__}, rows, indent=2)
 

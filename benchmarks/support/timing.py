@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import os
 import platform
+import random
 import statistics
 import time
 import tracemalloc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,6 +41,29 @@ def time_interleaved(workloads: Mapping[str, Workload], repeats: int) -> dict[st
         name: Timing(statistics.median(run.cpu for run in runs), statistics.median(run.wall for run in runs))
         for name, runs in samples.items()
     }
+
+
+def sample_cpu_times(workloads: Mapping[str, Workload], repeats: int) -> dict[str, list[float]]:
+    """Return each workload's CPU time in every repeat, after one warm-up call.
+
+    The order is shuffled in each repeat, because a workload inherits the caches and the heap of the one before it.
+    """
+    for work in workloads.values():
+        work()
+    samples: dict[str, list[float]] = {name: [] for name in workloads}
+    order = random.Random(0)
+    for _ in range(repeats):
+        for name in order.sample(list(workloads), len(workloads)):
+            samples[name].append(_time_once(workloads[name]).cpu)
+    return samples
+
+
+def estimate_ratio(times: Sequence[float], baseline: Sequence[float]) -> tuple[float, float, float]:
+    """Return the geometric mean of the ratios of paired times, and the ends of its 95% bootstrap interval."""
+    logs = np.log(np.divide(times, baseline))
+    means = np.random.default_rng(0).choice(logs, (10_000, len(logs))).mean(1)
+    low, high = np.exp(np.quantile(means, [0.025, 0.975]))
+    return math.exp(logs.mean()), float(low), float(high)
 
 
 def peak_mb(work: Workload) -> float:
