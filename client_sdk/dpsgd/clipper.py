@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import torch
 from torch import Tensor, nn
 
 from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors
+from .frozen_linear import FrozenLinears
 from .hooks import capture_gradients, upcast_half
 
 
@@ -29,9 +30,10 @@ class GhostClipper:
     """
 
     model: nn.Module
+    _frozen_linears: FrozenLinears = field(default_factory=FrozenLinears, init=False, repr=False, compare=False)
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        gradients = capture_gradients(self.model, losses, size)
+        gradients = capture_gradients(self.model, losses, size, frozen_linears=self._frozen_linears)
         return clip_and_sum(trainable_parameters(self.model), gradients, size, bound)
 
 

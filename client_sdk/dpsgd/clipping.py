@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,6 +18,8 @@ from torch import Tensor, nn
 from .per_sample_gradients import PerSampleGradient, ZeroGradient
 
 _LOCK = threading.RLock()  # guards PyTorch's precision settings, which are global to the process
+_MATMULS: list[Any] = [torch.backends.cuda.matmul, getattr(torch.backends.mkldnn, "matmul", None)]
+_BACKENDS = [backend for backend in _MATMULS if hasattr(backend, "fp32_precision")]  # PyTorch 2.9 and later
 
 
 @contextmanager
@@ -27,16 +29,30 @@ def full_precision(device: torch.device) -> Iterator[None]:
     If a norm and the clipped sum round their operands differently, the norm no longer bounds the sum. Clipping calls
     no convolution kernels, so their settings do not matter.
     """
-    matmuls: list[Any] = [torch.backends.cuda.matmul, getattr(torch.backends.mkldnn, "matmul", None)]
-    with _LOCK, ExitStack() as stack, torch.autocast(device.type, enabled=False):
-        backends = [backend for backend in matmuls if hasattr(backend, "fp32_precision")]  # PyTorch 2.9 and later
-        for backend in backends:
+    with _LOCK, _disable_rounding(device) if _may_round(device) else nullcontext():
+        yield
+
+
+def _may_round(device: torch.device) -> bool:
+    """Return whether any setting differs from full precision. Reading them is much cheaper than writing them."""
+    if torch.is_autocast_enabled(device.type) or any(b.fp32_precision not in ("none", "ieee") for b in _BACKENDS):
+        return True
+    try:
+        return torch.get_float32_matmul_precision() != "highest"
+    except RuntimeError:
+        return True
+
+
+@contextmanager
+def _disable_rounding(device: torch.device) -> Iterator[None]:
+    with ExitStack() as stack, torch.autocast(device.type, enabled=False):
+        for backend in _BACKENDS:
             stack.callback(_restore, backend, backend.fp32_precision)
         with suppress(RuntimeError):  # the older getter raises if the newer API has been used
             if (precision := torch.get_float32_matmul_precision()) != "highest":
                 stack.callback(torch.set_float32_matmul_precision, precision)
                 torch.set_float32_matmul_precision("highest")
-        for backend in backends:
+        for backend in _BACKENDS:
             backend.fp32_precision = "ieee"
         yield
 

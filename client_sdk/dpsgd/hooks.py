@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from ...errors import ConfigError
 from .clipping import full_precision
 from .fallback import Fallback, is_checkpointed
+from .frozen_linear import LINEAR_FUNCTIONS, FrozenLinears
 from .layer_rules import LayerCall, WeightRule, match_rules, validate_norm_layers
 from .per_sample_gradients import DenseGradient, PerSampleGradient, sum_gradients
 from .provenance import Origin, Provenance, list_inputs
@@ -83,11 +84,13 @@ def capture_gradients(
     losses: Callable[[], Tensor],
     size: int,
     view: LayerView = LocalView(),  # noqa: B008  (stateless)
+    frozen_linears: FrozenLinears | None = None,
 ) -> dict[str, PerSampleGradient]:
     """Return the per-sample gradients of ``size`` examples by parameter name, omitting unused parameters.
 
     ``losses`` runs the model and returns per-sample losses or their sum. A single example works with any layer, since
-    autograd supplies the gradients that have no rule. Half precision is upcast to float32.
+    autograd supplies the gradients that have no rule. Half precision is upcast to float32. Passing the same
+    ``frozen_linears`` for all batches of a model saves time.
 
     Raises:
         UnbatchableError: there are several examples, and a layer mixes them or does not keep them apart in its rows.
@@ -98,7 +101,7 @@ def capture_gradients(
             validate_norm_layers(model)
         except ConfigError as error:
             raise UnbatchableError(str(error)) from error
-    capture = _Capture(model, size, view)
+    capture = _Capture(model, size, view, frozen_linears or FrozenLinears())
     with ExitStack() as stack:
         if "torch._dynamo" in sys.modules:  # compiled code would hide its operations
             stack.enter_context(torch.compiler.set_stance("force_eager"))
@@ -137,7 +140,7 @@ class _Tap(torch.autograd.Function):
 class _Capture(TorchFunctionMode):
     """The taps of one forward pass, and the gradients that they collect."""
 
-    def __init__(self, model: nn.Module, size: int, view: LayerView) -> None:
+    def __init__(self, model: nn.Module, size: int, view: LayerView, frozen_linears: FrozenLinears) -> None:
         super().__init__()
         self._size, self._view, self.is_collecting = size, view, False
         self._names: dict[int, str] = {}
@@ -150,6 +153,8 @@ class _Capture(TorchFunctionMode):
                     name = self._names.setdefault(id(parameter), f"{path}.{key}" if path else key)
                     self._slots.append((module._parameters, key, name))
         self._provenance = Provenance(size, constants) if size > 1 else None
+        self._frozen_linears = frozen_linears
+        frozen_linears.begin()
         self._anchor = torch.zeros((), requires_grad=True)
         self._gradients: dict[str, list[PerSampleGradient]] = {}
 
@@ -176,6 +181,8 @@ class _Capture(TorchFunctionMode):
             pairs = zip(inputs, origins, strict=True)
             if any(origin is Origin.SHARED and tensor.requires_grad for tensor, origin in pairs):
                 result = self._run(func, args, kwargs, inputs)
+            elif func in LINEAR_FUNCTIONS:
+                result = self._frozen_linears.run(func, args, kwargs)
         if result is None:
             result = func(*args, **kwargs)
         provenance.record(name, args, kwargs, inputs, origins, args[0] if name == "__setitem__" else result)
@@ -183,7 +190,7 @@ class _Capture(TorchFunctionMode):
 
     def differentiate(self, loss: Tensor) -> dict[str, PerSampleGradient]:
         """Run the backward pass and return the per-sample gradients."""
-        self.is_collecting = True
+        self.is_collecting = self._frozen_linears.may_skip = True
         untapped, _ = self._search([loss.grad_fn])
         names = [self._names[id(parameter)] for parameter in untapped]
         # Edges instead of tensors keep the caller's function modes active while checkpoints are recomputed.

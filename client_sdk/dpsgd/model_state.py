@@ -31,7 +31,6 @@ _UNWRITTEN_COPY_BYTES = 1 << 20
 _STATE_DICT_HOOKS = frozenset(name for name in vars(nn.Module()) if "state_dict" in name)
 _SCALARS = (str, int, float, type(None))
 _PLAIN, _DICTS = frozenset({*_SCALARS, bool}), frozenset({dict, OrderedDict})
-_EMPTY: dict[Any, Any] = {}
 
 
 class ModelState:
@@ -51,6 +50,7 @@ class ModelState:
         self._scripted: list[tuple[nn.Module, str, Tensor]] = []
         self._seen: set[int] = set()
         self._containers: list[tuple[str, Any, Any]] = []
+        self._empty: list[dict[Any, Any]] = []
         self._arrays: list[tuple[Any, Any]] = []
         self._copies: list[tuple[str, Tensor, Tensor, Tensor]] = []
         self._checksums: list[tuple[str, Tensor, Tensor]] = []
@@ -72,6 +72,8 @@ class ModelState:
 
     def restore(self) -> None:
         """Return to the snapshot. Versions are not consulted, because writes through ``.data`` leave no trace."""
+        for container in filter(None, self._empty):
+            container.clear()
         for _, container, saved in self._containers:
             if (container or saved) and _differs(container, saved):
                 container.clear()
@@ -128,7 +130,7 @@ class ModelState:
     def _visit(self, name: str, value: Any, package: str) -> None:
         if isinstance(value, _SCALARS) or id(value) in self._seen:
             return
-        if isinstance(value, nn.Parameter) and not self._parameters:
+        if not self._parameters and isinstance(value, nn.Parameter):
             return
         self._seen.add(id(value))
         if isinstance(value, Tensor):
@@ -144,10 +146,10 @@ class ModelState:
         elif isinstance(value, dict):
             self._containers.append((name, value, dict(value)))
             for key, item in value.items():
-                if key in _STATE_DICT_HOOKS or type(item) in _PLAIN:
+                if (kind := type(item)) in _PLAIN or key in _STATE_DICT_HOOKS:
                     continue
-                if type(item) in _DICTS and not item:  # most of a module's attributes: a shortcut for speed
-                    self._containers.append((f"{name}.{key}", item, _EMPTY))
+                if kind in _DICTS and not item:  # most of a module's attributes: a shortcut for speed
+                    self._empty.append(item)
                 else:
                     registry = key in ("_modules", "_parameters", "_buffers")
                     self._visit(name if registry else f"{name}.{key}", item, package)
@@ -238,8 +240,10 @@ def _checksum(tensor: Any) -> Tensor:
     elif tensor.layout != torch.strided:
         tensor = tensor.detach().to_sparse_coo().coalesce().values()
     values = local_values(tensor).flatten().contiguous()
-    octets = values.view(torch.uint8)
     # Sum 64-bit words, which is several times faster than widening narrow ones.
+    if values.nbytes and not (values.nbytes % 8 or values.storage_offset() * values.element_size() % 8):
+        return values.view(torch.int64).sum()
+    octets = values.view(torch.uint8)
     start = min(len(octets), -octets.storage_offset() % 8)
     end = len(octets) - (len(octets) - start) % 8
     total = octets[start:end].view(torch.int64).sum() if end > start else octets.new_zeros((), dtype=torch.int64)

@@ -19,6 +19,8 @@ from torch import Tensor
 # their upper bound, or at the square root of this fraction if they are computed from Gram matrices.
 NORM_FLOOR = 2.0**-12
 
+_NARROW = 16  # a product with fewer columns, as for LoRA's B, is faster to compute transposed
+
 
 class PerSampleGradient(Protocol):
     """Gradients of one parameter for each of B examples."""
@@ -86,6 +88,8 @@ class LinearGradient:
     grad_BTO: Tensor
 
     def materialise(self) -> Tensor:
+        if self.input_BTI.shape[2] < min(_NARROW, self.grad_BTO.shape[2]):
+            return (self.input_BTI.mT @ self.grad_BTO).mT.contiguous()
         return self.grad_BTO.mT @ self.input_BTI
 
     def squared_norms(self) -> Tensor:

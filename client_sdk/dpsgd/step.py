@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -85,7 +85,7 @@ class DpSgd:
             ConfigError: the model writes state that cannot be restored, or the loss has a wrong shape.
         """
         parameters = trainable_parameters(self.module)
-        sums, within = self._clipped_sums(step, indices)
+        sums, within = self._clipped_sums(step, indices, parameters)
         deviation = self._mechanism.deviation(sum(parameter.numel() for parameter in parameters.values()))
         for name, parameter in parameters.items():
             gradient = self._mechanism.gradient(sums.pop(name), deviation, step=step, name=name)
@@ -96,7 +96,9 @@ class DpSgd:
     def clip_norm(self) -> float:
         return self._mechanism.clip_norm
 
-    def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], Tensor]:
+    def _clipped_sums(
+        self, step: int, indices: Indices, parameters: Mapping[str, Tensor]
+    ) -> tuple[dict[str, Tensor], Tensor]:
         losses, device = Losses(self.loss, self.losses), self.data.device
         runner = AutocastRunner(self.module, self.precision, device)
 
@@ -107,7 +109,7 @@ class DpSgd:
 
         with isolated_randomness(step_seed(self.seed, step), device):
             parts = chain.from_iterable(self._prefetcher.take(step, indices))
-            parameters, bound = trainable_parameters(self.module), self._mechanism.bound
+            bound = self._mechanism.bound
             return accumulate(self.module, losses, parameters, parts, clip, bound, writes_frozen=self.writes_frozen)
 
 
