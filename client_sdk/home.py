@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import secrets
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -214,6 +215,17 @@ class SiteHome:
             yield folder
         finally:
             shutil.rmtree(folder, ignore_errors=True)
+
+    @contextmanager
+    def open_scratch_file(self) -> Iterator[Path]:
+        """Yield an unused path in ``scratch``. Files named after it, even temporary ones, are then deleted."""
+        path = private_folder(self.scratch) / secrets.token_hex(8)
+        try:
+            yield path
+        finally:
+            with suppress(OSError):
+                for leftover in list(self.scratch.glob(f"*{path.name}*")):
+                    leftover.unlink(missing_ok=True)
 
     def create(self) -> None:
         """Create missing folders with owner-only permissions."""

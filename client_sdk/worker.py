@@ -248,8 +248,8 @@ class SiteWorker(BaseWorker):
         """Train, and move the update into the outbox."""
         assignment, work = executor.job.assignment, executor.job.work
         buffers = LocalBuffers(self._home.checkpoints, work) if assignment.local_buffers else None
-        with self._home.open_scratch() as folder:
-            result = await executor.train_update(use, received, update := folder / "update", buffers)
+        with self._home.open_scratch_file() as update:
+            result = await executor.train_update(use, received, update, buffers)
             metadata = UpdateMetadata(
                 layout_sha256=assignment.layout_sha256,
                 num_examples=result.num_examples,
