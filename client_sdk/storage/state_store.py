@@ -7,6 +7,8 @@ Each training job stages one immutable *version*, a folder that is complete befo
     RUN/counted                                the versions that the server last reported as counted, newest last
     RUN/ended                                  present once the run has ended
 
+The version of a job that neither has nor uses state is an empty file, which costs fewer writes than a folder.
+
 Nothing is applied in place: each assignment names the version to read. A crash or a lost message can therefore neither
 lose nor repeat a change. Only ``StoredState`` touches tensors, in the process that runs the task.
 """
@@ -18,8 +20,8 @@ import json
 import logging
 import os
 import re
+import secrets
 import shutil
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -63,9 +65,13 @@ class StoredState:
         return SiteState(readers, lost=self.lost)
 
     def save_next(self, state: SiteState, output: Path) -> None:
-        """Write the version that follows this one into the empty folder ``output``. ``state`` came from ``open``."""
+        """Write the version that follows this one to the new path ``output``. ``state`` came from ``open``."""
         digests = {}
         with storage_errors(f"writing to {output}"):
+            if not (state.used or state.staged or state.list_groups()):
+                output.touch(mode=0o600)
+                return
+            output.mkdir(mode=0o700, exist_ok=True)
             if self.folder is not None and (carried := set(state.list_groups()) - set(state.staged)):
                 digests = {group: sha256 for group, sha256 in _read_manifest(self.folder).items() if group in carried}
                 for group in digests:
@@ -76,13 +82,7 @@ class StoredState:
                 content = save(tensors)
                 write(_group_path(output, group), content, mode=0o600)
                 digests[group] = hashlib.sha256(content).hexdigest()
-        durable = state.used or bool(digests)
-        if not durable and self.folder is not None:  # most tasks have no state, and a link writes no data
-            with suppress(Corrupt, OSError):
-                if not _read_manifest(self.folder):
-                    (output / _MANIFEST).hardlink_to(self.folder / _MANIFEST)
-                    return
-        write(output / _MANIFEST, json.dumps(digests), mode=0o600, durable=durable)
+        write(output / _MANIFEST, json.dumps(digests), mode=0o600, durable=state.used or bool(digests))
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,11 +112,11 @@ class StateStore:
 
     @contextmanager
     def stage(self, assignment: Assignment) -> Iterator[Path]:
-        """Yield a folder for ``StoredState.save_next``, which becomes this round's version if the block succeeds."""
+        """Yield a path for ``StoredState.save_next``, which becomes this round's version if the block succeeds."""
         work, folder = assignment.work, self.folder / assignment.work.run
         with storage_errors(f"writing to {folder}"):
             private_folder(self.folder)
-            output = Path(tempfile.mkdtemp(dir=private_folder(folder), prefix="."))
+            output = private_folder(folder) / f".{secrets.token_hex(8)}"
         try:
             yield output
             name = _prefix(CountedUpdate(work.round, assignment.model_sha256)) + _scope(assignment)
@@ -131,7 +131,7 @@ class StateStore:
                 for path in (folder, self.folder, self.folder.parent) if has_tensors else ():
                     sync_folder(path)
         finally:
-            shutil.rmtree(output, ignore_errors=True)
+            _remove(output)
 
     def record(self, message: Assignment | Release) -> None:
         """Note which update the server has counted, and whether the run has ended. A failure is only logged."""
@@ -156,7 +156,7 @@ class StateStore:
     def recover(self) -> None:
         """Delete the unfinished versions that a crash has left. Call this before any job starts."""
         for path in list(self.folder.glob("*/.*")):
-            shutil.rmtree(path, ignore_errors=True)
+            _remove(path)
 
     def expire(self, now: float) -> None:
         """Delete the state of runs that ended long before ``now``, in Unix seconds, except for personal weights."""
@@ -193,7 +193,7 @@ class StateStore:
 
     def _find_counted(self, run: str) -> Path:
         names = self._read_counted(run)
-        if not names or not (self.folder / run / names[-1]).is_dir():
+        if not names or not (self.folder / run / names[-1]).exists():
             raise NotFound(f"{self.folder} has no state of a counted update in run {run}")
         return self.folder / run / names[-1]
 
@@ -211,7 +211,7 @@ class StateStore:
 
     def _keep_only(self, run: str, versions: set[str]) -> None:
         for name in set(self._list_versions(run)) - versions:
-            shutil.rmtree(self.folder / run / name, ignore_errors=True)
+            _remove(self.folder / run / name)
 
 
 def _scope(assignment: Assignment) -> str:
@@ -239,8 +239,16 @@ def _link(source: Path, target: Path) -> None:
         sync_file(target)
 
 
+def _remove(version: Path) -> None:
+    shutil.rmtree(version, ignore_errors=True)
+    with suppress(OSError):
+        version.unlink()
+
+
 def _read_manifest(version: Path) -> dict[str, str]:
     try:
+        if version.is_file() and not version.stat().st_size:
+            return {}
         return dict(json.loads((version / _MANIFEST).read_bytes()))
     except (OSError, ValueError, TypeError):
         raise Corrupt(f"the state of round {_round(version.name)} is missing or damaged") from None

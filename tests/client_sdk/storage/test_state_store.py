@@ -67,15 +67,15 @@ def test_only_counted_updates_change_the_state(store):
     assert len(list(store.folder.glob("run/*.*"))) == 1
 
 
-def test_versions_without_state_share_their_manifest_until_a_group_is_stored(store):
-    for round in (1, 2):
-        stored = store.select(assignment := assign(round, round - 1))
+def test_versions_without_state_are_empty_files_until_a_group_is_stored(store):
+    for round in range(1, 7):
+        store.record(assignment := assign(round, round - 1))
+        stored = store.select(assignment)
         with store.stage(assignment) as output:
             stored.save_next(stored.open(), output)
-    first, second = store.folder.glob("run/*/groups.json")
-    assert first.samefile(second)
-    assert (train(store, assign(3, 2)), train(store, assign(4, 3))) == ([], [3])
-    assert store.select(assign(3, 2)).folder.joinpath("groups.json").read_text() == "{}"
+    assert [path.read_bytes() for path in store.folder.glob("run/*.*")] == [b""] * 3
+    assert (store.list_runs(), store.open_counted("run").get("log")) == ([], {})
+    assert (train(store, assign(7, 6)), train(store, assign(8, 7))) == ([], [7])
 
 
 def test_a_late_update_can_be_counted_after_the_next_training(store):
