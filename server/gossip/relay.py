@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from ...core.files import storage_errors, sync_file, sync_folder, write
-from ...errors import AccessDenied, DiskFull, MessageTooLarge, RateLimited, StaleRound
+from ...errors import AccessDenied, DiskFull, MessageTooLarge, RateLimited, StaleRound, StoreError
 from ...privacy.peers.envelopes import MessageHeader
 from ...protos.chunks import ChunkView
 from ...protos.incoming import Admit, IncomingFiles, PartialFiles, admit_at_once, read_label
@@ -69,14 +69,31 @@ class Relay:
                 self._fed.metrics.count_bytes("up", header.num_sealed_bytes)
                 work = Work(header.exchange.run, header.exchange.round, Phase.TRAIN)
                 self._fed.activity.count_upload(site, work, header.num_sealed_bytes)
+            await self._store(header)
+        yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
+
+    async def _store(self, header: MessageHeader) -> None:
+        """Store and announce a received message. Meanwhile its round may end, or an earlier copy may be fetched."""
+        path, files = self._path(header), self._fed.inbox.files
+
+        def is_needed() -> bool:
+            self._require_open(header)
+            return not path.with_suffix(FETCHED_SUFFIX).exists()
+
+        try:
             await asyncio.to_thread(_persist, path, header.to_bytes())
-            async with files.stage(path, path, digest) as record:
+            async with files.stage(path, path, header.sealed_sha256.hex()) as record:
+                if not is_needed():
+                    return
                 files.save_small(path.with_suffix(".label"))
                 record()
-            self._replace(header)
-            if header in self._list_stored(header.receiver.site)[:MAX_NOTIFICATIONS]:
-                self._fed.sessions.send(header.receiver.site, ParcelWaits(header.to_bytes()))
-        yield transfer_pb2.UploadReply(receipt=receipt_to_pb(Receipt(True)))
+        except StoreError:
+            if is_needed():
+                raise
+            return
+        self._replace(header)
+        if header in self._list_stored(header.receiver.site)[:MAX_NOTIFICATIONS]:
+            self._fed.sessions.send(header.receiver.site, ParcelWaits(header.to_bytes()))
 
     def list_waiting(self, site: str) -> list[ParcelWaits]:
         """Return the first notifications for a connecting site. ``acknowledge`` sends the rest one at a time."""
@@ -129,10 +146,8 @@ class Relay:
         # Unknown runs and other sites' runs give the same error, so that a site cannot discover runs.
         if any(fed.participations.find(work, member) is None for member in (site, receiver)):
             raise StaleRound(f"{site} and {receiver} are not both participants of {work}")
-        run, last = fed.runs.find(exchange.run), fed.rounds.last(exchange.run)
-        if run.state not in ALIVE or last is None or last.number != exchange.round:
-            raise StaleRound(f"cannot relay the gossip message: {work} is over")
-        model_bytes = fed.blobs.path(run.initial_sha256).stat().st_size
+        self._require_open(header)
+        model_bytes = fed.blobs.path(fed.runs.find(exchange.run).initial_sha256).stat().st_size
         limit = MAX_MODELS_PER_MESSAGE * model_bytes + MAX_OVERHEAD_BYTES
         if header.num_bytes > limit:
             raise MessageTooLarge(
@@ -140,6 +155,12 @@ class Relay:
             )
         if header.sealed_sha256.hex() not in self._stored:
             self._require_room(site, header)
+
+    def _require_open(self, header: MessageHeader) -> None:
+        work = Work(header.exchange.run, header.exchange.round, Phase.TRAIN)
+        last = self._fed.rounds.last(work.run)
+        if last is None or last.number != work.round or self._fed.runs.find(work.run).state not in ALIVE:
+            raise StaleRound(f"cannot relay the gossip message: {work} is over")
 
     def _require_room(self, site: str, header: MessageHeader) -> None:
         self._prune()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import asynccontextmanager
 
 import pytest
 from foedus.client_sdk.transport.transfer import download
-from foedus.errors import AccessDenied
+from foedus.errors import AccessDenied, StaleRound, StoreError
 from foedus.privacy.peers.envelopes import MessageHeader
 from foedus.protos.messages import ParcelTaken
+from foedus.protos.v1.operations_pb2 import ChangeRunRequest
 from foedus.server.gossip.relay import Relay
 from loopback import loopback
 from peer_sites import MAX_BYTES, connected, peer_trial
@@ -91,6 +93,26 @@ async def test_what_lies_there_goes_with_its_round(tmp_path):
                 async for arrival in berlin.peer_transport.arrivals(exchange):
                     assert arrival.path.read_bytes() == b"another model"
                     break
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+async def test_message_whose_run_stops_while_it_is_stored_is_stale(tmp_path, monkeypatch, deleted):
+    (tmp_path / "state").write_bytes(b"a model")
+    async with peer_trial(tmp_path, dialling=("anna", "berlin")) as trial, connected(trial.homes["anna"]) as anna:
+        async with connected(trial.homes["berlin"]) as berlin:
+            exchange = await trial.exchange(anna, berlin)
+        fed = trial.local.fed
+
+        @asynccontextmanager
+        async def stage(source, _path, _sha256):
+            await trial.local.operator().ChangeRun(ChangeRunRequest(run=exchange.run, action="stop"))
+            if deleted:
+                raise StoreError(f"cannot read {source}")
+            yield pytest.fail
+
+        monkeypatch.setattr(fed.inbox.files, "stage", stage)
+        with pytest.raises(StaleRound, match="is over"):
+            await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
 
 
 async def test_a_parcel_is_given_up_when_it_is_refused_unless_its_sender_will_send_once_more(tmp_path, monkeypatch):
