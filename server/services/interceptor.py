@@ -18,7 +18,16 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from ...core.logs import log_event
-from ...errors import AccessDenied, DatabaseUnavailable, FoedusError, ProtocolError, RateLimited, ServerUnreachable
+from ...errors import (
+    AccessDenied,
+    Corrupt,
+    DatabaseUnavailable,
+    FoedusError,
+    ProtocolError,
+    RateLimited,
+    ServerUnreachable,
+    StorageUnavailable,
+)
 from ...protos.status import TIME_KEY, to_status
 from ..monitoring.metrics import Metrics
 from .access import AccessControl, Caller, Context, caller
@@ -26,6 +35,11 @@ from .access import AccessControl, Caller, Context, caller
 log = logging.getLogger(__name__)
 
 Handler = Any  # grpc.RpcMethodHandler: the library gives its attributes no types
+
+_STORAGE_PROBLEMS: dict[type[FoedusError], str] = {
+    Corrupt: "a file that the server has stored is damaged or missing",
+    StorageUnavailable: "the server's object store is unavailable",
+}
 
 
 class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # takes none at run time
@@ -87,7 +101,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
 
     @asynccontextmanager
     async def _guard_call(self, method: str, context: Context) -> AsyncIterator[Caller]:
-        access, started = self._access, time.monotonic()
+        access, started, who = self._access, time.monotonic(), None
         try:
             who = access.identify(context)
             try:
@@ -109,7 +123,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         except DatabaseUnavailable:  # the caller retries, as after a crash
             await context.abort(*to_status(ServerUnreachable("the server has lost its database and is restarting")))
         except FoedusError as error:
-            status, message, metadata = to_status(error)
+            status, message, metadata = to_status(_redact(error, who))
             if status is grpc.StatusCode.INTERNAL:
                 log_event(log, "call_failed", logging.ERROR, error, method=method)
             await context.abort(status, message, metadata)
@@ -139,6 +153,13 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
             return message(data)
 
         return message(request) if isinstance(request, bytes) else _Reader(read)
+
+
+def _redact(error: FoedusError, who: Caller | None) -> FoedusError:
+    """Return the error as a caller may see it. Only operators learn the server's paths, bucket and keys."""
+    if (problem := _STORAGE_PROBLEMS.get(type(error))) is None or (who and who.identity.role == "operator"):
+        return error
+    return type(error)(problem, hint="tell the server's operator; the server's log has the details")
 
 
 @dataclass(frozen=True, slots=True)

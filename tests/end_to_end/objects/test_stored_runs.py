@@ -10,6 +10,7 @@ from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.core.clock import SystemClock
+from foedus.errors import Corrupt
 from foedus.modelfile import write_model
 from foedus.protos.v1 import operations_pb2
 from foedus.server.objects import client as client_module
@@ -99,6 +100,20 @@ async def test_damaged_model_pauses_the_run_until_the_object_is_restored(tmp_pat
         await resume(deployed, run)
         await deployed.finish(run)
         np.testing.assert_allclose((await deployed.fetch(run)).trainable_D, 2 * RAMP)
+
+
+async def test_site_is_not_told_where_a_lost_model_was_stored(tmp_path, database_url, storage_url, caplog):
+    async with deployment(tmp_path, database_url, storage_url) as deployed:
+        site = deployed.local.site("a")
+        await site.connect()
+        run = await deployed.local.submit(plan(cohort={"count": 1, "quorum": 1}))
+        await site.hear("assignment")
+        sha256, (key,) = deployed.fed.runs.find(run).initial_sha256, deployed.files.list_keys()
+        deployed.files.client.delete([key])
+        deployed.fed.blobs.path(sha256).unlink()
+        with pytest.raises(Corrupt, match=r"^a file that the server has stored is damaged or missing$"):
+            await site.download(sha256)
+        assert key in str([vars(record) for record in caplog.records])
 
 
 async def test_missing_plain_update_is_requested_again(tmp_path, database_url, storage_url):
