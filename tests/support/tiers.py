@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import pytest
 
-SLOW_PARTS = 12
+SLOW_PARTS = 20
 
 
 def pytest_addoption(parser):
