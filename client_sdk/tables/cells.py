@@ -96,10 +96,10 @@ def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, 
     if text is not column.text_D:
         wordy = find_other_bytes(text, _NUMBER_BYTES)
     last = get_edge_bytes(text, -1)
-    candidates = (last < ord("0")) | (last > ord("9"))  # no spelling of a missing value ends in a digit
-    lower = pc.utf8_lower(select(text, candidates))
-    missing, unknown = np.zeros((2, len(text)), np.bool_)
-    missing[candidates], unknown[candidates] = find_among(lower, MISSING), find_among(lower, MISSING_UNLESS_TEXT)
+    missing, unknown = ~find_filled(text), np.zeros(len(text), np.bool_)
+    if (candidates := ~missing & ((last < ord("0")) | (last > ord("9")))).any():  # no spelling ends in a digit
+        lower = pc.utf8_lower(select(text, candidates))
+        missing[candidates], unknown[candidates] = find_among(lower, MISSING), find_among(lower, MISSING_UNLESS_TEXT)
     if (spelled := missing & wordy).any():
         missing[spelled] = ~find_among(text.filter(spelled), VALUES_AMONG_TEXT)
         unknown |= spelled

@@ -15,6 +15,7 @@ Result = TypeVar("Result")
 
 _MIN_BYTES = 1 << 21  # a smaller file is not worth starting threads
 _MAX_THREADS = 4  # each holds a block or a column, and the steps between them are serial
+_ITEMS_AHEAD = 2  # with fewer, a thread idles while the caller handles a result
 _pool: ContextVar[tuple[ThreadPoolExecutor, int] | None] = ContextVar("pool", default=None)
 
 
@@ -35,7 +36,7 @@ def use_threads(num_bytes: int) -> Iterator[None]:
 
 
 def map_in_threads(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
-    """Like ``map``, but within ``use_threads`` each thread works on one item in advance."""
+    """Like ``map``, but within ``use_threads`` each thread works on a few items in advance."""
     if (shared := _pool.get()) is None:
         yield from map(function, items)
         return
@@ -43,7 +44,7 @@ def map_in_threads(function: Callable[[Item], Result], items: Iterable[Item]) ->
     pending: deque[Future[Result]] = deque()
     for item in items:
         pending.append(pool.submit(function, item))
-        if len(pending) > threads:
+        if len(pending) > _ITEMS_AHEAD * threads:
             yield pending.popleft().result()
     while pending:
         yield pending.popleft().result()

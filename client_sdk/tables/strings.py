@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 
 from .grid import MEMORY_POOL, Indices, Mask, Strings
 
-_SLICE_CELLS = 1 << 17
+_SLICE_CELLS = 1 << 16
 _MAX_SEARCHED_BYTES = 8  # searching for more, one at a time, is slower than looking up each byte of the text
 
 
@@ -65,11 +65,11 @@ def find_substrings(cells: Strings, *substrings: str) -> set[str]:
     found: set[str] = set()
     for part in list_slices(cells):
         data = np.frombuffer(view_bytes(cells[part]), np.uint8)
-        span = _find_span(data)
+        smallest = data.min(initial=255)
         for one in set(substrings) - found:
             encoded = one.encode()
             # A search for one byte is much faster than one for several.
-            if encoded[0] in span and encoded[0] in data and (len(encoded) == 1 or encoded in data.tobytes()):
+            if encoded[0] >= smallest and encoded[0] in data and (len(encoded) == 1 or encoded in data.tobytes()):
                 found.add(one)
     return found
 
@@ -86,8 +86,9 @@ def get_edge_bytes(cells: Strings, index: int) -> npt.NDArray[np.uint8]:
         offsets = get_offsets(cells[part])
         if offsets[0] < offsets[-1]:
             data = np.frombuffer(cells.buffers()[2], np.uint8)
-            positions = (offsets[1:] if index < 0 else offsets[:-1]) + index
-            edges[part] = data.take(positions, mode="clip") * (np.diff(offsets) > max(index, -index - 1))
+            positions = np.add(offsets[1:] if index < 0 else offsets[:-1], index, dtype=np.intp)
+            data.take(positions, out=edges[part], mode="clip")
+            edges[part] *= np.diff(offsets) > max(index, -index - 1)
     return edges
 
 
@@ -132,6 +133,9 @@ def select(cells: Strings, mask: Mask) -> Strings:
     """Return the marked cells, like ``cells.filter``, whose conversion of a NumPy mask is slow."""
     if mask.all() or not mask.any():
         return cells if mask.all() else cells[:0]
+    if np.array_equal(mask, find_filled(cells)) and not cells.null_count:  # dropping empty cells moves no text
+        offsets = get_offsets(cells)[np.append(mask, True)]
+        return pa.Array.from_buffers(pa.string(), len(offsets) - 1, [None, pa.py_buffer(offsets), cells.buffers()[2]])
     bits = pa.py_buffer(np.packbits(mask, bitorder="little"))
     return pc.filter(cells, pa.Array.from_buffers(pa.bool_(), len(mask), [None, bits]), memory_pool=MEMORY_POOL)
 

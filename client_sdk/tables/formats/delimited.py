@@ -51,7 +51,7 @@ class DelimitedFile:
         self._chunks, self._padded = chain([first], chunks), False
         self.delimiter = declared or self._choose_delimiter(first, headers)
         # Arrow cannot skip the space in `a, "b, c"`.
-        self._padded = self.delimiter != " " and f'{self.delimiter} "'.encode() in first
+        self._padded = self.delimiter != " " and b'"' in first and f'{self.delimiter} "'.encode() in first
         self.head = self._read_head(first, self.delimiter)
 
     def describe(self) -> str:
@@ -126,7 +126,10 @@ class DelimitedFile:
             fitting = sum(len(row) > 1 and abs(len(row) - len(header)) <= 1 for row in rows) / max(len(rows), 1)
             return score_header(header, headers)[0], round(fitting, 1), len(header)
 
-        return max((_ONE_COLUMN, *(one for one in DELIMITERS if one.encode() in sample)), key=score)
+        scores = {one: score(one) for one in DELIMITERS if one.encode() in sample}
+        if not any(found == len(headers) > 1 for found, _, _ in scores.values()):
+            scores = {_ONE_COLUMN: score(_ONE_COLUMN)} | scores
+        return max(scores, key=scores.__getitem__)
 
     def _choose_width(self, header_row: int) -> int:
         """Return the usual number of cells, which differs from the header's if only one of them ends in a delimiter."""

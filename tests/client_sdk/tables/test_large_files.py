@@ -8,6 +8,7 @@ import threading
 
 import numpy as np
 import pytest
+from foedus.client_sdk.tables.formats import encoding
 from foedus.client_sdk.tables.reader import read_table
 from foedus.errors import ConfigError
 
@@ -43,6 +44,14 @@ def test_values_do_not_depend_on_the_number_of_cores(tmp_path, monkeypatch, colu
     for name in ("id", "sex", "ward", "code", "year"):
         assert frame[name].tolist() == columns[name]
     np.testing.assert_array_equal(frame["level"], np.array(columns["level"], float))
+
+
+def test_columns_that_outgrow_their_buffers_keep_every_cell(tmp_path, monkeypatch, columns):
+    monkeypatch.setattr(encoding, "CHUNK_BYTES", 1 << 12)
+    part = {name: columns[name][:6000] for name in ("id", "code", "level")}
+    frame = read_table(write(tmp_path / "t.csv", part)).to_pandas()
+    assert (frame["id"].tolist(), frame["code"].tolist()) == (part["id"], part["code"])
+    np.testing.assert_array_equal(frame["level"], np.array(part["level"], float))
 
 
 def test_a_quoted_cell_may_span_chunks(tmp_path, columns):
