@@ -1,7 +1,6 @@
 """Doctor, join and a running site tell an expired certificate from a wrong clock and from a proxy that ends TLS."""
 
 import asyncio
-import json
 import ssl
 import time
 from contextlib import asynccontextmanager, suppress
@@ -14,6 +13,7 @@ from foedus.client_sdk.diagnostics.doctor import PROXIES, examine
 from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.site import Site
+from foedus.client_sdk.storage.status_file import read_status
 from foedus.client_sdk.transport.endpoint import probe
 from foedus.core.clock import ManualClock, SystemClock
 from foedus.errors import ConnectionFailed
@@ -109,7 +109,7 @@ async def running(home):
 
     async def status(condition):
         async with asyncio.timeout(60):
-            while not (home.status.exists() and condition(current := json.loads(home.status.read_text()))):
+            while not ((current := read_status(home.status))["unix_seconds"] and condition(current)):
                 assert not site.done(), site.exception()
                 await asyncio.sleep(0.02)
         return current
