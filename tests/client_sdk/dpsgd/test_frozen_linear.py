@@ -160,3 +160,18 @@ def test_padded_batches_of_a_lora_classifier(name):
         found = clip(GhostClipper(model), slice(None))
     assert error(found, {key: sum(single[key] for single in singles) for key in found}) <= 2e-5
     assert counter.rows[-1] <= mask.sum()
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_rows_with_zeros_and_one_sign_are_not_skipped(sign):
+    """After a ReLU, a row's largest or smallest gradient is exactly zero."""
+    model, x, mask = Adapted(), torch.randn(SIZE, LENGTH, 4), MASKS["padding"]
+
+    def losses():
+        return (sign * model.base(model.adapter(x)).relu().sum(2) * mask).sum(1)
+
+    with RowCounter() as counter:
+        clipped = GhostClipper(model)(losses, SIZE, ClipBound(1e9))
+    assert counter.rows == (int(mask.sum()),)
+    (expected,) = torch.autograd.grad(losses().sum(), model.adapter.weight)
+    torch.testing.assert_close(clipped.sums["adapter.weight"], expected, rtol=1e-3, atol=1e-3)

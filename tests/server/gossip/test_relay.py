@@ -96,23 +96,25 @@ async def test_what_lies_there_goes_with_its_round(tmp_path):
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-async def test_message_whose_run_stops_while_it_is_stored_is_stale(tmp_path, monkeypatch, deleted):
+async def test_message_whose_run_stops_while_it_is_stored_is_stale(tmp_path, monkeypatch, caplog, deleted):
     (tmp_path / "state").write_bytes(b"a model")
     async with peer_trial(tmp_path, dialling=("anna", "berlin")) as trial, connected(trial.homes["anna"]) as anna:
         async with connected(trial.homes["berlin"]) as berlin:
             exchange = await trial.exchange(anna, berlin)
-        fed = trial.local.fed
+        fed, recorded = trial.local.fed, []
 
         @asynccontextmanager
         async def stage(source, _path, _sha256):
             await trial.local.operator().ChangeRun(ChangeRunRequest(run=exchange.run, action="stop"))
             if deleted:
                 raise StoreError(f"cannot read {source}")
-            yield pytest.fail
+            yield lambda: recorded.append(source)
 
         monkeypatch.setattr(fed.inbox.files, "stage", stage)
         with pytest.raises(StaleRound, match="is over"):
             await anna.peer_transport.send(exchange, "berlin", tmp_path / "state")
+    assert not recorded
+    assert "call_failed" not in caplog.messages  # after a storage error, the sender's retry would be stale too
 
 
 async def test_a_parcel_is_given_up_when_it_is_refused_unless_its_sender_will_send_once_more(tmp_path, monkeypatch):
