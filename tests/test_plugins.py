@@ -1,9 +1,12 @@
-"""The suite's own plugins: every test belongs to one tier and one part, and random draws repeat."""
+"""The suite's own plugins: every test belongs to one tier and one part, random draws repeat, and leaks are found."""
 
 import re
+import subprocess
 from pathlib import Path
 
+import psutil
 import pytest
+from leaks import no_process_left
 from tiers import SLOW_PARTS
 
 SWEEP = """
@@ -68,3 +71,18 @@ def test_draws_depend_on_seed_and_test_name_only(pytester):
     assert first != second
     assert draws("-k", "second") == [second]
     assert set(draws("--seed=1")[1].split()).isdisjoint(second.split())
+
+
+def test_a_leaked_process_fails_the_test():
+    with pytest.raises(AssertionError, match="processes are left"), no_process_left():
+        process = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+    process.communicate()
+
+
+def test_a_process_that_postgresql_starts_is_not_a_leak(postgres, database_url):
+    import psycopg
+
+    with no_process_left():
+        connection = psycopg.connect(database_url)
+    with connection:
+        assert psutil.Process(connection.info.backend_pid).ppid() == postgres.process.pid

@@ -4,8 +4,8 @@ import importlib.util
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
+from leaks import no_process_left
 
 
 def _load(name):
@@ -22,10 +22,8 @@ harness, lines = _load("harness"), _load("proxy")
 @pytest.fixture(autouse=True, scope="module")
 def no_process_is_left():
     """Every process that a test of this module started has ended with it."""
-    before = psutil.Process().children(recursive=True)
-    yield
-    left = set(psutil.Process().children(recursive=True)) - set(before)
-    assert not left, f"processes are left: {[process.cmdline() for process in left]}"
+    with no_process_left():
+        yield
 
 
 @pytest.fixture

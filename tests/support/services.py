@@ -14,6 +14,7 @@ import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from typing import ClassVar
 
 import pytest
 
@@ -44,6 +45,8 @@ def reserve_port(stack):
 class Service:
     """A server process with a folder of its own. As a context manager, it starts and is removed at the end."""
 
+    running: ClassVar = set()  # process IDs
+
     def __init__(self):
         self.stack = ExitStack()
         self.folder = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="foedus-service-")))
@@ -65,6 +68,7 @@ class Service:
     def launch(self, command, is_ready, **options):
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.folder, **options)
+        self.running.add(self.process.pid)
         deadline = time.monotonic() + START_SECONDS
         while not is_ready():
             assert self.process.poll() is None, f"{command[0]} exited:\n{self.log.read_text()[-3000:]}"
@@ -76,6 +80,7 @@ class Service:
             self.process.send_signal(signal.SIGCONT)
             self.process.send_signal(number)
             self.process.wait(START_SECONDS)
+            self.running.discard(self.process.pid)
             self.process = None
 
     def kill(self):

@@ -24,6 +24,7 @@ from foedus.core.logs import JsonLines
 from foedus.errors import ConfigError, InvalidUpdate, TaskFailed
 from foedus.modelfile import Model, write_model
 from foedus.plan import LocalTraining
+from leaks import no_process_left
 
 SITE = 'name = "a"\nfederation = "f"\nserver = "127.0.0.1:1"\n{settings}\n[tasks.toy]\nentry = "{entry}"\n'
 ARRAYS = """
@@ -99,16 +100,16 @@ class Bench:
 
 @pytest.fixture
 def new_bench(tmp_path):
-    before, made = psutil.Process().children(recursive=True), []
+    made = []
 
     def make(**options):
         made.append(Bench(tmp_path, **options))
         return made[-1]
 
-    yield make
-    for bench in made:
-        bench.workers.stop()
-    assert not set(psutil.Process().children(recursive=True)) - set(before)
+    with no_process_left():
+        yield make
+        for bench in made:
+            bench.workers.stop()
 
 
 @pytest.fixture
