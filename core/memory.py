@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+from collections.abc import Mapping
 from contextlib import suppress
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # mallopt() parameter numbers, from glibc's malloc.h
@@ -30,6 +31,16 @@ def share_one_heap() -> None:
         mallopt(M_ARENA_MAX, 1)
         mallopt(M_MMAP_THRESHOLD, REUSED_BLOCK_BYTES)
         mallopt(M_TRIM_THRESHOLD, SPARE_BYTES)
+
+
+def disable_thread_cache(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment in which glibc keeps no per-thread cache of small blocks. An existing setting wins.
+
+    Aligning a tensor splits off small blocks. Cached ones keep the freed tensor from merging with its neighbours, so
+    the next tensor of the same size does not fit there and the heap grows. glibc reads the setting only at start-up.
+    """
+    settings = ("glibc.malloc.tcache_count=0", environment.get("GLIBC_TUNABLES"))
+    return {**environment, "GLIBC_TUNABLES": ":".join(filter(None, settings))}
 
 
 def trim_heap() -> None:

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from ...core.files import storage_errors
 from ...core.logs import log_event
+from ...core.memory import disable_thread_cache
 from ...errors import TaskFailed
 from ..supervision.process_tree import ProcessTree, describe_exit
 from ..supervision.stacks import DUMP_SIGNAL
@@ -78,7 +79,7 @@ class WorkerProcess:
                 descriptors = (theirs.fileno(), slots, self._stacks)
                 arguments = json.dumps([[os.fspath(folder) for folder in sys.path], sys.argv, descriptors])
                 command = [sys.executable, "-P", "-c", _BOOTSTRAP, arguments]
-                self._tree = ProcessTree(command, environment.variables, descriptors)
+                self._tree = ProcessTree(command, disable_thread_cache(environment.variables), descriptors)
             resources.callback(self._tree.kill)
             self._selector = resources.enter_context(selectors.PollSelector())
             self._selector.register(ours, selectors.EVENT_READ)

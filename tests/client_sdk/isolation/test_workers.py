@@ -3,6 +3,7 @@
 import hashlib
 import logging
 import os
+import platform
 import signal
 import sys
 import threading
@@ -44,6 +45,15 @@ def train(arrays, job):
 
 STEP = 0.5
 task = ArrayTask(name="toy", initial=lambda seed: {"w": np.zeros(3, "f4")}, train=train)
+"""
+FREE_BLOCK = """
+def free_block(size):
+    libc = ctypes.CDLL(None)
+    libc.mallinfo.restype = type("Info", (ctypes.Structure,), {"_fields_": [("counts", ctypes.c_int * 10)]})
+    libc.malloc.restype, libc.free.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
+    block, used = libc.malloc(size), libc.mallinfo().counts[7]
+    libc.free(block)
+    return used - libc.mallinfo().counts[7]
 """
 TORCH = """
 import ctypes, resource, torch
@@ -289,6 +299,16 @@ def test_an_idle_worker_that_only_a_thread_keeps_alive_costs_no_job(bench, tmp_p
     os.kill(pid, signal.SIGTERM)
     until((tmp_path / "left").exists)
     assert bench.train(control=Control(hang_seconds=20)).metrics["pid"] != pid
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the setting is glibc's")
+@pytest.mark.parametrize(
+    ("own", "merged"), [("glibc.malloc.arena_max=2", True), ("glibc.malloc.tcache_count=7", False)]
+)
+def test_a_small_freed_block_returns_to_the_heap_unless_the_user_caches_it(new_bench, monkeypatch, own, merged):
+    monkeypatch.setenv("GLIBC_TUNABLES", own)
+    bench = new_bench(source=ARRAYS + FREE_BLOCK)
+    assert (bench.train("metrics['freed'] = free_block(900)").metrics["freed"] >= 900) == merged
 
 
 @pytest.mark.slow
