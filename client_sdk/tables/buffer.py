@@ -13,7 +13,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from .grid import STORED_NUMBER, Indices, Mask, Strings, too_large
+from .grid import MEMORY_POOL, STORED_NUMBER, Indices, Mask, Strings, too_large
 from .strings import find_distinct, get_offsets, view_bytes
 
 _JUDGED_CELLS = 10_000
@@ -79,7 +79,10 @@ class ColumnBuffer:
     def inspect(self, cells: Strings) -> None:
         """Decide from the first cells whether to encode. Call this for each block in order, before ``encode``."""
         if self._encodes is None and len(cells):
-            self._encodes = len(cells) < _JUDGED_CELLS or 2 * len(cells[:_JUDGED_CELLS].unique()) <= _JUDGED_CELLS
+            self._encodes = (
+                len(cells) < _JUDGED_CELLS
+                or 2 * len(pc.unique(cells[:_JUDGED_CELLS], memory_pool=MEMORY_POOL)) <= _JUDGED_CELLS
+            )
 
     def encode(self, cells: Strings) -> RawColumn:
         """Return the cells of a block in the form that ``append`` takes. Several threads may call this at once."""
@@ -102,9 +105,8 @@ class ColumnBuffer:
                 return RawColumn(text)
             num = int(keep_R.sum())
             return RawColumn(text[:num] if keep_R[:num].all() else text.filter(keep_R))
-        encoded = text.dictionary_encode()
-        text_D = encoded.dictionary
-        merged = encoded.indices.to_numpy().astype(np.min_scalar_type(len(text_D)))
+        text_D, merged = find_distinct(text)
+        merged = merged.astype(np.min_scalar_type(len(text_D)))
         codes_R = np.concatenate([merged[start:].take(codes, mode="clip") for start, codes in self._blocks])
         if keep_R is None:
             return RawColumn(text_D, codes_R)

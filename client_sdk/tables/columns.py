@@ -6,9 +6,8 @@ Shape suffixes: R rows, D distinct cells.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
-from functools import partial
 
 import numpy as np
 import pyarrow as pa
@@ -114,11 +113,17 @@ def infer_kind(cells: Cells) -> Kind:
 
 
 def convert_columns(
-    columns: Iterable[Cells], options: ReadOptions, delimiter: str, *, other_mark: str = "", spellings: bool = False
+    columns: Iterable[Callable[[], Cells]],
+    options: ReadOptions,
+    delimiter: str,
+    *,
+    other_mark: str = "",
+    spellings: bool = False,
 ) -> dict[str, Column]:
     """Convert the columns of one table.
 
     Args:
+        columns: For each column, a function that prepares its cells. It is called in the thread that converts them.
         delimiter: The file's delimiter. A comma implies a decimal point unless a cell contradicts it.
         other_mark: The decimal mark of the file's other columns, if that may be used.
         spellings: Keep the text of number columns.
@@ -126,8 +131,7 @@ def convert_columns(
     Raises:
         ConfigError: a cell is ambiguous or does not fit its column.
     """
-    convert = partial(_convert_alone, options=options, delimiter=delimiter, spellings=spellings)
-    drafts = list(map_in_threads(convert, columns))
+    drafts = list(map_in_threads(lambda prepare: _convert_alone(prepare(), options, delimiter, spellings), columns))
     done = {draft.name: draft.result for draft in drafts if isinstance(draft.result, Column)}
     marks = {column.mark for column in done.values() if column.mark}
     for draft in drafts:
@@ -159,7 +163,7 @@ def _convert_alone(cells: Cells, options: ReadOptions, delimiter: str, spellings
     numbers, doubt, implied = prepare_numbers(cells, options), None, False
     if get_setting(options.decimal, cells.name) is None and (ambiguous := numbers.find_ambiguous()).any():
         # A comma-separated file has decimal points, but a quoted "1,234" may come from any locale.
-        implied = delimiter == "," and bool(find_substrings(numbers.bare_D.filter(ambiguous), "."))
+        implied = delimiter == "," and bool(find_substrings(select(numbers.bare_D, ambiguous), "."))
         doubt = explain_ambiguous(numbers, ambiguous)
     result = numbers if doubt and not numbers.mark else _finish_numbers(numbers, numbers.mark, options, spellings)
     return _Draft(cells.name, result, doubt, {"."} if implied else set())

@@ -7,9 +7,10 @@ import gzip
 import os
 import stat
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import IO, cast
 from zipfile import BadZipFile, ZipFile
@@ -30,7 +31,7 @@ from .grid import MAX_BYTES, Grid, Indices, damaged, name_column, too_large
 from .header import list_names, locate_columns, require_header_row
 from .numbers import find_mark, looks_numeric
 from .options import ReadOptions, get_setting, list_settings
-from .parallel import map_in_threads, use_threads
+from .parallel import use_threads
 from .rows import RecordScanner
 from .strings import find_among, find_other_bytes
 from .table import Table
@@ -186,18 +187,17 @@ def _read_grid(grid: Grid, request: _Request) -> Table:
 
 def _prepare(
     positions: Mapping[str, int], cells: dict[int, RawColumn], rows: Indices, options: ReadOptions, legacy: bytes
-) -> Iterator[Cells]:
-    """Yield the columns in order, releasing the text of each."""
+) -> Iterator[Callable[[], Cells]]:
+    """Yield a function that prepares each column, in order, and holds the last reference to its text."""
     last_use = {position: name for name, position in positions.items()}
 
-    def prepare(item: tuple[str, RawColumn]) -> Cells:
-        name, column = item
+    def prepare(name: str, column: RawColumn) -> Cells:
         if legacy:
             _refuse_garbled(name, positions[name], column, rows, legacy)
         return prepare_cells(name, positions[name], column, rows, options)
 
-    raw = ((name, cells.pop(at) if last_use[at] == name else cells[at]) for name, at in positions.items())
-    return map_in_threads(prepare, raw)
+    for name, at in positions.items():
+        yield partial(prepare, name, cells.pop(at) if last_use[at] == name else cells[at])
 
 
 def _refuse_garbled(name: str, position: int, column: RawColumn, rows: Indices, sample: bytes) -> None:
@@ -235,7 +235,7 @@ def _read_parquet(file: ParquetTable, request: _Request) -> Table:
         if plain and (column := convert_directly(stored, position, keep)):
             columns[name] = column
         else:
-            cells.append(prepare_cells(name, position, collect_column(to_cells(stored), keep), rows, options))
+            cells.append(partial(prepare_cells, name, position, collect_column(to_cells(stored), keep), rows, options))
     columns |= convert_columns(cells, options, "", spellings=request.spellings)
     table = Table({name: columns[name] for name in positions}, rows, "Parquet", options=options)
     if not request.original:

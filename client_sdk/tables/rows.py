@@ -17,7 +17,7 @@ from .buffer import ColumnBuffer, RawColumn
 from .grid import MAX_CELLS, MAX_ROWS, STORED_NUMBER, Block, Indices, Mask, Strings, flag, name_column, show, too_large
 from .options import ReadOptions, fold_name
 from .parallel import map_in_threads
-from .strings import find_filled, find_matches, find_other_bytes, find_substrings, get_edge_bytes
+from .strings import find_filled, find_matches, find_other_bytes, find_substrings, get_edge_bytes, list_cells
 from .vocabulary import NOTE_START, TOTAL_LABEL, TOTAL_PHRASE, UNITS
 
 _NUMBER_BYTES = b"0123456789.,-+" + STORED_NUMBER.encode()
@@ -106,7 +106,7 @@ class RecordScanner:
             self._inspect_start(block, keep, odd)
         regular, certain = keep.copy(), keep.copy()
         indices = np.flatnonzero(odd)
-        odd_columns = [column.take(indices).to_pylist() for column in block.columns if len(indices)]
+        odd_columns = [list_cells(column, indices) for column in block.columns]
         for index, *cells in zip(indices.tolist(), *odd_columns, strict=True):
             row = _describe_row(block.first_row + index, block.ragged.get(index, cells), index in block.ragged)
             keep[index] = row is not None and not self._skip(row)

@@ -13,6 +13,8 @@ import pyarrow.compute as pc
 from .grid import MEMORY_POOL, Indices, Mask, Strings
 
 _SLICE_CELLS = 1 << 16
+_FEW_CELLS = 16  # fewer are read faster one by one than by an Arrow kernel
+_SPARSE = 16  # fewer than one cell in this many are selected faster by index
 _MAX_SEARCHED_BYTES = 8  # searching for more, one at a time, is slower than looking up each byte of the text
 
 
@@ -84,11 +86,15 @@ def get_edge_bytes(cells: Strings, index: int) -> npt.NDArray[np.uint8]:
     edges = np.zeros(len(cells), np.uint8)
     for part in list_slices(cells):
         offsets = get_offsets(cells[part])
-        if offsets[0] < offsets[-1]:
-            data = np.frombuffer(cells.buffers()[2], np.uint8)
+        if offsets[0] == offsets[-1]:
+            continue
+        data, lengths = np.frombuffer(cells.buffers()[2], np.uint8), np.diff(offsets)
+        if (width := int(lengths[0])) > max(index, -index - 1) and (lengths == width).all():  # as in most IDs
+            edges[part] = data[offsets[0] + index % width : offsets[-1] : width]
+        else:
             positions = np.add(offsets[1:] if index < 0 else offsets[:-1], index, dtype=np.intp)
             data.take(positions, out=edges[part], mode="clip")
-            edges[part] *= np.diff(offsets) > max(index, -index - 1)
+            edges[part] *= lengths > max(index, -index - 1)
     return edges
 
 
@@ -131,13 +137,22 @@ def to_mask(booleans: Strings) -> Mask:
 
 def select(cells: Strings, mask: Mask) -> Strings:
     """Return the marked cells, like ``cells.filter``, whose conversion of a NumPy mask is slow."""
-    if mask.all() or not mask.any():
-        return cells if mask.all() else cells[:0]
+    if (num := np.count_nonzero(mask)) in (0, len(mask)):
+        return cells if num else cells[:0]
+    if num * _SPARSE < len(mask):
+        return pc.take(cells, np.flatnonzero(mask), memory_pool=MEMORY_POOL)
     if np.array_equal(mask, find_filled(cells)) and not cells.null_count:  # dropping empty cells moves no text
         offsets = get_offsets(cells)[np.append(mask, True)]
         return pa.Array.from_buffers(pa.string(), len(offsets) - 1, [None, pa.py_buffer(offsets), cells.buffers()[2]])
     bits = pa.py_buffer(np.packbits(mask, bitorder="little"))
     return pc.filter(cells, pa.Array.from_buffers(pa.bool_(), len(mask), [None, bits]), memory_pool=MEMORY_POOL)
+
+
+def list_cells(cells: Strings, indices: Indices) -> list[str]:
+    """Return the cells at these indices as Python strings."""
+    if len(indices) < _FEW_CELLS:
+        return [cells[index].as_py() for index in indices.tolist()]
+    return list(pc.take(cells, indices, memory_pool=MEMORY_POOL).to_pylist())
 
 
 def rewrite(cells: Strings, mask: Mask, function: Callable[[str], str]) -> Strings:

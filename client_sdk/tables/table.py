@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -78,8 +79,8 @@ class Table:
             words = find_among(pc.utf8_lower(text), [*BOOLEANS, *MISSING_UNLESS_TEXT])
             kind = "boolean" if words.all() else "number"
             options = self.options.model_copy(update={"types": {EVERY_COLUMN: kind}, "replace": {}})
-            cells = prepare_cells(name, column.position, raw, self.rows, options)
-            column = convert_columns([cells], options, self.delimiter)[name]
+            prepare = partial(prepare_cells, name, column.position, raw, self.rows, options)
+            column = convert_columns([prepare], options, self.delimiter)[name]
         assert column.numbers_D is not None  # noqa: S101
         return _expand(column, column.numbers_D)
 
