@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from .grid import MEMORY_POOL, STORED_NUMBER, Indices, Mask, Strings, too_large
 from .strings import find_distinct, get_offsets, view_bytes
 
-_JUDGED_CELLS = 10_000
+JUDGED_CELLS = 10_000
 _GROWTH, _MAX_SPARE_ITEMS = 32, 1 << 25
 _MAX_COLUMN_BYTES = (1 << 31) - 1  # Arrow's offsets have 32 bits
 
@@ -46,8 +46,8 @@ class _StringBuffer:
         first, start = self.length + 1, int(self._offsets[self.length])
         if start + len(data) > _MAX_COLUMN_BYTES:
             raise too_large("2 GiB of text in one column")
-        self._data = _reserve(self._data, start, len(data))
-        self._offsets = _reserve(self._offsets, first, len(cells))
+        self._data = reserve(self._data, start, len(data))
+        self._offsets = reserve(self._offsets, first, len(cells))
         self._data[start : start + len(data)] = data
         np.add(offsets[1:], np.int32(start - int(offsets[0])), out=self._offsets[first : first + len(cells)])
         self.length += len(cells)
@@ -58,7 +58,7 @@ class _StringBuffer:
         return pa.Array.from_buffers(pa.string(), self.length, buffers)
 
 
-def _reserve(array: npt.NDArray[Any], num_used: int, num_more: int) -> npt.NDArray[Any]:
+def reserve(array: npt.NDArray[Any], num_used: int, num_more: int) -> npt.NDArray[Any]:
     """Return an array with room for more items. Spare room takes no physical memory until it is written."""
     if (num := num_used + num_more) <= len(array):
         return array
@@ -80,8 +80,8 @@ class ColumnBuffer:
         """Decide from the first cells whether to encode. Call this for each block in order, before ``encode``."""
         if self._encodes is None and len(cells):
             self._encodes = (
-                len(cells) < _JUDGED_CELLS
-                or 2 * len(pc.unique(cells[:_JUDGED_CELLS], memory_pool=MEMORY_POOL)) <= _JUDGED_CELLS
+                len(cells) < JUDGED_CELLS
+                or 2 * len(pc.unique(cells[:JUDGED_CELLS], memory_pool=MEMORY_POOL)) <= JUDGED_CELLS
             )
 
     def encode(self, cells: Strings) -> RawColumn:

@@ -42,7 +42,7 @@ from .strings import (
 from .vocabulary import BOOLEAN_PAIRS, BOOLEANS, PEERS_OF_NA
 
 _MIN_DIFFERENT_NUMBERS = 8
-_EXACT_DIGITS = 15  # a float64 holds every integer of this length
+EXACT_DIGITS = 15  # a float64 holds every integer of this length
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -198,7 +198,7 @@ def _has_identifiers(cells: Cells, present: Mask) -> bool:
     for part in parts:
         text = cells.text_D[part]
         lengths = np.diff(get_offsets(text))
-        suspect = lengths > _EXACT_DIGITS
+        suspect = lengths > EXACT_DIGITS
         if whole:
             suspect |= (lengths > 1) & (get_edge_bytes(text, 0) == ord("0"))
         if suspect.any() and pc.any(pc.ascii_is_decimal(text.filter(suspect & present[part]))).as_py():

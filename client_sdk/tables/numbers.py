@@ -126,7 +126,7 @@ def convert_numbers(numbers: NumberCells, mark: str, options: ReadOptions) -> Fl
     for mask, its_mark in ((numbers.typed_D, mark), (present & cells.stored_D, ".")):
         for part in list_slices(numbers.bare_D):
             if (chosen := mask[part]).any():
-                parsed = _parse(select(numbers.bare_D[part], chosen), its_mark, (cells.wordy_D[part] & chosen).any())
+                parsed = _parse(select(numbers.bare_D[part], chosen), its_mark)
                 values[part][slice(None) if chosen.all() else chosen] = parsed
     if (wrong := present & ~np.isfinite(values)).any():
         raise explain_non_number(cells, wrong, mark)
@@ -165,10 +165,10 @@ def explain_non_number(cells: Cells, wrong: Mask, mark: str) -> ConfigError:
     return cells.refuse(wrong, "has a value that is not a number", fix)
 
 
-def _parse(text: Strings, mark: str, wordy: np.bool_) -> Floats:
-    """Convert cells to floats, with NaN for those that are not numbers."""
+def _parse(text: Strings, mark: str) -> Floats:
+    """Convert cells to floats, which are not finite for those that are not numbers."""
     separators = find_substrings(text, OTHER_MARK[mark], " ", "'")
-    if not separators and not wordy:
+    if not separators:
         with suppress(pa.ArrowInvalid):
             return _cast(text, mark)
     if not (valid := find_matches(text, _PATTERNS[mark])).all():

@@ -7,8 +7,9 @@ import gzip
 import os
 import stat
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...errors import ConfigError
-from .buffer import RawColumn, collect_column
+from .buffer import ColumnBuffer, RawColumn, collect_column
 from .cells import Cells, prepare_cells
 from .columns import convert_columns
 from .formats.delimited import DelimitedFile
@@ -32,6 +33,7 @@ from .header import list_names, locate_columns, require_header_row
 from .numbers import find_mark, looks_numeric
 from .options import ReadOptions, get_setting, list_settings
 from .parallel import use_threads
+from .plain_numbers import NumberBuffer, ReducedColumn, TextNeeded, complete_columns
 from .rows import RecordScanner
 from .strings import find_among, find_other_bytes
 from .table import Table
@@ -51,6 +53,12 @@ class _Request:
     original: bool
     spellings: bool
     isolated: bool
+    needs_text: bool = False  # set after TextNeeded
+
+    def is_plain(self, name: str) -> bool:
+        """Return whether no option gives the numbers of a column another meaning."""
+        changed = list_settings(self.options.missing, name) or list_settings(self.options.replace, name)
+        return not changed and get_setting(self.options.types, name) in (None, "number")
 
     @property
     def headers(self) -> list[str]:
@@ -88,8 +96,11 @@ def read_table(
     """
     wanted = None if columns is None else {name: get_setting(options.rename, name) or name for name in columns}
     request = _Request(wanted, options, original, spellings, isolated)
-    with _open(path, request) as source:
-        table = _read_parquet(source, request) if isinstance(source, ParquetTable) else _read_grid(source, request)
+    table = None
+    with suppress(TextNeeded):
+        table = _read(path, request)
+    if table is None:
+        table = _read(path, replace(request, needs_text=True))
     if not len(table):
         raise ConfigError("the table is empty", hint="it has a header, but no records")
     _refuse_unlabelled_total(table)
@@ -102,6 +113,11 @@ def list_columns(path: str | os.PathLike[str], options: ReadOptions = _DEFAULT_O
         if isinstance(source, ParquetTable):
             return list(list_names(source.header))
         return list(list_names(source.head[require_header_row(source.head, (), options.header_row) - 1]))
+
+
+def _read(path: str | os.PathLike[str], request: _Request) -> Table:
+    with _open(path, request) as source:
+        return _read_parquet(source, request) if isinstance(source, ParquetTable) else _read_grid(source, request)
 
 
 @contextmanager
@@ -170,17 +186,28 @@ def _read_grid(grid: Grid, request: _Request) -> Table:
         header_row = grid.find_header_end(header_row)
         grid.resolve_merged_cells(header_row, positions.values(), options)
     named, used = list_names(header) if request.original else {}, set(positions.values())
-    scanner = RecordScanner(header, used, used | set(named.values()), options, bounded=bool(grid.delimiter))
+    buffers = {index: ColumnBuffer() for index in used | set(named.values())}
+    if isinstance(grid, DelimitedFile) and not (request.needs_text or request.original or request.spellings):
+        names = Counter(positions.values())
+        buffers |= {at: NumberBuffer() for name, at in positions.items() if names[at] == 1 and request.is_plain(name)}
+    scanner = RecordScanner(header, used, buffers, options, bounded=bool(grid.delimiter))
     rows, cells = scanner.scan(grid.read_blocks(header_row))
     original = {name: cells[index].to_strings() for name, index in named.items()}
     legacy = grid.text.legacy_sample if isinstance(grid, DelimitedFile) else b""
-    columns = convert_columns(
-        _prepare(positions, cells, rows, options, legacy),
-        options,
-        grid.delimiter,
-        other_mark="" if request.isolated else _find_other_mark(grid, header_row, used),
-        spellings=request.spellings,
-    )
+    reduced = {name: raw for name, at in positions.items() if isinstance(raw := cells[at], ReducedColumn)}
+    try:
+        columns = convert_columns(
+            _prepare(positions, cells, rows, options, legacy),
+            options,
+            grid.delimiter,
+            other_mark="" if request.isolated else _find_other_mark(grid, header_row, used),
+            spellings=request.spellings,
+        )
+    except ConfigError:
+        if reduced:  # a plain number may settle it, or be the first cell that the message should quote
+            raise TextNeeded from None
+        raise
+    columns = complete_columns(columns, reduced)
     description = f"{grid.describe()}, header in row {header_row}"
     return Table(columns, rows, description, tuple(scanner.notes), options, grid.delimiter, original=original)
 
@@ -192,9 +219,10 @@ def _prepare(
     last_use = {position: name for name, position in positions.items()}
 
     def prepare(name: str, column: RawColumn) -> Cells:
+        its_rows = rows[column.find_text()] if isinstance(column, ReducedColumn) else rows
         if legacy:
-            _refuse_garbled(name, positions[name], column, rows, legacy)
-        return prepare_cells(name, positions[name], column, rows, options)
+            _refuse_garbled(name, positions[name], column, its_rows, legacy)
+        return prepare_cells(name, positions[name], column, its_rows, options)
 
     for name, at in positions.items():
         yield partial(prepare, name, cells.pop(at) if last_use[at] == name else cells[at])
@@ -230,9 +258,7 @@ def _read_parquet(file: ParquetTable, request: _Request) -> Table:
     columns, cells = {}, []
     for name, position in positions.items():
         stored = file.read(position)
-        plain = get_setting(options.types, name) in (None, "number")
-        plain = plain and not list_settings(options.missing, name) and not list_settings(options.replace, name)
-        if plain and (column := convert_directly(stored, position, keep)):
+        if request.is_plain(name) and (column := convert_directly(stored, position, keep)):
             columns[name] = column
         else:
             cells.append(partial(prepare_cells, name, position, collect_column(to_cells(stored), keep), rows, options))

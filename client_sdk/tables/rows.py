@@ -48,18 +48,17 @@ class RecordScanner:
     Args:
         header: The header's cells.
         used: The indices of the columns that will be interpreted.
-        kept: The indices of the columns to return, which include ``used``.
+        kept: An empty buffer for the index of each column to return, which include ``used``. The scan removes them.
         bounded: Whether the header's length limits the rows, as in a text file. A worksheet may have unnamed columns.
     """
 
     header: Sequence[str]
     used: Collection[int]
-    kept: Collection[int]
+    kept: dict[int, ColumnBuffer]
     options: ReadOptions
     bounded: bool
     notes: list[str] = field(default_factory=list)
     _rows: list[Indices] = field(default_factory=list)
-    _cells: dict[int, ColumnBuffer] = field(default_factory=dict)
     _doubtful: list[_OddRow] = field(default_factory=list)
     _skipped: dict[str, list[int]] = field(default_factory=dict)
     _first_ragged: _OddRow | None = None
@@ -73,18 +72,16 @@ class RecordScanner:
         Raises:
             ConfigError: a row is ambiguous.
         """
-        self._cells = {index: ColumnBuffer() for index in self.kept}
         for encoded in map_in_threads(self._encode, map(self._select_records, blocks)):
             for position, column in encoded.items():
-                self._cells[position].append(column)
+                self.kept[position].append(column)
         rows = np.concatenate(self._rows) if self._rows else np.zeros(0, np.int32)
         keep = None
         if notes := self._find_notes(rows):
             self._skipped["notes"], keep = notes, np.ones(len(rows), np.bool_)
             keep[np.searchsorted(rows, np.array(notes, np.int32))] = False
             rows = rows[keep]
-        finished = map_in_threads(lambda index: self._cells.pop(index).finish(keep), self.kept)
-        cells = dict(zip(self.kept, finished, strict=True))
+        cells = dict(map_in_threads(lambda index: (index, self.kept.pop(index).finish(keep)), list(self.kept)))
         self._check_ragged()
         self.notes += [f"skipped {what} in {_list_rows(numbers)}" for what, numbers in self._skipped.items()]
         return rows, cells
@@ -94,7 +91,7 @@ class RecordScanner:
         return max((index + 1 for index, cell in enumerate(self.header) if cell.strip()), default=1)
 
     def _encode(self, records: dict[int, Strings]) -> dict[int, RawColumn]:
-        return {position: self._cells[position].encode(column) for position, column in records.items()}
+        return {position: self.kept[position].encode(column) for position, column in records.items()}
 
     def _select_records(self, block: Block) -> dict[int, Strings]:
         """Return the kept columns of the rows that are or may be records. Blocks must come in order."""
@@ -124,7 +121,7 @@ class RecordScanner:
         for position in self.kept:
             column = block.columns[position] if position < len(block.columns) else pa.repeat("", len(keep))
             records[position] = column if mask is None else column.filter(mask)
-            self._cells[position].inspect(records[position])
+            self.kept[position].inspect(records[position])
         return records
 
     def _inspect_start(self, block: Block, keep: Mask, odd: Mask) -> None:
@@ -147,7 +144,11 @@ class RecordScanner:
         num = len(block.columns[0])
         num_filled, undecided, odd = np.zeros(num, np.int32), np.ones(num, np.bool_), np.zeros(num, np.bool_)
         wordy = np.zeros(num, np.bool_)
+        settled = False  # every row has too many cells for a note, so only surplus columns still matter
         for position, column in enumerate(block.columns):
+            settled = settled or bool((num_filled > _MAX_NOTE_CELLS).all())
+            if settled and position < len(self.header):
+                continue
             filled = find_filled(column)
             if find_substrings(column, " "):
                 filled = find_filled(pc.utf8_trim_whitespace(column))

@@ -111,7 +111,11 @@ def find_other_bytes(cells: Strings, allowed: bytes) -> Mask:
         if b"\0" not in data.take(starts, mode="clip").tobytes().translate(table):
             found[part] = filled
         elif b"\1" in (marks := data.tobytes().translate(table)):
-            found[part][filled] = np.logical_or.reduceat(np.frombuffer(marks, np.bool_), starts)
+            marked = np.frombuffer(marks, np.bool_)
+            if np.count_nonzero(marked) * _SPARSE < len(starts):
+                found[part][np.searchsorted(offsets, np.flatnonzero(marked) + offsets[0], "right") - 1] = True
+            else:
+                found[part][filled] = np.logical_or.reduceat(marked, starts)
     return found
 
 
