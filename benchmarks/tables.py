@@ -21,13 +21,18 @@ from support.report import make_parser, make_row, print_json
 COLUMNS = ["id", "age", "sex", "weight", "troponin", "charge", "stage", "diagnosis"]
 PANDAS_OPTIONS: dict[str, dict[str, Any]] = {
     "clean": {},
+    "floats": {},
     "messy": {"sep": ";", "decimal": ",", "thousands": ".", "encoding": "cp1252", "skiprows": 2, "na_values": ["k.A."]},
 }
 
 
 def write_files(folder: Path, num_rows: int) -> None:
-    """Save one table as a plain CSV file, and as a German spreadsheet export with a title and a footnote."""
+    """Save one table as a plain CSV file, and as a German spreadsheet export with a title and a footnote.
+
+    A third file has normal random numbers with all their digits, as ``DataFrame.to_csv`` writes them.
+    """
     import numpy as np
+    import pandas
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -51,6 +56,9 @@ def write_files(folder: Path, num_rows: int) -> None:
     lines = pc.binary_join_element_wise(*messy.values(), ";").to_pylist()
     lines = ["Patientenexport", "", ";".join(COLUMNS).upper(), *lines, "", "Quelle: Klinikum Süd", ""]
     (folder / "messy").write_bytes("\r\n".join(lines).encode("cp1252"))
+    floats = {name: rng.normal(size=num_rows) for name in COLUMNS[1:-1]}
+    labelled = {COLUMNS[0]: np.arange(num_rows), **floats, COLUMNS[-1]: rng.integers(0, 2, num_rows)}
+    pandas.DataFrame(labelled).to_csv(folder / "floats", index=False)
 
 
 def read_status(key: str) -> int:

@@ -33,6 +33,15 @@ def share_one_heap() -> None:
         mallopt(M_TRIM_THRESHOLD, SPARE_BYTES)
 
 
+def reuse_freed_blocks() -> None:
+    """Have glibc reuse freed blocks of a few megabytes, instead of returning each one to the kernel.
+
+    It adapts its limits to the largest mapped block that has been freed. Unlike ``share_one_heap``, this overrides no
+    setting of the program, so library code may call it.
+    """
+    bytes(REUSED_BLOCK_BYTES - (1 << 20))  # mapped, never touched and freed at once
+
+
 def disable_thread_cache(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment in which glibc keeps no per-thread cache of small blocks. An existing setting wins.
 
