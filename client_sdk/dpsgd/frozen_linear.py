@@ -1,7 +1,9 @@
-"""A backward pass for frozen linear layers that skips the rows whose output gradient is zero.
+"""Run frozen linear layers faster on a CPU. With LoRA, their matrix products are most of a step.
 
-Such rows belong to padding and, in a classifier that reads one token, to all other tokens of the last block. With LoRA,
-the input gradients of frozen layers are most of the backward pass. Only a CPU can find the rows without waiting.
+The backward pass skips the rows whose output gradient is zero. Such rows belong to padding and, in a classifier that
+reads one token, to all other tokens of the last block. Only a CPU can find the rows without waiting.
+
+On AMD processors with AVX-512, both passes use oneDNN, which is about twice as fast there as PyTorch's default, MKL.
 
 Shape suffixes: R rows (examples times positions), I input features, O output features.
 """
@@ -22,26 +24,29 @@ from .fallback import is_checkpointed
 LINEAR_FUNCTIONS = frozenset({functional.linear, torch.addmm})
 _MIN_PRODUCTS = 1 << 26  # smaller layers gain less than a custom backward pass costs
 _MAX_NONZERO = 0.85  # beyond this fraction of the rows, gathering them costs more than it saves
+_TILE_ROWS = 128  # oneDNN compiles and keeps a kernel for each shape, and Poisson batches have many sizes
 _MAX_MISSES = 3  # attention has dense gradients for keys and values, and may have sparse ones for queries
 
 
 class FrozenLinears:
     """The frozen linear layers of a model, numbered in the order of their calls in a forward pass.
 
-    The search for zero rows starts at the last layer and ends after a few that have none. The next pass leaves the
-    layers before those to autograd. This history, like the choice to skip rows, changes only rounding and speed.
+    The search for zero rows starts at the last layer and ends after a few that have none. Without oneDNN, the next pass
+    leaves the layers before those to autograd. This history, like the choice to skip rows, changes only rounding and
+    speed.
 
     Attributes:
-        may_skip: Whether backward passes skip rows. Those that do cannot run under ``vmap`` or ``create_graph``.
+        may_skip: Whether backward passes skip rows and use oneDNN, which cannot run under ``vmap`` or ``create_graph``.
     """
 
     def __init__(self) -> None:
-        self.may_skip = False
+        self.may_skip = self._uses_onednn = False
         self._calls = self._misses = self._first = self._search_end = 0
 
     def begin(self) -> None:
         """Start a forward pass."""
-        self.may_skip, self._first = False, self._search_end
+        self.may_skip, self._uses_onednn = False, _prefers_onednn()
+        self._first = 0 if self._uses_onednn else self._search_end
         self._calls = self._misses = self._search_end = 0
 
     def run(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
@@ -57,6 +62,12 @@ class FrozenLinears:
             return None
         weight_OI = weight if func is functional.linear else weight.T
         call, backpropagate = partial(func, *args), partial(self._backpropagate, self._calls)
+        if (
+            self._uses_onednn
+            and _fits_onednn(input, weight_OI, *others)
+            and (func is functional.linear or input.dim() == 2)
+        ):
+            call = partial(_multiply_tiles, input, weight_OI, *others)
         output: Tensor = _FrozenLinear.apply(input, weight_OI, call, backpropagate)  # type: ignore[no-untyped-call]
         return output
 
@@ -69,10 +80,15 @@ class FrozenLinears:
             if len(rows) <= _MAX_NONZERO * len(grad_RO) and weight_OI.sum().isfinite():
                 self._misses = 0
                 grad_RI = grad_RO.new_zeros(len(grad_RO), weight_OI.shape[1])
-                return grad_RI.index_copy_(0, rows, grad_RO.index_select(0, rows) @ weight_OI)
+                return grad_RI.index_copy_(0, rows, self._multiply(grad_RO.index_select(0, rows), weight_OI))
             self._misses += 1
             if self._misses == _MAX_MISSES:
                 self._search_end = number
+        return self._multiply(grad_RO, weight_OI)
+
+    def _multiply(self, grad_RO: Tensor, weight_OI: Tensor) -> Tensor:
+        if self.may_skip and self._uses_onednn and _fits_onednn(grad_RO, weight_OI.T):
+            return _multiply_tiles(grad_RO, weight_OI.T)
         return grad_RO @ weight_OI
 
 
@@ -90,6 +106,37 @@ class _FrozenLinear(torch.autograd.Function):
         *positions, outputs = grads[0].shape
         grad_RI = ctx.backpropagate(grads[0].reshape(-1, outputs), *ctx.saved_tensors)
         return grad_RI.view(*positions, -1), None, None, None
+
+
+def _prefers_onednn() -> bool:
+    capabilities = getattr(torch.cpu, "get_capabilities", dict)()  # older versions of torch lack it
+    if not (capabilities.get("cpu_name", "").startswith("AMD") and capabilities.get("avx512_f")):
+        return False
+    return bool(torch.backends.mkldnn.enabled and hasattr(torch.ops.mkldnn, "_linear_pointwise"))
+
+
+def _fits_onednn(input: Tensor, weight_OI: Tensor, bias_O: Tensor | None = None) -> bool:
+    """Return whether the operands are those of an ordinary float32 layer. PyTorch broadcasts or refuses others."""
+    if bias_O is not None and (bias_O.shape != weight_OI.shape[:1] or bias_O.dtype != torch.float32):
+        return False
+    dense = weight_OI.is_contiguous() or weight_OI.T.is_contiguous()
+    return dense and input.dtype == weight_OI.dtype == torch.float32 and input.shape[-1:] == weight_OI.shape[1:]
+
+
+def _multiply_tiles(input: Tensor, weight_OI: Tensor, bias_O: Tensor | None = None) -> Tensor:
+    """Return ``functional.linear``, computed by oneDNN except for the rows that do not fill a tile."""
+    input_RI = input.reshape(-1, input.shape[-1])
+    output_RO = input_RI.new_empty(len(input_RI), len(weight_OI))
+    for tile, result in zip(input_RI.split(_TILE_ROWS), output_RO.split(_TILE_ROWS), strict=True):
+        if len(tile) == _TILE_ROWS:  # the operator ignores the strides of a bias, so it gets only dense operands
+            product = torch.ops.mkldnn._linear_pointwise(tile.contiguous(), weight_OI, None, "none", [], "")
+        else:
+            product = tile @ weight_OI.T
+        if bias_O is None:
+            result.copy_(product)
+        else:
+            torch.add(product, bias_O, out=result)
+    return output_RO.view(*input.shape[:-1], len(weight_OI))
 
 
 def _is_ordinary(value: Any) -> bool:

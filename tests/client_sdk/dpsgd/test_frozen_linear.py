@@ -1,4 +1,4 @@
-"""Skipping zero rows in the backward pass of frozen layers, compared with autograd on one example at a time."""
+"""Skipping zero rows and using oneDNN in frozen layers, compared with autograd on one example at a time."""
 
 import pytest
 import torch
@@ -19,6 +19,14 @@ MASKS = {
     "no token": torch.zeros(SIZE, LENGTH, dtype=torch.bool),
     "all tokens": torch.ones(SIZE, LENGTH, dtype=torch.bool),
 }
+
+
+@pytest.fixture(autouse=True)
+def processor(monkeypatch):
+    """The processor that torch reports. With this name, all products go through PyTorch's default kernels."""
+    capabilities = {"cpu_name": "Intel Xeon", "avx512_f": True}
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities)
+    return capabilities
 
 
 def call_addmm(layer, x):
@@ -66,13 +74,15 @@ class Adapted(nn.Module):
 
 
 class RowCounter(TorchDispatchMode):
-    """Records the number of rows in each product with the frozen weight."""
+    """Records the number of rows in each product with the frozen weight, by PyTorch's default kernel and by oneDNN."""
 
-    rows = ()
+    rows = tiles = ()
 
     def __torch_dispatch__(self, op, _types, args=(), kwargs=None):
         if op is torch.ops.aten.mm.default and args[1].shape == (WIDTH, WIDTH):
             self.rows += (len(args[0]),)
+        if op.namespace == "mkldnn":
+            self.tiles += (len(args[0]),)
         return op(*args, **(kwargs or {}))
 
 
@@ -102,7 +112,9 @@ def test_only_rows_with_a_gradient_are_multiplied(call, mask):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")  # forward-mode AD uses it
 @pytest.mark.parametrize("call", OTHER_CALLS)
-def test_frozen_layers_work_under_other_autograd_features(call):
+@pytest.mark.parametrize("name", ["Intel Xeon", "AMD EPYC"])
+def test_frozen_layers_work_under_other_autograd_features(processor, name, call):
+    processor["cpu_name"] = name
     model, x = Adapted(OTHER_CALLS[call]), torch.randn(SIZE, LENGTH, 4)
     assert_equals_single_examples(model, x, MASKS["padding"], 2e-2 if call == "autocast" else 1e-5)
 
@@ -175,3 +187,43 @@ def test_rows_with_zeros_and_one_sign_are_not_skipped(sign):
     assert counter.rows == (int(mask.sum()),)
     (expected,) = torch.autograd.grad(losses().sum(), model.adapter.weight)
     torch.testing.assert_close(clipped.sums["adapter.weight"], expected, rtol=1e-3, atol=1e-3)
+
+
+LAYOUTS = {
+    "strided operands": lambda layer, x: functional.linear(x.mT.contiguous().mT, layer.weight.T, layer.weight[:, 0]),
+    "expanded input": lambda layer, x: layer(x[:, :1].expand_as(x)),
+}
+OTHER_OPERANDS = {
+    "sliced weight": lambda layer, x: functional.linear(x[..., ::2], layer.weight[:, ::2], layer.bias),
+    "expanded weight": lambda layer, x: functional.linear(x, layer.weight[:1].expand(WIDTH, -1)),
+    "broadcast bias": lambda layer, x: torch.addmm(layer.bias[:1], x.flatten(0, 1), layer.weight).view_as(x),
+    "float64": lambda layer, x: functional.linear(x.double(), layer.weight.double()).float(),
+}
+
+
+@pytest.mark.skipif(not hasattr(torch.ops.mkldnn, "_linear_pointwise"), reason="torch is built without oneDNN")
+@pytest.mark.parametrize("call", CALLS | LAYOUTS | OTHER_OPERANDS)
+def test_onednn_gets_tiles_of_one_size_and_gives_the_same_gradients(processor, call):
+    processor["cpu_name"] = "AMD EPYC"
+    model, x = Adapted((CALLS | LAYOUTS | OTHER_OPERANDS)[call]), torch.randn(SIZE, 75, 4)
+    mask = torch.arange(75) < torch.tensor([[75], [1], [0], [70]])
+    assert_equals_single_examples(model, x, mask)
+    with RowCounter() as counter:
+        clip_batch(model, x, mask)
+    # 300 rows forwards and 146 backwards; only the forward pass has a bias.
+    assert counter.tiles == (128,) * (1 if call == "broadcast bias" else 0 if call in OTHER_OPERANDS else 3)
+
+
+def test_onednn_keeps_a_value_that_is_not_finite_within_its_example(processor):
+    processor["cpu_name"] = "AMD EPYC"
+    x = torch.randn(SIZE, LENGTH, 4)
+    x[1, 5, 0] = torch.nan
+    assert_equals_single_examples(Adapted(), x, MASKS["all tokens"])
+
+
+def test_onednn_can_be_turned_off(processor, monkeypatch):
+    processor["cpu_name"] = "AMD EPYC"
+    monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)
+    with RowCounter() as counter:
+        clip_batch(Adapted(), torch.randn(SIZE, LENGTH, 4), MASKS["all tokens"])
+    assert (counter.tiles, counter.rows) == ((), (SIZE * LENGTH,))
