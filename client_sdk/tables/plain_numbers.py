@@ -18,10 +18,11 @@ import pyarrow.compute as pc
 
 from .buffer import JUDGED_CELLS, ColumnBuffer, RawColumn, reserve
 from .columns import EXACT_DIGITS, Column
-from .grid import MEMORY_POOL, Floats, Mask, Strings
+from .grid import MEMORY_POOL, Floats, Indices, Mask, Strings
 from .strings import find_filled, find_substrings, get_edge_bytes, get_offsets, select, view_bytes
 
 _HAS_TEXT = np.inf  # stands for a cell that keeps its text
+_NO_CELLS = pa.array([], pa.string(), memory_pool=MEMORY_POOL)
 _SAMPLE_CELLS = 200  # the first cells keep their text, and show the type and the decimal mark
 _PROBE_CELLS = 32
 _MIN_DISTINCT_SHARE = 0.25  # with more repetition, a dictionary is smaller and as fast
@@ -63,7 +64,7 @@ class NumberBuffer(ColumnBuffer):
         if self._reduces is None and len(cells):
             self._reduces = len(cells) > _SAMPLE_CELLS and self._is_worthwhile(cells[:JUDGED_CELLS])
             self._first = cells if self._reduces else None
-        super().inspect(cells[:1] if self._reduces else cells)  # the cells that keep their text repeat
+            super().inspect(cells[:1] if self._reduces else cells)  # the cells that keep their text repeat
 
     def encode(self, cells: Strings) -> RawColumn:
         if not self._reduces:
@@ -73,7 +74,9 @@ class NumberBuffer(ColumnBuffer):
             values[:_SAMPLE_CELLS], self._first = _HAS_TEXT, None
         if not self._has_point and find_substrings(cells, "."):
             self._has_point = True
-        rest = super().encode(select(cells, np.isinf(values)))
+        if not (has_text := np.isinf(values)).any():
+            return ReducedColumn(_NO_CELLS, values_R=values)
+        rest = super().encode(select(cells, has_text))
         return ReducedColumn(rest.text_D, rest.codes_R, values_R=values)
 
     def append(self, block: RawColumn) -> None:
@@ -109,12 +112,10 @@ class NumberBuffer(ColumnBuffer):
             values = _cast(cells, (last >= ord("0")) & (last <= ord("9")))
         if values is None:
             return np.full(len(cells), _HAS_TEXT)
-        # A leading zero or too many digits can make the column text.
-        whole = np.flatnonzero((values == np.floor(values)) & filled)
-        offsets, data = get_offsets(cells), np.frombuffer(view_bytes(cells), np.uint8)
-        starts = offsets[whole]
-        lengths = offsets[1:][whole] - starts
-        values[whole[(lengths > EXACT_DIGITS) | ((lengths > 1) & (data[starts - offsets[0]] == ord("0")))]] = _HAS_TEXT
+        if not (others := ~(values > np.floor(values))).any():  # whole numbers, infinities and NaN
+            return values
+        values[np.isnan(values)] = _HAS_TEXT
+        values[_find_identifiers(cells, np.flatnonzero(others & filled))] = _HAS_TEXT
         if not filled.all():
             values[~filled] = np.nan
         return values
@@ -138,8 +139,17 @@ def complete_columns(columns: Mapping[str, Column], reduced: Mapping[str, Reduce
     return complete
 
 
+def _find_identifiers(cells: Strings, indices: Indices) -> Indices:
+    """Return the indices of those filled cells whose leading zero or length can make a column text."""
+    offsets, data = get_offsets(cells), np.frombuffer(view_bytes(cells), np.uint8)
+    starts = offsets[indices]
+    lengths = offsets[1:][indices] - starts
+    zero = (lengths > 1) & (data[starts - offsets[0]] == ord("0"))
+    return np.asarray(indices[zero | (lengths > EXACT_DIGITS)])
+
+
 def _cast(cells: Strings, chosen: Mask) -> Floats | None:
-    """Convert the chosen cells, with ``_HAS_TEXT`` for the others and for "nan"; None if one is not a number."""
+    """Convert the chosen cells, with ``_HAS_TEXT`` for the others; None if one is not a number."""
     if not (everything := chosen.all()):  # the cast skips nulls, which is faster than selecting the cells
         buffers = [pa.py_buffer(np.packbits(chosen, bitorder="little")), pa.py_buffer(get_offsets(cells))]
         cells = pa.Array.from_buffers(pa.string(), len(cells), [*buffers, cells.buffers()[2]])
@@ -148,5 +158,6 @@ def _cast(cells: Strings, chosen: Mask) -> Floats | None:
     except pa.ArrowInvalid:
         return None
     values = np.frombuffer(parsed.buffers()[1], np.float64, len(parsed), 8 * parsed.offset)
-    values[np.isnan(values) if everything else np.isnan(values) | ~chosen] = _HAS_TEXT
+    if not everything:
+        values[~chosen] = _HAS_TEXT
     return values

@@ -57,8 +57,9 @@ class _Request:
 
     def is_plain(self, name: str) -> bool:
         """Return whether no option gives the numbers of a column another meaning."""
-        changed = list_settings(self.options.missing, name) or list_settings(self.options.replace, name)
-        return not changed and get_setting(self.options.types, name) in (None, "number")
+        if list_settings(self.options.missing, name) or list_settings(self.options.replace, name):
+            return False
+        return get_setting(self.options.types, name) in (None, "number")
 
     @property
     def headers(self) -> list[str]:

@@ -146,7 +146,9 @@ class RecordScanner:
         wordy = np.zeros(num, np.bool_)
         settled = False  # every row has too many cells for a note, so only surplus columns still matter
         for position, column in enumerate(block.columns):
-            settled = settled or bool((num_filled > _MAX_NOTE_CELLS).all())
+            settled = settled or (
+                position > _MAX_NOTE_CELLS and bool(num_filled.min(initial=len(block.columns)) > _MAX_NOTE_CELLS)
+            )
             if settled and position < len(self.header):
                 continue
             filled = find_filled(column)

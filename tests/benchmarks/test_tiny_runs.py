@@ -96,7 +96,7 @@ def test_rounds_survive_reconnection_storms_and_floods() -> None:
 
 def test_table_readers_agree_and_are_measured() -> None:
     measured = rows("tables", "--rows", "6000", "--runs", "1")
-    assert list(measured) == ["clean", "messy"]
+    assert list(measured) == ["clean", "floats", "messy"]
     assert all(row["peak_mb"] > 0 and row["ratio_to_limit"] > 0 for row in measured.values())
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import io
 import re
 import unicodedata
 from collections.abc import Iterator
@@ -16,6 +17,8 @@ from ....errors import ConfigError
 from ..grid import too_large
 
 CHUNK_BYTES = 1 << 21
+_CHUNK_ROWS = 25_000  # each column of a chunk has a fixed cost, so long rows get chunks of up to twice the size
+_SAMPLE_BYTES = 1 << 16
 MAX_ROW_BYTES = 16 << 20
 NOT_A_TABLE = "the file is not a CSV, Excel or Parquet table"
 
@@ -52,13 +55,13 @@ class Utf8Chunks:
         pending = b""
         for index, data in enumerate(self._decode()):
             if index == 0:
-                if data[:65536].count(0) > len(data[:65536]) / 100:
+                if data[:_SAMPLE_BYTES].count(0) > len(data[:_SAMPLE_BYTES]) / 100:
                     raise ConfigError(NOT_A_TABLE, hint="it holds binary data; export the table as CSV")
                 while data.startswith(codecs.BOM_UTF8):
                     data = data[3:]
             end = data.rfind(b"\n") + 1 or data.rfind(b"\r", 0, -1) + 1
             if end:
-                yield self._repair(pending + memoryview(data)[:end])
+                yield self._repair(pending + memoryview(data)[:end] if pending or end < len(data) else data)
             pending = data[end:] if end else pending + data
             if len(pending) > MAX_ROW_BYTES:
                 raise too_large(f"{MAX_ROW_BYTES >> 20} MiB in one row")
@@ -71,17 +74,29 @@ class Utf8Chunks:
 
     def _decode(self) -> Iterator[bytes]:
         decoder, data, size = codecs.getincrementaldecoder(self.encoding)(), self._start, 0
+        row_bytes = len(data[:_SAMPLE_BYTES]) // (data.count(b"\n", 0, _SAMPLE_BYTES) + 1)
+        chunk_bytes = min(max(CHUNK_BYTES, _CHUNK_ROWS * row_bytes), 2 * CHUNK_BYTES)
         try:
             while data:
                 if (size := size + len(data)) > self._max_bytes:
                     raise too_large(f"{self._max_bytes >> 20} MiB after decompression for a file of this size")
                 yield data if self._guess else decoder.decode(data).encode()
-                data = self._file.read(CHUNK_BYTES)
+                data = self._file.read(self._extend_to_line_end(chunk_bytes))
             decoder.decode(b"", final=True)
         except UnicodeError as error:
             raise ConfigError(
                 "the file's encoding is not the expected one", hint=f"{error}; name the right one with --encoding"
             ) from None
+
+    def _extend_to_line_end(self, size: int) -> int:
+        """Return how much to read so that the chunk probably ends with a line, which saves copying it."""
+        if not isinstance(self._file, io.BufferedReader):  # seeking in compressed data starts from the beginning
+            return size
+        start = self._file.tell()
+        self._file.seek(start + size)
+        size += len(self._file.readline(_SAMPLE_BYTES))
+        self._file.seek(start)
+        return size
 
     def _repair(self, chunk: bytes) -> bytes:
         if not self._guess or chunk.isascii() or _is_utf8(chunk):
