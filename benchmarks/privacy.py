@@ -1,6 +1,6 @@
 """Benchmark the CPU time and memory of a DP-SGD step against plain SGD and Opacus.
 
-    python benchmarks/privacy.py [--only cnn] [--steps foedus hooks] [--repeats 100] [--json]
+    python benchmarks/privacy.py [--only cnn] [--steps foedus hooks] [--repeats 100] [--no-onednn] [--json]
 
 Times are geometric means of forward, backward, clipping, noise and optimizer step, on one thread and interleaved in
 random order. "foedus" is the batched path, and "default" processes one example at a time. Their peer is the fastest
@@ -260,8 +260,9 @@ def allocated_mb(work: Workload) -> float:
     return max(accumulate(size for _, size in changes)) / 1e6
 
 
-def measure(name: str, repeats: int, steps: Sequence[str]) -> list[dict[str, Any]]:
+def measure(name: str, repeats: int, steps: Sequence[str], onednn: bool = True) -> list[dict[str, Any]]:
     """Return the result rows for one model."""
+    torch.backends.mkldnn.enabled = onednn  # type: ignore[assignment]
     torch.set_num_threads(1)
     logging.getLogger("foedus").addHandler(logging.NullHandler())
     warnings.simplefilter("ignore")  # Opacus' hooks warn at every step
@@ -303,10 +304,12 @@ def main() -> None:
     parser.add_argument("--only", choices=SUBJECTS, help="measure only this model")
     parser.add_argument("--repeats", type=int, default=9, help="number of measurements")
     parser.add_argument("--steps", nargs="+", choices=STEPS, default=STEPS, help="measure only these workloads")
+    parser.add_argument("--no-onednn", action="store_true", help="turn oneDNN off for all workloads")
     options = parser.parse_args()
     os.environ.update(QUIET)
     names = [options.only] if options.only else SUBJECTS
-    rows = [row for name in names for row in run_isolated(measure, name, options.repeats, options.steps)]
+    settings = options.repeats, options.steps, not options.no_onednn
+    rows = [row for name in names for row in run_isolated(measure, name, *settings)]
     params = {name: value for name, value in vars(options).items() if name != "json"}
     print_json("privacy", params, machine() | {"torch": torch.__version__}, rows, indent=2)
 

@@ -62,11 +62,8 @@ class FrozenLinears:
             return None
         weight_OI = weight if func is functional.linear else weight.T
         call, backpropagate = partial(func, *args), partial(self._backpropagate, self._calls)
-        if (
-            self._uses_onednn
-            and _fits_onednn(input, weight_OI, *others)
-            and (func is functional.linear or input.dim() == 2)
-        ):
+        is_valid = func is functional.linear or input.dim() == 2
+        if self._uses_onednn and is_valid and _fits_onednn(input, weight_OI, *others):
             call = partial(_multiply_tiles, input, weight_OI, *others)
         output: Tensor = _FrozenLinear.apply(input, weight_OI, call, backpropagate)  # type: ignore[no-untyped-call]
         return output
@@ -109,7 +106,7 @@ class _FrozenLinear(torch.autograd.Function):
 
 
 def _prefers_onednn() -> bool:
-    capabilities = getattr(torch.cpu, "get_capabilities", dict)()  # older versions of torch lack it
+    capabilities: Mapping[str, Any] = getattr(torch.cpu, "get_capabilities", dict)()  # older versions of torch lack it
     if not (capabilities.get("cpu_name", "").startswith("AMD") and capabilities.get("avx512_f")):
         return False
     return bool(torch.backends.mkldnn.enabled and hasattr(torch.ops.mkldnn, "_linear_pointwise"))
@@ -127,7 +124,8 @@ def _multiply_tiles(input: Tensor, weight_OI: Tensor, bias_O: Tensor | None = No
     """Return ``functional.linear``, computed by oneDNN except for the rows that do not fill a tile."""
     input_RI = input.reshape(-1, input.shape[-1])
     output_RO = input_RI.new_empty(len(input_RI), len(weight_OI))
-    for tile, result in zip(input_RI.split(_TILE_ROWS), output_RO.split(_TILE_ROWS), strict=True):
+    for start in range(0, len(input_RI), _TILE_ROWS):
+        tile, result = input_RI[start : start + _TILE_ROWS], output_RO[start : start + _TILE_ROWS]
         if len(tile) == _TILE_ROWS:  # the operator ignores the strides of a bias, so it gets only dense operands
             product = torch.ops.mkldnn._linear_pointwise(tile.contiguous(), weight_OI, None, "none", [], "")
         else:
