@@ -57,9 +57,8 @@ class _Request:
 
     def is_plain(self, name: str) -> bool:
         """Return whether no option gives the numbers of a column another meaning."""
-        if list_settings(self.options.missing, name) or list_settings(self.options.replace, name):
-            return False
-        return get_setting(self.options.types, name) in (None, "number")
+        unchanged = not list_settings(self.options.missing, name) and not list_settings(self.options.replace, name)
+        return unchanged and get_setting(self.options.types, name) in (None, "number")
 
     @property
     def headers(self) -> list[str]:
