@@ -9,6 +9,7 @@ import threading
 import numpy as np
 import pytest
 from foedus.client_sdk.tables.formats import encoding
+from foedus.client_sdk.tables.options import ReadOptions
 from foedus.client_sdk.tables.reader import read_table
 from foedus.errors import ConfigError
 
@@ -70,3 +71,16 @@ def test_a_refusal_names_the_row_and_leaves_no_thread(tmp_path, columns):
         read_table(write(tmp_path / "t.csv", columns | {"level": levels}))
     assert "row 60002, column F is '<0.01'" in refusal.value.hint
     assert set(threading.enumerate()) <= set(before)
+
+
+def test_a_cell_beyond_the_header_of_a_wide_table_is_refused(tmp_path):
+    rows = ["1,2,3,4,5,6,"] * 20
+    rows[10] += "7"
+    (path := tmp_path / "t.csv").write_text("\n".join(["a,b,c,d,e,f", *rows, ""]))
+    with pytest.raises(ConfigError, match="too many or too few cells"):
+        read_table(path)
+
+
+def test_a_rare_currency_sign_is_found_in_its_own_cell(tmp_path):
+    (path := tmp_path / "t.csv").write_text("\n".join(["cost", *map(str, range(100)), "$5", "7", ""]))
+    assert read_table(path, options=ReadOptions(units={"cost": "$"})).numbers("cost").tolist() == [*range(100), 5, 7]

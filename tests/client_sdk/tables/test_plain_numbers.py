@@ -186,3 +186,27 @@ def test_chunks_without_numbers_or_without_records(tmp_path):
     cells = make_column("decimals")
     path = write(tmp_path / "t.csv", cells, cells, end=[*[";;"] * 50_000, *["7;;"] * 40_000, "7;1.5;NA"])
     np.testing.assert_array_equal(reader.read_table(path).numbers("a"), [*map(float, cells), *[np.nan] * 40_000, 1.5])
+
+
+def test_a_late_long_identifier_keeps_its_digits(tmp_path):
+    codes = [*make_column("integers")[1:], "12345678901234567"]
+    assert reader.read_table(write(tmp_path / "t.csv", codes, codes)).values("a").tolist() == codes
+
+
+def test_a_late_unit_is_refused_although_the_first_cells_are_empty(tmp_path):
+    cells = [*[""] * 300, *make_column("integers")[301:], "70 kg"]
+    with pytest.raises(ConfigError, match="unit in only some cells"):
+        reader.read_table(write(tmp_path / "t.csv", cells, make_column("integers")))
+
+
+def test_a_late_nan_is_reported_as_a_spelling_of_missing(tmp_path):
+    cells = [*make_column("decimals")[1:], "nan"]
+    assert reader.read_table(write(tmp_path / "t.csv", cells, cells)).columns["a"].missing_as == ("nan",)
+
+
+@pytest.mark.parametrize("other", ["integers", "decimals"])
+def test_a_late_plain_number_proves_the_decimal_mark(tmp_path, other):
+    cells = [*make_column("ambiguous")[1:], "1.5"]
+    table = reader.read_table(write(tmp_path / "t.csv", cells, make_column(other), "\t"), ["a"])
+    assert table.numbers("a").tolist() == list(map(float, cells))
+    assert not table.columns["a"].borrowed_mark
