@@ -69,7 +69,9 @@ async def run_as_service() -> AsyncIterator[Service]:
         # The loop learns of signals through its wake-up descriptor, so its own Python handler can be replaced.
         signal.signal(number, lambda *_: service.signalled.set())
         signal.siginterrupt(number, False)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # a server blocks them while it restarts itself
+    # A server blocks both signals while it restarts itself. A local federation blocks only SIGINT, which must stay so.
+    if signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     watchdog = asyncio.create_task(_feed_watchdog(service.notifier))
     try:
         yield service

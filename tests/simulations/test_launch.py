@@ -1,5 +1,7 @@
 """One task and one plan in a simulation and in a local federation, inside a running event loop."""
 
+import signal
+
 import foedus
 import numpy as np
 import pytest
@@ -76,6 +78,13 @@ async def test_local_federation_gives_the_simulated_model_and_leaves_nothing(tas
     assert run.site_frame().query("phase == 'train'").num_examples.isna().all()  # hidden, not zero
     assert not federation.folder.exists()
     assert [process.poll() for process in federation.processes.values()] == [0] * (4 if processes else 1)
+
+
+def test_ctrl_c_does_not_stop_the_server_of_a_local_federation(tasks):
+    with foedus.local_federation(tasks) as federation:
+        federation.processes["server"].send_signal(signal.SIGINT)
+        assert federation.client.wait(federation.client.submit(PLAN, tasks["a"])).round == 2
+        assert "drain_began" not in federation.log("server")
 
 
 def test_invalid_arguments_are_refused_before_anything_starts(tasks, tmp_path):
