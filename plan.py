@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, get_args
 
 from pydantic import (
@@ -38,6 +39,7 @@ UNLIMITED_STEPS = (1 << 31) - 1  # a prime, so a sampler's position, steps · ro
 DEFAULT_CLIP_NORM = 10.0  # L2 bound on an update, in the secure aggregation modes that need one
 MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the sum
 DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
+DEFAULT_STRAGGLER_FACTOR = 3.0
 DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
 
 
@@ -89,6 +91,11 @@ class Cohort(Settings):
         late: With "keep", a late update counts in the next round at 1/√2 of its weight, unless its site sends a new
             one. With "drop", it is discarded.
         patience_seconds: Longest wait for enough sites to connect. Unlimited if unset.
+        sites: Names of the only sites that may take part. By default, every site that offers the task may.
+        exclude: Names of sites that must not take part.
+        reconnect_seconds: Time for which the run waits for an offline site that it could do without, once per absence.
+            It then goes on with a warning. Defaults to five times ``deadline_seconds``, or less if the plan sets a
+            quorum or samples its sites. See docs/guides/failures.md.
     """
 
     fraction: Annotated[float, Field(gt=0, le=1)] = 1.0
@@ -100,7 +107,20 @@ class Cohort(Settings):
     round_seconds: Positive | None = None
     late: Literal["drop", "keep"] = "drop"
     patience_seconds: Positive | None = None
-    straggler_factor: Positive = 3.0
+    straggler_factor: Positive = DEFAULT_STRAGGLER_FACTOR
+    sites: tuple[Name, ...] = ()
+    exclude: tuple[Name, ...] = ()
+    reconnect_seconds: NonNegative | None = None
+
+    def admits(self, site: str) -> bool:
+        """Return whether ``sites`` and ``exclude`` allow a site to take part."""
+        return site not in self.exclude and (not self.sites or site in self.sites)
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out the unused keys that earlier releases reject."""
+        unused = {key for key in ("sites", "exclude", "reconnect_seconds") if getattr(self, key) in ((), None)}
+        return {key: value for key, value in handler(self).items() if key not in unused}
 
     @property
     def sites_needed(self) -> int:
@@ -121,6 +141,20 @@ class Cohort(Settings):
             raise ValueError(f"count is {self.count}, below minimum {self.minimum}")
         if self.quorum is not None and self.count is not None and self.quorum > self.count:
             raise ValueError(f"quorum is {self.quorum}, above count {self.count}")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_names(self) -> Cohort:
+        for key, names in (("sites", self.sites), ("exclude", self.exclude)):
+            if repeated := sorted(name for name, count in Counter(names).items() if count > 1):
+                raise ValueError(f"{key} lists {repeated[0]!r} more than once")
+        if both := sorted({*self.sites} & {*self.exclude}):
+            raise ValueError(f"{both[0]!r} is in both sites and exclude: remove it from one")
+        if self.sites and len(self.sites) < self.sites_needed:
+            raise ValueError(
+                f"sites names {len(self.sites)} sites, but a round needs {self.sites_needed}: "
+                "name more, or lower minimum, count or quorum"
+            )
         return self
 
 

@@ -35,6 +35,7 @@ from .storage.queries import QueryRecords
 from .storage.registry import Registry
 from .storage.rosters import Rosters
 from .storage.rounds import RoundRecords
+from .storage.run_sites import RunSiteRecords
 from .storage.runs import RunRecords
 from .storage.secagg import SecAggRecords
 
@@ -63,6 +64,7 @@ def build_federation(
         config=config,
         clock=clock,
         runs=runs,
+        run_sites=RunSiteRecords(store),
         rounds=RoundRecords(store, clock),
         participations=ParticipationRecords(store, clock),
         committee=CommitteeRecords(store, clock),

@@ -32,10 +32,11 @@ from .storage.committee import CommitteeRecords
 from .storage.gossip import GossipRecords
 from .storage.participations import ParticipationRecords
 from .storage.queries import QueryRecords
-from .storage.records import RunState
+from .storage.records import Run, RunState
 from .storage.registry import Registry
 from .storage.rosters import Rosters
 from .storage.rounds import RoundRecords
+from .storage.run_sites import RunSiteRecords
 from .storage.runs import RunRecords
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class Federation:
     config: ServerConfig
     clock: Clock
     runs: RunRecords
+    run_sites: RunSiteRecords
     rounds: RoundRecords
     participations: ParticipationRecords
     committee: CommitteeRecords
@@ -122,6 +124,12 @@ class Federation:
     def available(self, task: str, *, peers: bool = False) -> list[str]:
         """Return the connected sites that offer a task. With ``peers``, return only those set up for gossip."""
         return self.sessions.list_offering(task, peers=peers)
+
+    def available_to(self, run: Run) -> list[str]:
+        """Return the connected sites that offer a run's task, except those that its plan or an operator leaves out."""
+        cohort, removed = run.plan.cohort, self.run_sites.list_removed(run.id)
+        offering = self.available(run.plan.task, peers=run.plan.gossip is not None)
+        return [site for site in offering if cohort.admits(site) and site not in removed]
 
 
 @lru_cache(maxsize=64)

@@ -232,7 +232,7 @@ async def _wait_for_membership_change(fed: Federation) -> None:
     """Wait until a site connects or disconnects, or a roster is published."""
     async with aclosing(fed.feed.watch()) as events:
         async for event in events:
-            if event.name in ("site_connected", "site_disconnected", "roster_published"):
+            if event.name in ("site_connected", "site_disconnected", "roster_published", "run_amended"):
                 return
 
 

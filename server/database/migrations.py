@@ -305,4 +305,34 @@ MIGRATIONS: tuple[str, ...] = (
         storage_name TEXT NOT NULL
     ) STRICT;
     """,
+    """
+    CREATE TABLE run_sites (
+        run TEXT NOT NULL REFERENCES runs,
+        site TEXT NOT NULL,
+        status TEXT NOT NULL,
+        first_round INTEGER NOT NULL,
+        offline INTEGER NOT NULL DEFAULT 0,
+        num_missed INTEGER NOT NULL DEFAULT 0,
+        last_missed INTEGER NOT NULL DEFAULT 0,
+        reason TEXT NOT NULL DEFAULT '',
+        warned INTEGER NOT NULL DEFAULT 0,
+        num_failures INTEGER NOT NULL DEFAULT 0,
+        last_failed INTEGER NOT NULL DEFAULT 0,
+        PRIMARY KEY (run, site)
+    ) STRICT;
+    INSERT INTO run_sites (run, site, status, first_round)
+        SELECT run, members.name, 'member', 1 FROM rounds JOIN runs ON id = run JOIN members ON role = 'site'
+        WHERE number = 1 AND deletion = '' AND replace(available, '"' || members.name || '"', '') <> available;
+    INSERT INTO run_sites (run, site, status, first_round)
+        SELECT run, site,
+            CASE WHEN count(*) FILTER (WHERE verdict = 'accepted' AND phase <> 'evaluate') > 0
+            THEN 'member' ELSE 'optional' END,
+            min(round)
+        FROM participations JOIN runs ON id = run WHERE deletion = '' GROUP BY run, site
+        ON CONFLICT DO NOTHING;
+    UPDATE run_sites SET offline = 1 WHERE EXISTS (
+        SELECT 1 FROM rounds WHERE rounds.run = run_sites.run
+        AND number = (SELECT max(number) FROM rounds AS later WHERE later.run = run_sites.run)
+        AND replace(available, '"' || site || '"', '') = available);
+    """,
 )

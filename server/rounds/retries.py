@@ -25,7 +25,7 @@ from .shortfall import Shortfall, format_reasons
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 120.0
 CHARGED_DELAYS_SECONDS = (2.0, 120.0, 7200.0)  # few retries may cost privacy budget, so they are spread over hours
-WAKING_EVENTS = ("site_connected", "roster_published", "retry_requested")
+WAKING_EVENTS = ("site_connected", "roster_published", "retry_requested", "run_amended")
 
 
 def compute_delay(state: RetryState, *, recoverable: bool, charged: bool) -> float:

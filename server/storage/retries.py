@@ -13,7 +13,7 @@ from .audit_log import append_event
 
 @dataclass(frozen=True, slots=True)
 class RetryState:
-    """The failures of a round since it opened or closed, or since the operator last resumed the run.
+    """The failures of a round since it opened or closed, or since the operator last resumed or amended the run.
 
     Attributes:
         since: Unix time of the first failure.
@@ -41,7 +41,7 @@ def save_retry_state(store: Store, now: float, run: str, number: int, state: Ret
 def load_retry_state(store: Store, run: str, number: int) -> RetryState | None:
     """Return the retry state of a run's newest round, or None if it has no failure."""
     rows = store.query(
-        "SELECT name, fields FROM events WHERE name IN ('round_delayed', 'round_closed', 'run_running') "
+        "SELECT name, fields FROM events WHERE name IN ('round_delayed', 'round_closed', 'run_running', 'run_amended') "
         "AND json_extract(fields, '$.run') = ? ORDER BY seq DESC LIMIT 1",
         run,
     )

@@ -1,0 +1,123 @@
+"""Storage of a run's sites, and of the rounds that each has missed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import astuple, dataclass
+from enum import StrEnum
+
+from ..database import Connection, Row, Store
+
+
+class SiteStatus(StrEnum):
+    """A site's status in one run."""
+
+    MEMBER = "member"  # it was there at the start, or has since contributed an update
+    OPTIONAL = "optional"  # it joined later and has yet to contribute, or its policy refuses; rounds do not need it
+    EXPECTED = "expected"  # it was offline at the start, or an operator added it, and it has not been available yet
+    REMOVED = "removed"  # an operator removed it
+
+
+@dataclass(frozen=True, slots=True)
+class RunSite:
+    """A site of a run.
+
+    Attributes:
+        first_round: The first round for which the site was available or expected.
+        offline: Whether the latest round was opened without the site. The run then does not wait for it again.
+        num_missed: Number of committed rounds that it missed. Not being sampled does not count.
+        last_missed: The latest of those rounds, or 0.
+        reason: Why it missed that round.
+        warned: Whether the run has a warning about the missed rounds.
+        num_failures: Number of consecutive failures as an optional site.
+        last_failed: The round of the latest of those failures, or 0.
+    """
+
+    site: str
+    status: SiteStatus
+    first_round: int
+    offline: bool = False
+    num_missed: int = 0
+    last_missed: int = 0
+    reason: str = ""
+    warned: bool = False
+    num_failures: int = 0
+    last_failed: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RunSiteRecords:
+    """Database access for the sites of runs. A run records its sites when it opens its first round."""
+
+    store: Store
+
+    def all(self, run: str) -> Mapping[str, RunSite]:
+        """Return a run's sites by name, in order, including the removed ones."""
+
+        def load() -> dict[str, RunSite]:
+            rows = self.store.query("SELECT * FROM run_sites WHERE run = ? ORDER BY site", run)
+            return {row["site"]: _site_from(row) for row in rows}
+
+        return self.store.cache.get("run_sites", run, load)
+
+    def list_members(self, run: str) -> set[str]:
+        """Return the sites that a run relies on, whether or not they are connected."""
+        return {site for site, record in self.all(run).items() if record.status is SiteStatus.MEMBER}
+
+    def list_removed(self, run: str) -> set[str]:
+        """Return the sites that an operator has removed from a run."""
+        return {site for site, record in self.all(run).items() if record.status is SiteStatus.REMOVED}
+
+    def save(self, run: str, records: Collection[RunSite]) -> None:
+        """Store the records that have changed. A removed site stays removed."""
+        known = self.all(run)
+        rows = [(run, *_row_from(record)) for record in records if known.get(record.site) != record]
+        if not rows:
+            return
+        with self.store.transaction(f"recording the sites of run {run}") as db:
+            db.executemany(
+                "INSERT INTO run_sites VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run, site) DO UPDATE SET "
+                "status = excluded.status, first_round = excluded.first_round, offline = excluded.offline, "
+                "num_missed = excluded.num_missed, last_missed = excluded.last_missed, reason = excluded.reason, "
+                "warned = excluded.warned, num_failures = excluded.num_failures, last_failed = excluded.last_failed "
+                "WHERE run_sites.status <> 'removed'",
+                rows,
+            )
+
+
+def add_site(db: Connection, run: str, site: str, round: int) -> None:
+    """Expect a site from ``round`` on, also if it was removed. A member stays as it is."""
+    db.execute(
+        "INSERT INTO run_sites (run, site, status, first_round) VALUES (?, ?, 'expected', ?) "
+        "ON CONFLICT (run, site) DO UPDATE SET status = 'expected', offline = 0, num_failures = 0, last_failed = 0 "
+        "WHERE run_sites.status <> 'member'",
+        (run, site, round),
+    )
+
+
+def remove_site(db: Connection, run: str, site: str) -> None:
+    """Keep a site out of a run until it is added again."""
+    db.execute(
+        "INSERT INTO run_sites (run, site, status, first_round) VALUES (?, ?, 'removed', 0) "
+        "ON CONFLICT (run, site) DO UPDATE SET status = 'removed'",
+        (run, site),
+    )
+
+
+def _site_from(row: Row) -> RunSite:
+    return RunSite(
+        site=row["site"],
+        status=SiteStatus(row["status"]),
+        first_round=row["first_round"],
+        offline=bool(row["offline"]),
+        num_missed=row["num_missed"],
+        last_missed=row["last_missed"],
+        reason=row["reason"],
+        warned=bool(row["warned"]),
+        num_failures=row["num_failures"],
+        last_failed=row["last_failed"],
+    )
+
+
+def _row_from(record: RunSite) -> list[object]:
+    return [int(value) if isinstance(value, bool) else value for value in astuple(record)]
