@@ -2,6 +2,8 @@
 # Reinstalls only when pyproject.toml, the constraints or the C code change. PYTHON=python3.12 chooses the interpreter.
 
 PYTHON ?= python3
+BASE ?= $(shell git rev-parse --verify --quiet origin/main || echo main)
+STOP_AFTER ?= 600
 VENV := .venv
 BIN := $(VENV)/bin
 BUILT_FROM := pyproject.toml $(wildcard aggregators/compute/*.c committee/mpc/*.c)
@@ -10,7 +12,7 @@ INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints
 TEST_ENV := PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=0 OMP_NUM_THREADS=1
 PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile
 
-.PHONY: help demo test test-slow test-gpu test-all services slurm chromium flower check format docs protos baseline bench wheel clean
+.PHONY: help demo test test-changed test-slow test-gpu test-all services slurm chromium flower check format docs protos baseline bench wheel clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -24,6 +26,7 @@ help:
 	@echo '               CLUSTER=1                 train a language model, with several processes per site'
 	@echo '               DEMO_JSON=FILE            also write the result as JSON'
 	@echo 'make test    run the quick tests, which cover every feature; ARGS="-k layout" selects some'
+	@echo '             test-changed: the slow tests related to your changes since main, or since BASE=COMMIT'
 	@echo '             test-slow: exhaustive sweeps and long runs; test-all: both tiers, Slurm, Chromium and Flower'
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
 	@echo 'make services  install PostgreSQL, SeaweedFS, Helm and Kubernetes for tests; make test also tries to'
@@ -44,6 +47,10 @@ demo: $(VENV)/.installed-demo
 test: $(VENV)/.installed-dev
 	-tests/support/install_services.sh
 	$(PYTEST) --tier=quick $(ARGS)
+
+test-changed: $(VENV)/.installed-dev
+	-tests/support/install_services.sh
+	$(PYTEST) --tier=slow '--changed=$(BASE)' --stop-after=$(STOP_AFTER) $(ARGS)
 
 test-slow: $(VENV)/.installed-dev
 	-tests/support/install_services.sh

@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from selection import GRACE_SECONDS
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -20,7 +21,8 @@ def script(path: Path, body: str) -> Path:
 
 
 def run(folder: Path, *command: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "ARGS", "REQUIRE_"))}
+    settings = ("MAKE", "ARGS", "BASE", "REQUIRE_")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(settings)}
     return subprocess.run(
         command, cwd=folder, env=inherited | environment, capture_output=True, text=True, timeout=60, check=False
     )
@@ -104,7 +106,6 @@ def ci(checkout: Path):
     """Run the real CI script and Makefile; fake tools fail where their command line contains the given text."""
     shutil.copytree(ROOT / ".ci", checkout / ".ci")
     script(checkout / "benchmarks" / "constraints.txt", "")
-    script(checkout / "bin" / "git", "echo abc123")
     tool = (
         'line="$(basename "$0") $*${REQUIRE_CHROMIUM:+ browser-required}${REQUIRE_SERVICES:+ services-required}"; '
         'echo "$line DEMO_JSON=" >> calls; echo .; '
@@ -116,7 +117,7 @@ def ci(checkout: Path):
     script(checkout / "protos" / "check.sh", tool)
     for name in ("chromium", "services"):
         script(checkout / "tests" / "support" / f"install_{name}.sh", tool)
-    return lambda fail: run(checkout, ".ci/run", FAIL=fail, PATH=f"{checkout / 'bin'}:{os.environ['PATH']}")
+    return lambda fail, **environment: run(checkout, ".ci/run", FAIL=fail, **environment)
 
 
 def test_ci_runs_the_quick_tier_flower_and_a_part_of_the_slow_tier(checkout: Path, ci) -> None:
@@ -126,7 +127,14 @@ def test_ci_runs_the_quick_tier_flower_and_a_part_of_the_slow_tier(checkout: Pat
     quick, flower, slow = (call.split() for call in calls(checkout) if "pytest" in call)
     assert {"--tier=quick", "services-required"} <= set(quick)
     assert "tests/simulations/flower" in flower
-    assert {"--tier=slow", "--part=abc123", "browser-required", "services-required"} <= set(slow)
+    assert {"--tier=slow", "--changed=recent", "--rotate", "browser-required", "services-required"} <= set(slow)
+    [seconds] = (int(word.removeprefix("--stop-after=")) for word in slow if word.startswith("--stop-after="))
+    assert 0 < seconds < 30 * 60 - GRACE_SECONDS
+
+
+def test_ci_takes_the_base_commit_from_the_environment(checkout: Path, ci) -> None:
+    assert ci("nothing", BASE="abc123").returncode == 0
+    assert "--changed=abc123" in calls(checkout)[-1].split()
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The suite's own plugins: every test belongs to one tier and one part, random draws repeat, and leaks are found."""
+"""The suite's own plugins: every test belongs to one tier, random draws repeat, and leaks are found."""
 
 import re
 import subprocess
@@ -7,7 +7,6 @@ from pathlib import Path
 import psutil
 import pytest
 from leaks import no_process_left
-from tiers import SLOW_PARTS
 
 SWEEP = """
 import pytest
@@ -45,13 +44,6 @@ def test_every_test_is_in_one_tier(pytester):
     assert selected(pytester, "--tier=quick") == ["test_plain", "test_short", "test_sweep[2]"]
     assert selected(pytester, "--tier=slow") == ["test_long", "test_sweep[1]"]
     assert len(selected(pytester)) == 5
-
-
-def test_parts_cover_a_tier_once(pytester):
-    pytester.makepyfile(**{f"test_{n}": f"def test_{n}(): pass" for n in range(SLOW_PARTS + 1)})
-    parts = [selected(pytester, f"--part={0xFDAE260 + n:x}") for n in range(SLOW_PARTS)]
-    assert all(parts)
-    assert sorted(name for part in parts for name in part) == sorted(f"test_{n}" for n in range(SLOW_PARTS + 1))
 
 
 def test_unknown_quick_case_is_an_error(pytester):

@@ -4,21 +4,11 @@ A test is quick unless it is marked ``slow``. ``quick`` exempts a test of a slow
 cases of a sweep in the quick tier and moves all others to the slow one.
 """
 
-from collections import defaultdict
-
 import pytest
-
-SLOW_PARTS = 20
 
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=("quick", "slow", "all"), default="all", help="tests to run (default: all)")
-    parser.addoption(
-        "--part",
-        type=lambda text: int(text, 16) % SLOW_PARTS,
-        metavar="HEX",
-        help=f"run one of {SLOW_PARTS} parts of the tier's modules, chosen by a number or commit hash",
-    )
 
 
 def pytest_configure(config):
@@ -44,12 +34,6 @@ def pytest_pycollect_makeitem(collector, name):
 
 
 def pytest_collection_modifyitems(config, items):
-    tier, part = config.getoption("tier"), config.getoption("part")
-    by_module = defaultdict(list)  # modules stay whole, because their tests share running federations
-    for item in items:
-        if tier in ("all", _tier(item)):
-            by_module[item.path].append(item)
-    modules = sorted(by_module) if part is None else sorted(by_module)[part::SLOW_PARTS]
-    selected = {item for module in modules for item in by_module[module]}
-    config.hook.pytest_deselected(items=[item for item in items if item not in selected])
-    items[:] = [item for item in items if item in selected]
+    tier = config.getoption("tier")
+    config.hook.pytest_deselected(items=[item for item in items if tier not in ("all", _tier(item))])
+    items[:] = [item for item in items if tier in ("all", _tier(item))]
