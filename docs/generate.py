@@ -27,10 +27,10 @@ from foedus.client_sdk.policy import Policy
 from foedus.committee.limits import TRUST_MODEL
 from foedus.errors import ConfigError
 from foedus.plan import Plan
+from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
+from foedus.planning.validation import fit_plan
 from foedus.privacy.analytics.query import Query
 from foedus.server.config import ServerConfig
-from foedus.server.plan_check.check import Runnable, check_plan, require_runnable
-from foedus.server.validation import fit_plan
 from foedus.simulations.scenarios.settings import Scenario
 from foedus.tabular.plan import TabularPlan
 from pydantic import BaseModel

@@ -2,39 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
-from ..plan import Plan
+from ..planning.notices.compression import check_overshoot, sparsifies
+from ..planning.notices.sources import list_plan_notices
 from .federation import Federation
-from .notice_sources.algorithm import check_algorithm, state_algorithm
-from .notice_sources.compression import check_norm_bounds, check_overshoot, check_rounds, sparsifies
-from .notice_sources.evaluation import describe_evaluation
-from .notice_sources.metrics import check_reported, describe_direction
-from .notice_sources.personal import describe_personalisation
-from .notice_sources.precision import check_plan_precision
-from .notice_sources.robustness import check_rule_under_dp_sgd, check_single_site_abort
-from .notice_sources.secagg import describe_protection
+from .notice_sources.metrics import check_reported
 from .storage.records import Notice, RoundState, Run, RunState
-
-# Each source derives notices from the plan alone. Sources run whenever a run is shown, so they must be cheap.
-PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
-    state_algorithm,
-    check_algorithm,
-    describe_protection,
-    check_single_site_abort,
-    check_rule_under_dp_sgd,
-    describe_evaluation,
-    describe_personalisation,
-    describe_direction,
-    check_plan_precision,
-    check_norm_bounds,
-    check_rounds,
-)
 
 
 def list_notices(fed: Federation, run: Run) -> list[Notice]:
     """Return the notices derived from a run's plan and metrics, followed by the recorded ones."""
-    planned = [notice for source in PLAN_SOURCES for notice in source(run.plan)]
+    planned = list_plan_notices(run.plan)
     overshoot = check_overshoot(run.plan, fed.rounds.list_losses(run.id)) if sparsifies(run.plan) else ()
     return [*planned, *check_metric(fed, run), *overshoot, *fed.runs.list_notices(run.id)]
 

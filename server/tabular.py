@@ -17,6 +17,7 @@ from ..core.parameters import STATISTICS
 from ..errors import ConfigError, TooFewSites
 from ..modelfile import write_model
 from ..plan import MIN_MASKED_SITES, Plan
+from ..planning.check.verdict import accept_plan
 from ..privacy.analytics.query import Query
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
 from ..tabular import TASK_NAME
@@ -25,7 +26,6 @@ from ..tabular.recipe import build_run, describe_privacy, draft_plan
 from ..tabular.statistics import Statistics, build_budget_check, gather_statistics
 from . import operator
 from .initial_model import CONNECT_SECONDS, POLL_SECONDS
-from .plan_check.check import accept_plan
 
 log = logging.getLogger(__name__)
 

@@ -6,11 +6,11 @@ import logging
 from dataclasses import replace
 
 from ..plan import Plan
-from ..server.notice_sources.algorithm import check_algorithm
-from ..server.notice_sources.compression import check_norm_bounds, check_overshoot, check_rounds
-from ..server.notice_sources.evaluation import check_bounds, describe_private_metrics
-from ..server.notice_sources.metrics import check_reported, describe_direction
-from ..server.notice_sources.personal import describe_personalisation
+from ..planning.notices.algorithm import check_algorithm
+from ..planning.notices.compression import check_norm_bounds, check_overshoot, check_rounds
+from ..planning.notices.evaluation import check_bounds, describe_direction, describe_private_metrics
+from ..planning.notices.personal import describe_personalisation
+from ..server.notice_sources.metrics import check_reported
 from .history import History
 
 log = logging.getLogger(__name__)

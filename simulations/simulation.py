@@ -20,9 +20,9 @@ from ..core.parameters import use_parameters
 from ..errors import ConfigError, RoundFailed
 from ..modelfile import Model
 from ..plan import AggregatorPlan, Cohort, LocalTraining, Plan, SecureAggregation, SplitLearning
+from ..planning.validation import validate_plan
 from ..server.api.inputs import PlanSource, load_plan
 from ..server.storage.records import Notice, RunState
-from ..server.validation import validate_plan
 from .history import History, Round
 from .inprocess.executors import SynchronousExecutor
 from .inprocess.gossip import GossipExecutor
@@ -127,7 +127,7 @@ def run_or_emulate(
     """Call ``run``, with plain updates in place of secure aggregation if that changes the result only by rounding."""
     if not _matches_plain_rule(plan):
         return run(plan, tasks, fleet, vectorised=vectorised, initial=initial)
-    from ..server.plan_check.check import require_runnable
+    from ..planning.check.verdict import require_runnable
 
     try:
         fitted = require_runnable(plan, len(tasks)).plan
@@ -144,8 +144,8 @@ def run_or_emulate(
 
 def _count_secure_uploads(history: History, plan: Plan, num_sites: int) -> History:
     """Return the history with each plain upload counted at the size that it has under the plan's protection."""
-    from ..server.plan_check.outline import outline_round
-    from ..server.plan_check.traffic import estimate_round_traffic
+    from ..planning.check.outline import outline_round
+    from ..planning.check.traffic import estimate_round_traffic
 
     outline = outline_round(plan, num_sites, history.model.layout)
     unprotected = replace(outline, plan=plan.model_copy(update={"protection": "none"}), session=None)

@@ -9,7 +9,7 @@ from ...committee.limits import MIN_SITES
 from ...core.name_lookup import nearest
 from ...errors import ConfigError, TooFewUpdates
 from ...plan import AggregatorPlan, Buffer, Evaluation, Gossip, Plan
-from ...server.validation import validate_plan
+from ...planning.validation import validate_plan
 from .protection import choose_protection
 
 

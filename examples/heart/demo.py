@@ -26,12 +26,12 @@ from ...core.output import table
 from ...errors import ConfigError
 from ...modelfile import ModelFile, write_model
 from ...plan import AggregatorPlan, ExamplePrivacy, Plan
+from ...planning.validation import validate_plan
 from ...protos.v1 import common_pb2, operations_pb2
 from ...server.commands.report import render
 from ...server.commands.run_format import describe_run
 from ...server.credentials import OperatorHome
 from ...server.operator import ask, operations, show
-from ...server.validation import validate_plan
 from ...simulations.local import LocalFederation
 from ..display import RunDisplay, open_demo_folder, watch
 from .attacker import ATTACKS

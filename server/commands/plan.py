@@ -17,7 +17,7 @@ from .run_format import describe_notices, format_notice
 if TYPE_CHECKING:
     from ...layout import Layout
     from ...plan import Plan
-    from ..plan_check.check import Blocked, Runnable
+    from ...planning.check.verdict import Blocked, Runnable
 
 MAX_SITES = 10_000
 _LABEL_WIDTH, _WIDTH = 12, 110
@@ -49,9 +49,9 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
     from ...algorithms.registry import algorithm_for
     from ...core.configuration import read_toml, validate
     from ...plan import Plan
+    from ...planning.check.verdict import NOMINAL_LAYOUT, Blocked, check_plan
     from ...tabular.plan import TabularPlan
     from ...tabular.recipe import draft_plan
-    from ..plan_check.check import NOMINAL_LAYOUT, Blocked, check_plan
 
     if model is not None and values is not None:
         raise click.UsageError("give --model or --values, not both")
@@ -81,7 +81,7 @@ def _find_layout(parsed: Plan, folder: Path, model: Path | None, num_values: int
     from ...interchange.assembly import guess_layout
     from ...interchange.checkpoint import is_foedus_model, open_checkpoint
     from ...modelfile import ModelFile
-    from ..plan_check.outline import make_flat_layout
+    from ...planning.check.outline import make_flat_layout
 
     if num_values is not None:
         return make_flat_layout(num_values)

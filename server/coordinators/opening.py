@@ -11,13 +11,13 @@ from ...committee.limits import count_replaceable, resolve_quorum
 from ...committee.protocol.descriptor import MAX_UPLOADS
 from ...errors import ConfigError, SecureSumFailed, TooFewSites
 from ...plan import Cohort, Plan, Protection
+from ...planning.sampling import SampledCohort, sample_poisson, sample_uniform
 from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probability
 from ..committee.candidates import describe_missing_committee, describe_outdated
 from ..federation import Federation
 from ..notice_sources.metrics import format_choices
 from ..rounds.peers import find_cyclic_holder
 from ..rounds.retries import announce_wait, wait_for_sites
-from ..rounds.sampling import SampledCohort, sample_poisson, sample_uniform
 from ..rounds.shortfall import describe_silence, format_reasons
 from ..rounds.whole_models import choose_start
 from ..sessions import FEW_SITES

@@ -9,13 +9,13 @@ from pathlib import Path
 from ...aggregators.registry import aggregator_for
 from ...algorithms.extras import build_update_layout
 from ...modelfile import ModelFile
+from ...planning.staleness import discount
 from ..compression.updates import open_update
 from ..federation import Federation
 from ..model_update.algorithm_step import AlgorithmStep
 from ..model_update.combine import StepFiles
 from ..model_update.fedasync import write_fedasync_update
 from ..model_update.selection import build_update_scores, draw_seed
-from ..model_update.staleness import discount
 from ..model_update.step import PreviousStates, run_aggregation_step
 from ..model_update.update_file import UpdateFile
 from ..optimizers import build_optimizer

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from ...errors import SecureSumFailed
 from ...plan import Plan, Protection
+from ...planning.validation import validate_plan
 from ...privacy.secagg.abort import AbortCode
 from ...privacy.secagg.planning.fallback import count_held_out, shrink_plan
 from ...privacy.secagg.planning.validation import validate_secagg_model
@@ -18,7 +19,6 @@ from ...protos.messages import Phase, Work
 from ...update_compression.uploads import shrink_layout
 from ..federation import Federation
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
-from ..validation import validate_plan
 
 RESTART_HINT = "start a new run from a different model, since reusing this one could reveal an update"
 

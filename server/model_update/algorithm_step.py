@@ -16,7 +16,7 @@ from ...aggregators.registry import aggregator_for
 from ...algorithms.extras import split_extras, validate_extras
 from ...algorithms.interface import Algorithm, ServerRound, Vector
 from ...algorithms.registry import algorithm_for
-from ...errors import ConfigError, FoedusError, RoundFailed
+from ...errors import FoedusError, RoundFailed
 from ...layout import Role, first_not_finite
 from ...modelfile import ModelFile
 from ...plan import Plan
@@ -105,14 +105,3 @@ class AlgorithmStep:
         sent = validate_extras(algorithm.name, algorithm.downloads(self.model.layout), sent)
         written = write_algorithm_state(self.out, state, sent) if state or sent else None
         return AlgorithmResult(update_D, written, tuple(notices))
-
-
-def validate_server_half(plan: Plan) -> None:
-    """Raise ConfigError if the aggregation rule keeps state, whose place the algorithm's server half needs."""
-    algorithm = algorithm_for(plan.algorithm)
-    if algorithm and algorithm.has_server_half() and aggregator_for(plan.aggregator).rule.reference != "none":
-        raise ConfigError(
-            f"algorithm {algorithm.name!r} cannot be combined with aggregator {plan.aggregator.name!r}: the rule "
-            "compares updates with a reference or with earlier rounds, which the algorithm's server half does not keep",
-            hint='use a rule such as "median" or "multi-krum", or choose another algorithm',
-        )

@@ -1,1 +1,1 @@
-"""Statements and warnings about a run, derived from its plan and results."""
+"""Statements and warnings that follow from the results of a run."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import difflib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from ...core.metric_direction import infer_goal
 from ...core.metrics import CONSENSUS_DISTANCE
 from ...plan import Plan
 from ..storage.records import Notice
@@ -16,23 +15,6 @@ MAX_MISSING = 5  # groups of sites, sites in a group and metrics of a group that
 Report = tuple[str, int, Mapping[str, float]]  # a site's name, number of examples and metrics
 
 _CAUSE = "A site omits a metric that is undefined or not a number, and logs the reason."
-
-
-def describe_direction(plan: Plan) -> Iterator[Notice]:
-    """State whether lower or higher values are better, as a warning if that is only an assumption."""
-    evaluation = plan.evaluation
-    if not evaluation.every:
-        return
-    better = "higher" if evaluation.larger_is_better else "lower"
-    text = f"metric {evaluation.metric!r}: {better} is better"
-    if evaluation.target is not None:
-        text += f", and the run ends at {evaluation.target:g} or {better}"
-    if evaluation.goal or infer_goal(evaluation.metric):
-        source = "set by evaluation.goal" if evaluation.goal else "inferred from the name"
-        yield Notice("metric_direction", f"{text} ({source})", "info")
-    else:
-        fix = 'set goal = "min" or "max" under [evaluation]'
-        yield Notice("metric_direction", f"{text} (assumed, because it cannot be inferred from the name); {fix}")
 
 
 def check_reported(plan: Plan, reported: Collection[str]) -> Iterator[Notice]:

@@ -37,26 +37,6 @@ COUNTERS_KEPT = Notice(
 )
 
 
-def check_plan_precision(plan: Plan) -> Iterator[Notice]:
-    """Report the differences from plain FedAvg that follow from the plan alone."""
-    if plan.protection in ("none", "committee") or plan.site_privacy is not None:
-        return
-    if plan.aggregator.name == "mean" and plan.aggregator.weighting is None and not is_example_weighted(plan):
-        cause = "secure.noise" if plan.protection == "masks" else f"protection {plan.protection!r}"
-        yield Notice(
-            "secagg_equal_weights",
-            f"with {cause}, sites are not weighted by their example counts; set aggregator.weighting = "
-            '"uniform" to confirm',
-        )
-    if plan.secure.noise != "none":
-        yield Notice(
-            "secagg_clipping_unreported",
-            f"distributed DP clips updates to norm {plan.secure.clip_norm:g} (secure.clip_norm); sites do not "
-            "report whether they clipped, because the guarantee would not cover that",
-            "info",
-        )
-
-
 def check_plain_weights(plan: Plan, parts: Iterable[Participation]) -> Iterator[Notice]:
     """Report that ``aggregator.max_examples`` capped a weight in an unprotected round."""
     capped = any(part.num_examples > plan.aggregator.max_examples for part in parts)

@@ -10,10 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ...plan import Buffer
+from ...planning.staleness import tabulate_staleness_weights
 from ...protos.messages import Phase, Work
 from ..compression.updates import locate_decoded
 from ..federation import Federation
-from ..model_update.staleness import tabulate_staleness_weights
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
 
 BufferEntry = tuple[int, Participation]  # (round assigned, participation)

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ...errors import FoedusError
+from ...planning.notices.evaluation import check_bounds
 from ...privacy.evaluation import clamp_metrics
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..collection import Collection
 from ..federation import Federation
-from ..notice_sources.evaluation import check_bounds
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
 from .buffer import list_aggregated, list_busy

@@ -1,62 +1,11 @@
-"""Cohort sampling, and aggregation of the metrics that sites report."""
+"""Aggregation of the metrics that sites report."""
 
 from __future__ import annotations
 
-import math
-import random
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
-from fractions import Fraction
+from collections.abc import Iterable, Mapping
 
 from ...aggregators.registry import aggregator_for
-from ...plan import Cohort, Plan
-
-
-@dataclass(frozen=True, slots=True)
-class SampledCohort:
-    """A sampled cohort. ``target`` updates close the round immediately, and ``quorum`` is the minimum."""
-
-    cohort: tuple[str, ...]
-    target: int
-    quorum: int
-
-
-def sample_uniform(
-    cohort: Cohort,
-    available: Collection[str],
-    *,
-    seed: int,
-    round: int,
-    attempt: int = 1,
-    always: str | None = None,
-    most: int | None = None,
-) -> SampledCohort | None:
-    """Sample a cohort uniformly without replacement, or return None if too few sites are available.
-
-    The site ``always`` must be available and is always included. The sample depends only on the seed, round, attempt
-    and set of available sites, so reruns choose the same cohorts. ``most`` caps the cohort's size.
-    """
-    if len(available) < cohort.sites_needed or not available or (always is not None and always not in available):
-        return None
-    size = cohort.count or max(cohort.sites_needed, math.ceil(_to_fraction(cohort.fraction) * len(available)))
-    asked = min(len(available), math.ceil(size * (1 + _to_fraction(cohort.over_selection))))
-    if most is not None:
-        size, asked = min(size, most), min(asked, most)
-    rng = random.Random(f"foedus/cohort/{seed}/{round}/{attempt}")
-    chosen = rng.sample(sorted(available), asked)
-    if always is not None and always not in chosen:
-        chosen[0] = always
-    return SampledCohort(tuple(sorted(chosen)), size, cohort.quorum or size)
-
-
-def sample_poisson(available: Collection[str], probability: float, chance: random.Random) -> SampledCohort:
-    """Sample each site independently with the given probability. The cohort may be empty.
-
-    The round waits for all sampled sites but has no quorum, because retries would leak the sample size. ``chance`` must
-    be an unpredictable generator.
-    """
-    chosen = tuple(site for site in sorted(available) if chance.random() < probability)
-    return SampledCohort(chosen, len(chosen), 0)
+from ...plan import Plan
 
 
 def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
@@ -98,8 +47,3 @@ def _mean(pairs: list[tuple[int, float]]) -> float:
     mean = sum(weight / total * value for weight, value in pairs)
     # Rounding must not push the mean outside the range of its values, where it could overflow.
     return min(max(mean, min(counted)), max(counted))
-
-
-def _to_fraction(number: float) -> Fraction:
-    # Use the decimal from the plan: 0.07 * 100 exceeds 7 in floating point and would round up to 8 sites.
-    return Fraction(str(number))

@@ -14,6 +14,10 @@ from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...plan import Plan
+from ...planning.check.verdict import accept_plan, check_federation
+from ...planning.notices.algorithm import check_site_features
+from ...planning.notices.secagg import describe_submission
+from ...planning.validation import validate_initial_model
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
 from ...protos.incoming import Admit, receive_next
@@ -21,14 +25,10 @@ from ...protos.v1 import operations_pb2
 from ..coordinators.repeated_starts import warn_of_repeated_start
 from ..federation import Federation
 from ..flow_control.transfers import UploadSource
-from ..notice_sources.algorithm import check_site_features
-from ..notice_sources.secagg import describe_submission
 from ..notices import record_notice
-from ..plan_check.check import accept_plan, check_federation
 from ..storage.bases import scratch_files, split_model
 from ..storage.blobs import WrittenFile
 from ..storage.records import Run
-from ..validation import validate_initial_model
 
 MAX_PLAN_BYTES = 256 << 10
 

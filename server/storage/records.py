@@ -10,8 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
-from typing import Any, Literal
+from typing import Any
 
+from ...core.notice import Notice as Notice
 from ...plan import Plan, Protection
 from ...privacy.secagg.planning.fallback import replace_mode
 from ...protos.messages import Phase
@@ -57,21 +58,6 @@ class Verdict(StrEnum):
     REFUSED = "refused"  # the site declined or failed the assignment
     ABSENT = "absent"  # the site timed out
     LATE = "late"  # the response arrived after the round closed
-
-
-@dataclass(frozen=True, slots=True)
-class Notice:
-    """A statement or warning about a run, shown once per ``code``.
-
-    A recorded notice keeps the text of its first occurrence, in ``round`` (0 if outside any round). ``num_rounds``
-    counts the rounds in which it occurred.
-    """
-
-    code: str
-    text: str
-    level: Literal["info", "warning"] = "warning"
-    round: int = 0
-    num_rounds: int = 0
 
 
 @dataclass(frozen=True, slots=True)

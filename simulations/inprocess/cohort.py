@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from ...errors import ConfigError
 from ...plan import Plan
-from ...server.rounds.sampling import sample_uniform
+from ...planning.sampling import sample_uniform
 
 
 def sample_cohort(plan: Plan, sites: Collection[str], round: int) -> tuple[str, ...]:

@@ -14,7 +14,7 @@ from ...client_sdk.gossip.model_store import flatten_model, unflatten_model
 from ...client_sdk.task import LocalResult, Task
 from ...modelfile import Model
 from ...plan import Plan
-from ...server.validation import validate_gossip_plan
+from ...planning.validation import validate_gossip_plan
 from .executors import TaskExecutor
 
 

@@ -28,13 +28,13 @@ from ...core.files import disable_fsync, private_folder
 from ...errors import ConfigError, Deadlock, NotFound, ServerUnreachable, TaskFailed
 from ...modelfile import Model, ModelFile, round_sha256, write_model
 from ...plan import Plan
+from ...planning.validation import prepare_plan, validate_initial_model
 from ...protos.messages import Outcome, Phase, Release, Work
 from ...server.config import Aggregation, ServerConfig, ServerHome
 from ...server.rounds.peers import list_merged
 from ...server.storage.bases import scratch_files, split_model
 from ...server.storage.blobs import WrittenFile
 from ...server.storage.records import Run, RunState
-from ...server.validation import prepare_plan, validate_initial_model
 from ...site_state import SiteState
 from .fleet import INSTANT_FLEET, Fleet
 from .loop import LoopClock, VirtualLoop, run_virtually

@@ -14,7 +14,7 @@ from foedus.client_sdk.algorithm.consent import find_objection
 from foedus.client_sdk.task import train_model
 from foedus.errors import ConfigError
 from foedus.plan import AlgorithmPlan, LocalTraining, Plan
-from foedus.server.validation import validate_plan
+from foedus.planning.validation import validate_plan
 from foedus.simulations.task_sequence import TaskSequence
 from foedus.simulations.task_wrapper import TaskWrapper
 from foedus.simulations.virtual.fleet import INSTANT_FLEET

@@ -11,7 +11,7 @@ import quadratic_task
 from foedus.algorithms.fednova import count_effective_steps
 from foedus.errors import ConfigError
 from foedus.plan import LocalTraining, Plan
-from foedus.server.plan_check.check import require_runnable
+from foedus.planning.check.verdict import require_runnable
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from quadratic_task import DIMENSIONS, draw_site, make_sites, solve
 

@@ -46,7 +46,7 @@ def test_no_module_reuses_an_old_path():
     [
         ("import foedus.aggregators.krum", "foedus.aggregators.krum.Krum", "aggregators.rules.krum:Krum"),
         ("from foedus import configuration", "configuration.load", "core.configuration:load"),
-        ("from foedus.server.judging import *", "require_coherent", "server.validation:validate_plan"),
+        ("from foedus.server.judging import *", "require_coherent", "planning.validation:validate_plan"),
         ("from foedus.protos.pace import *", "Pace", "protos.pace:ChunkSizer"),
         ("from foedus.client_sdk.private import clipper", "clipper.Clipper", "client_sdk.dpsgd.clipper:Clipper"),
     ],

@@ -18,11 +18,11 @@ from foedus.core.toml_parser import MAX_DEPTH, parse_toml
 from foedus.errors import ConfigError
 from foedus.modelfile import ModelFile
 from foedus.plan import Plan
+from foedus.planning.validation import prepare_plan
 from foedus.privacy.analytics.query import Query
 from foedus.protos.invitation import Invitation, read_invitation
 from foedus.server.commands.roster_signing import read_roster_key
 from foedus.server.config import ServerConfig
-from foedus.server.validation import prepare_plan
 from foedus.simulations.scenarios.settings import read_scenario
 
 PLAN = 'name = "trial"\ntask = "toy"\nrounds = 4  # größer\n\n[training]\nepochs = 1\n'

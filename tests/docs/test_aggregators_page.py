@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from foedus.aggregators import registry as lookup
 from foedus.plan import AggregatorPlan, Plan
+from foedus.planning.validation import validate_plan
 from foedus.server.config import Reputation
-from foedus.server.validation import validate_plan
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "robust-aggregation.md").read_text()
 ROWS = {

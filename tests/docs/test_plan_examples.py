@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from foedus.plan import Plan
-from foedus.server.validation import validate_plan
+from foedus.planning.validation import validate_plan
 
 GUIDES = Path(__file__).resolve().parents[2] / "docs" / "guides"
 BASE = {"name": "n", "task": "t", "rounds": 10, "training": {"steps": 1}, "cohort": {"minimum": 5}}

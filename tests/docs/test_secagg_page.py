@@ -9,7 +9,7 @@ from pathlib import Path
 from foedus.client_sdk.policy import Policy, SecAggSettings
 from foedus.committee.limits import RULES, TRUST_MODEL
 from foedus.plan import Plan, SecureAggregation
-from foedus.server.plan_check.check import check_plan
+from foedus.planning.check.verdict import check_plan
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGE = (DOCS / "guides" / "secure-aggregation.md").read_text()

@@ -6,7 +6,7 @@ import pytest
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
-from foedus.server.validation import validate_plan
+from foedus.planning.validation import validate_plan
 
 GOSSIP = {
     "name": "heart",

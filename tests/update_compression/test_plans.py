@@ -15,10 +15,10 @@ from foedus.client_sdk.rounds.policy_check import check_assignment
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Compression, LocalTraining, Plan
+from foedus.planning.check.verdict import Blocked, check_plan
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256
 from foedus.protos.messages import Assignment, ModelPatch, Phase, Work
-from foedus.server.plan_check.check import Blocked, check_plan
 from foedus.update_compression import list_codecs
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "compression.md"

@@ -7,7 +7,7 @@ import pytest
 from faulty_sites import deals_shares_of_another_seed, masks_another_update_than_it_sketches
 from foedus.layout import infer_layout
 from foedus.modelfile import Model
-from foedus.server.plan_check.check import check_plan
+from foedus.planning.check.verdict import check_plan
 from loopback import plan
 from real_sites import enrolled, serving
 from secure_trial import secure_trial

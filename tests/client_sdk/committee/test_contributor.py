@@ -14,9 +14,9 @@ from foedus.client_sdk.ledger.entries import Charge
 from foedus.committee.protocol.descriptor import Stage
 from foedus.errors import ConnectionFailed, StaleRound
 from foedus.plan import Buffer, Gossip
+from foedus.planning.staleness import tabulate_staleness_weights
 from foedus.privacy.events import NoiselessRelease
 from foedus.protos.messages import Outcome, Peers, Phase, Ready, Release
-from foedus.server.model_update.staleness import tabulate_staleness_weights
 
 STEP = 2.0**-18  # of 16 bits in the range ±2^-3
 MIXED = STRICT + "secure.mixed_models = true\n"

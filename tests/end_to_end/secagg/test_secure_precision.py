@@ -7,7 +7,7 @@ import pytest
 from foedus.client_sdk import session
 from foedus.layout import Role, infer_layout
 from foedus.modelfile import Model
-from foedus.server.notice_sources.precision import check_plan_precision
+from foedus.planning.notices.secagg import check_plan_precision
 from loopback import plan
 from real_sites import enrolled, serving
 from secure_trial import secure_trial

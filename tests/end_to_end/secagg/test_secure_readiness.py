@@ -10,12 +10,12 @@ from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
 from foedus.plan import AggregatorPlan, Buffer, Cohort, SecureAggregation
+from foedus.planning.staleness import discount
+from foedus.planning.validation import validate_plan
 from foedus.protos.assignments import work_from_pb
 from foedus.protos.messages import Phase, Ready, Work
 from foedus.protos.v1 import common_pb2
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.model_update.staleness import discount
-from foedus.server.validation import validate_plan
 from real_sites import serving
 from secure_trial import VALUES, secure_plan, secure_trial
 

@@ -9,12 +9,12 @@ import pytest
 from foedus.errors import ConfigError
 from foedus.layout import infer_layout
 from foedus.modelfile import Model
+from foedus.planning.sampling import SampledCohort
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import session_pb2
 from foedus.server.commands.run_format import describe_run
 from foedus.server.coordinators import dp_step as noised_step
 from foedus.server.coordinators import opening
-from foedus.server.rounds.sampling import SampledCohort
 from foedus.server.storage.noise import load_noise_secrets
 from loopback import loopback, plan, typed, update_bytes
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 from foedus.plan import ExamplePrivacy, PrivacyPlan
+from foedus.planning.notices.secagg import describe_protection
 from foedus.privacy.accounting.run_account import attach_budget, compose_round
 from foedus.privacy.events import Gaussian
 from foedus.privacy.guarantee import Guarantee
 from foedus.protos.v1.operations_pb2 import Run
 from foedus.server.commands.run_format import describe_privacy, read_guarantees
-from foedus.server.notice_sources.secagg import describe_protection
 from loopback import plan
 
 

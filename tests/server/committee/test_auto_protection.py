@@ -8,7 +8,7 @@ import pytest
 from committee_task import assert_close, follow
 from foedus.core.configuration import validate
 from foedus.plan import Plan
-from foedus.server.plan_check.check import check_plan
+from foedus.planning.check.verdict import check_plan
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,8 @@ from foedus.aggregators.compute.engine import combine
 from foedus.aggregators.compute.rows import ArrayRows
 from foedus.errors import ConfigError
 from foedus.plan import Buffer
-from foedus.server.model_update.staleness import discount, staleness_weight
-from foedus.server.validation import validate_plan
+from foedus.planning.staleness import discount, staleness_weight
+from foedus.planning.validation import validate_plan
 from loopback import plan
 
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 2}, "cohort": {}}

@@ -10,14 +10,8 @@ from collections import Counter
 
 import pytest
 from foedus.plan import Cohort
-from foedus.server.rounds.sampling import (
-    SampledCohort,
-    aggregate_metrics,
-    median_metrics,
-    sample_poisson,
-    sample_uniform,
-    weighted_mean,
-)
+from foedus.planning.sampling import SampledCohort, sample_poisson, sample_uniform
+from foedus.server.rounds.sampling import aggregate_metrics, median_metrics, weighted_mean
 from hypothesis import given
 from hypothesis import strategies as st
 from loopback import plan

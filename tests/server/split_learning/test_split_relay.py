@@ -11,12 +11,12 @@ from foedus.client_sdk.committee.links import RpcLink
 from foedus.client_sdk.split_learning.link import LINK
 from foedus.errors import AccessDenied, ConfigError, ConnectionFailed, ProtocolError, StaleRound
 from foedus.plan import Plan
+from foedus.planning.validation import validate_plan
 from foedus.protos.assignments import assignment_from_pb
 from foedus.protos.chunks import decode_split_message
 from foedus.protos.messages import SPLIT_LEARNING, SPLIT_WORKER, Hello, TaskOffer
 from foedus.protos.v1 import common_pb2, split_pb2, transfer_pb2
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.validation import validate_plan
 from loopback import CODE, TASK, loopback, plan, update_bytes
 
 SPLIT = {"cut": "1", "worker": "big"}

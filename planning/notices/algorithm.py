@@ -7,11 +7,11 @@ from contextlib import suppress
 
 from ...algorithms.description import describe_algorithm, describe_effects
 from ...algorithms.registry import algorithm_for
+from ...core.notice import Notice
 from ...errors import ConfigError
 from ...plan import Plan
 from ...protos.features import describe_missing_features
 from ...protos.messages import Hello
-from ..storage.records import Notice
 
 
 def state_algorithm(plan: Plan) -> Iterator[Notice]:

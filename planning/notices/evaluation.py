@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from ...core.metric_direction import infer_goal, needs_whole_dataset
+from ...core.notice import Notice
 from ...errors import ConfigError
 from ...plan import Plan
-from ..storage.records import Notice
 
 
 def validate_evaluation(plan: Plan) -> None:
@@ -75,3 +75,20 @@ def check_bounds(plan: Plan, metrics: Mapping[str, float]) -> Iterator[Notice]:
             "Widen evaluation.privacy.bounds if single examples can exceed them."
         )
         yield Notice("evaluation_near_bound", text)
+
+
+def describe_direction(plan: Plan) -> Iterator[Notice]:
+    """State whether lower or higher values are better, as a warning if that is only an assumption."""
+    evaluation = plan.evaluation
+    if not evaluation.every:
+        return
+    better = "higher" if evaluation.larger_is_better else "lower"
+    text = f"metric {evaluation.metric!r}: {better} is better"
+    if evaluation.target is not None:
+        text += f", and the run ends at {evaluation.target:g} or {better}"
+    if evaluation.goal or infer_goal(evaluation.metric):
+        source = "set by evaluation.goal" if evaluation.goal else "inferred from the name"
+        yield Notice("metric_direction", f"{text} ({source})", "info")
+    else:
+        fix = 'set goal = "min" or "max" under [evaluation]'
+        yield Notice("metric_direction", f"{text} (assumed, because it cannot be inferred from the name); {fix}")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from ...core.notice import Notice
 from ...plan import Plan
 from ...update_compression.random_k import RandomK
-from ..storage.records import Notice
 
 LOSS_GROWTH = 2.0  # the factor above its minimum at which the loss counts as diverging
 

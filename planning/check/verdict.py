@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from ...core.configuration import validate, validate_json
+from ...core.notice import Notice
 from ...errors import ConfigError
 from ...layout import Layout
 from ...plan import Plan
-from ..notice_sources.secagg import describe_submission
-from ..notices import PLAN_SOURCES
-from ..storage.records import Notice
+from ..notices.secagg import describe_submission
+from ..notices.sources import PLAN_SOURCES
 from ..validation import fit_plan, prepare_plan, validate_layout
 from .disclosure import describe_disclosure, find_strict_refusal
 from .nearest import NearestPlan, find_nearest

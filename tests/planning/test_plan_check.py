@@ -13,14 +13,14 @@ from foedus.client_sdk.policy import Policy
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, PolicyRefused
 from foedus.plan import PROTECTIONS, Plan
+from foedus.planning.check.disclosure import DP_SGD_EPSILON
+from foedus.planning.check.nearest import apply_changes
+from foedus.planning.check.outline import STRICT_LIMITS, choose_default_limits, make_flat_layout
+from foedus.planning.check.verdict import Blocked, Runnable, check_plan
+from foedus.planning.validation import prepare_plan
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
 from foedus.protos.status import from_rpc_error
-from foedus.server.plan_check.check import Blocked, Runnable, check_plan
-from foedus.server.plan_check.disclosure import DP_SGD_EPSILON
-from foedus.server.plan_check.nearest import apply_changes
-from foedus.server.plan_check.outline import STRICT_LIMITS, choose_default_limits, make_flat_layout
-from foedus.server.validation import prepare_plan
 from loopback import loopback, toy_model
 from secure_trial import secure_trial
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...algorithms.personalised import find_personal
+from ...core.notice import Notice
 from ...errors import ConfigError
 from ...plan import Plan
-from ..storage.records import Notice
 
 
 def describe_personalisation(plan: Plan) -> Iterator[Notice]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ...core.notice import Notice
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ...privacy.secagg.planning.session import is_example_weighted
 from ...privacy.secagg.protocol.share_sizes import UNEQUAL_RULES
-from ..storage.records import Notice
 from .committee import check_exposure, describe_committee
 
 VISIBLE_TO_SERVER = {  # what the server learns about the updates in each mode
@@ -110,3 +110,23 @@ def describe_cohort_changes(submitted: Plan, accepted: Plan) -> Iterator[Notice]
     if changes:
         text = f"Secure aggregation needs at least three sites in the same round. Changed {', '.join(changes)}."
         yield Notice("secagg_plan_adjusted", text)
+
+
+def check_plan_precision(plan: Plan) -> Iterator[Notice]:
+    """Report the differences from plain FedAvg that follow from the plan alone."""
+    if plan.protection in ("none", "committee") or plan.site_privacy is not None:
+        return
+    if plan.aggregator.name == "mean" and plan.aggregator.weighting is None and not is_example_weighted(plan):
+        cause = "secure.noise" if plan.protection == "masks" else f"protection {plan.protection!r}"
+        yield Notice(
+            "secagg_equal_weights",
+            f"with {cause}, sites are not weighted by their example counts; set aggregator.weighting = "
+            '"uniform" to confirm',
+        )
+    if plan.secure.noise != "none":
+        yield Notice(
+            "secagg_clipping_unreported",
+            f"distributed DP clips updates to norm {plan.secure.clip_norm:g} (secure.clip_norm); sites do not "
+            "report whether they clipped, because the guarantee would not cover that",
+            "info",
+        )

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from ..aggregators.registry import aggregator_for
 from ..algorithms.personalised import add_global_metrics
+from ..algorithms.registry import algorithm_for
 from ..algorithms.validation import fit_algorithm, validate_algorithm, validate_algorithm_model
 from ..committee.planning import fit_cohort_to_committee, validate_committee_plan
 from ..errors import ConfigError, FoedusError, TooFewUpdates
@@ -19,9 +20,8 @@ from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quo
 from ..privacy.secagg.planning.validation import min_rule_inputs, validate_secagg_model, validate_secagg_plan
 from ..update_compression.uploads import shrink_layout
 from ..update_compression.validation import validate_compression
-from .model_update.algorithm_step import validate_server_half
-from .model_update.staleness import tabulate_staleness_weights
-from .notice_sources.evaluation import validate_evaluation
+from .notices.evaluation import validate_evaluation
+from .staleness import tabulate_staleness_weights
 
 MAX_COUNT = (1 << 32) - 1  # counts are sent to the sites as uint32
 _SAMPLING_KEYS = ("fraction", "count", "over_selection", "late")
@@ -242,3 +242,14 @@ def validate_split_plan(plan: Plan) -> None:
     )
     if reasons := [reason for unsupported, reason in checks if unsupported]:
         raise ConfigError(f"invalid plan for split learning: {'. Also, '.join(reasons)}")
+
+
+def validate_server_half(plan: Plan) -> None:
+    """Raise ConfigError if the aggregation rule keeps state, whose place the algorithm's server half needs."""
+    algorithm = algorithm_for(plan.algorithm)
+    if algorithm and algorithm.has_server_half() and aggregator_for(plan.aggregator).rule.reference != "none":
+        raise ConfigError(
+            f"algorithm {algorithm.name!r} cannot be combined with aggregator {plan.aggregator.name!r}: the rule "
+            "compares updates with a reference or with earlier rounds, which the algorithm's server half does not keep",
+            hint='use a rule such as "median" or "multi-krum", or choose another algorithm',
+        )

@@ -12,8 +12,8 @@ from ...committee.limits import (
     find_exposure,
 )
 from ...committee.planning import count_lowest_quorum
+from ...core.notice import Notice
 from ...plan import Plan, SecureAggregation
-from ..storage.records import Notice
 
 _POOLING_KEYS = ("colluders", "min_honest")  # of [secure]; they apply to masked evaluation metrics
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...plan import Buffer
-from ...privacy.secagg.parameters.descriptor import FRESH_WEIGHT
+from ..plan import Buffer
+from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT
 
 
 def staleness_weight(buffer: Buffer, delay: int) -> float:

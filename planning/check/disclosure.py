@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...committee.limits import DISTANCE_RULES, find_exposure
 from ...plan import Gossip
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from ..notice_sources.secagg import VISIBLE_TO_SERVER
+from ..notices.secagg import VISIBLE_TO_SERVER
 from .outline import STRICT_LIMITS, RoundOutline, find_refusal
 
 DP_SGD_EPSILON = 10.0  # default of committee.dp_sgd_epsilon in a site's policy

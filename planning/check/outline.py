@@ -18,7 +18,7 @@ from ...privacy.secagg.parameters.descriptor import FRESH_WEIGHT, Mode, Noise, S
 from ...privacy.secagg.planning.session import MODES, build_session, count_averaged_buffers
 from ...privacy.secagg.planning.validation import count_selected
 from ...update_compression.uploads import shrink_layout
-from ..rounds.sampling import sample_uniform
+from ..sampling import sample_uniform
 
 STRICT_LIMITS = SumPolicy(modes=frozenset(Mode))  # of a site that requires secure aggregation and sets nothing else
 

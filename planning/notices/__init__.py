@@ -1,0 +1,1 @@
+"""Statements and warnings that follow from a plan."""

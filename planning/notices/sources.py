@@ -1,0 +1,34 @@
+"""The notices that follow from a plan alone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from ...core.notice import Notice
+from ...plan import Plan
+from .algorithm import check_algorithm, state_algorithm
+from .compression import check_norm_bounds, check_rounds
+from .evaluation import describe_direction, describe_evaluation
+from .personal import describe_personalisation
+from .robustness import check_rule_under_dp_sgd, check_single_site_abort
+from .secagg import check_plan_precision, describe_protection
+
+# Sources run whenever a run is shown, so they must be cheap.
+PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
+    state_algorithm,
+    check_algorithm,
+    describe_protection,
+    check_single_site_abort,
+    check_rule_under_dp_sgd,
+    describe_evaluation,
+    describe_personalisation,
+    describe_direction,
+    check_plan_precision,
+    check_norm_bounds,
+    check_rounds,
+)
+
+
+def list_plan_notices(plan: Plan) -> list[Notice]:
+    """Return the statements and warnings about a fitted plan."""
+    return [notice for source in PLAN_SOURCES for notice in source(plan)]
