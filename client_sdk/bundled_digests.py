@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-# The digests of each package: released ones first, the current one last. Replace the last after editing a package.
+# The digests of each package: those of 0.1.0 and 0.2.0, then the current one if the package was edited since.
 DIGESTS = {
     "foedus.examples.heart": (
         "0cefb0be07ba1a1581dd00cbca00abd58f223b9916327f00458c694c694448a4",

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from browser import find_chromium
-from release import has_history
+from release import V0_1
 from services import find_program
 
 pytestmark = pytest.mark.slow
@@ -82,7 +82,7 @@ def test_server_load_is_measured_beside_the_release() -> None:
     current = measured["current, 12 sites"]
     assert current["open_files"] > 12
     assert min(current["seconds"], current["peak_mb"]) > 0
-    if has_history():
+    if V0_1.is_in_history():
         assert current["ratio_to_limit"] == current["seconds"] / measured["0.1.0, 12 sites"]["seconds"]
 
 

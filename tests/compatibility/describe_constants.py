@@ -17,7 +17,8 @@ from foedus.privacy.events import Event
 from foedus.protos.config_digest import config_sha256, training_sha256
 from foedus.protos.messages import Assignment, Phase, Work
 
-PACKAGES = ("aggregators", "client_sdk", "core", "privacy", "protos", "server", "simulations")
+ROOT = Path(foedus.__file__).parent
+PACKAGES = [path.parent for path in ROOT.glob("*/__init__.py") if path.parent.name not in ("benchmarks", "examples")]
 
 
 def templates(node):
@@ -54,7 +55,7 @@ def names_in(node):
 
 def describe_source():
     for package in PACKAGES:
-        for path in Path(foedus.__file__).with_name(package).rglob("*.py"):
+        for path in package.rglob("*.py"):
             text = path.read_text(encoding="utf-8")
             if re.search("foedus[/_]|fl-sa/|PROTOCOL|derive|log_event|publish", text):
                 yield from ((name, "") for node in ast.walk(ast.parse(text)) for name in names_in(node))

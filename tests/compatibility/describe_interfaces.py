@@ -1,7 +1,7 @@
 """Print the Python API, command line and TOML formats of the importable foedus as JSON.
 
-Usage: ``python describe_interfaces.py MODULE:NAME...``. The script runs under both the release and the current code,
-so it uses the released import paths only.
+Usage: ``python describe_interfaces.py MODULE:NAME...``. The script runs under every release and the current code,
+so it uses the import paths of 0.1.0.
 """
 
 import ast
@@ -16,6 +16,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 
 import click
+import foedus
 from pydantic import BaseModel
 
 FORMATS = {
@@ -26,6 +27,8 @@ FORMATS = {
     "site": "foedus.client_sdk.config:SiteConfig",
     "policy": "foedus.client_sdk.policy:Policy",
 }
+if Path(foedus.__file__).with_name("tabular").is_dir():  # since 0.2.0
+    FORMATS["tabular-plan"] = "foedus.tabular.plan:TabularPlan"
 SPECIAL_METHODS = {f"__{name}__" for name in ("call", "len", "iter", "getitem", "enter", "exit", "aenter", "aexit")}
 
 

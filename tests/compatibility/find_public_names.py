@@ -1,7 +1,8 @@
-"""Print the public names of the release, one ``module:name`` per line. ``record.py`` runs this under the release.
+"""Print the public names of a release, one ``module:name`` per line. ``record.py`` runs this under the release.
 
-A name is public if it is in an ``__all__`` list, is used by the documentation, examples or deployment files, is an
-error class or stored type, or appears in the signatures or fields of another public name.
+A name is public if it is in an ``__all__`` list, is used by the documentation, examples, templates or deployment
+files, is an error class or stored type, or appears in the signatures or fields of another public name. A class that
+only the design pages or a docstring mention is internal.
 """
 
 import ast
@@ -18,6 +19,7 @@ import foedus
 from describe_interfaces import FORMATS, allow_missing_flower, is_ours
 
 ROOT = Path(foedus.__file__).parent
+REFERENCE = ROOT / "docs/reference/python-api.md"
 FILES = {
     ".".join(("foedus", *path.relative_to(ROOT).with_suffix("").parts)).removesuffix(".__init__"): path
     for path in sorted(ROOT.rglob("*.py"))
@@ -46,6 +48,7 @@ OTHERS = (
 )
 # The protocol description names these classes to guide auditors through the source, not as an API.
 INTERNALS = ("foedus.privacy.secagg", "foedus.privacy.sharing")
+APPLICATIONS = ("foedus.examples.flower", "foedus.deploy", "foedus.docs", "foedus.templates.")  # not libraries
 
 
 @cache
@@ -81,13 +84,31 @@ def imports(module):
 
 def used_by_examples():
     for module in FILES:
-        if module.startswith(("foedus.examples", "foedus.deploy")):
+        if module.startswith(("foedus.examples", "foedus.deploy", "foedus.templates")):
             for alias, (source, name) in imports(module).items():
                 if source.startswith("foedus.examples"):
                     continue
                 yield source, name
                 for attribute in re.findall(rf"\b{alias}\.(\w+)", FILES[module].read_text()):
                     yield f"{source}.{name}", attribute
+
+
+def listed_in_reference():
+    """Yield the names on the generated page of the Python API, which 0.1.0 lacks."""
+    text = REFERENCE.read_text() if REFERENCE.exists() else ""
+    for level, name in re.findall(r"^(##|###) `([\w.]+)`", text, re.MULTILINE):
+        if level == "##":
+            module = name
+        else:
+            yield module, name
+
+
+def locate(module, name):
+    """Return the module that defines a name in this release, given its path in an earlier one."""
+    if module in FILES and name in definitions(module):
+        return module, name
+    value = resolve_name(f"{module}:{name}")
+    return (value.__module__, value.__name__) if is_ours(value) and hasattr(value, "__name__") else (module, name)
 
 
 def used_by_documentation():
@@ -103,7 +124,7 @@ def used_by_documentation():
         for dotted in re.findall(r"\bfoedus(?:[.:]\w+)+", text):
             parts = re.split("[.:]", dotted)
             yield from ((".".join(parts[:end]), parts[end]) for end in range(1, len(parts)))
-        if path.suffix != ".md":
+        if path.suffix != ".md" or path.is_relative_to(ROOT / "docs/design") or path == REFERENCE:
             continue
         for word in set(re.findall(r"`([A-Za-z]\w+)[`(.]", text)):
             owners = [module for module in FILES if word in definitions(module)]
@@ -113,17 +134,21 @@ def used_by_documentation():
                     yield module, word
 
 
+def find_file(module):
+    return Path(importlib.import_module(f"foedus.{module}").__file__)
+
+
 def declared():
-    for module in FILES:
-        short = module.removeprefix("foedus.")
+    whole, with_enums = ({find_file(short) for short in group} for group in (WHOLE_MODULES, STORED_ENUMS))
+    for module, file in FILES.items():
         if "__all__" in definitions(module):
             yield from ((module, name) for name in importlib.import_module(module).__all__)
         for name, node in definitions(module).items():
-            if short in WHOLE_MODULES and isinstance(node, ast.ClassDef):
+            if file in whole and isinstance(node, ast.ClassDef):
                 yield module, name
-            if short in STORED_ENUMS and isinstance(resolve_name(f"{module}:{name}"), enum.EnumType):
+            if file in with_enums and isinstance(resolve_name(f"{module}:{name}"), enum.EnumType):
                 yield module, name
-    yield from (tuple(path.split(":")) for path in (*OTHERS, *FORMATS.values()))
+    yield from (locate(*path.split(":")) for path in (*OTHERS, *FORMATS.values()))
 
 
 def annotations(node):
@@ -142,12 +167,12 @@ def annotations(node):
 
 
 def find_public_names():
-    pending, public = [*declared(), *used_by_examples(), *used_by_documentation()], set()
+    pending, public = [*declared(), *listed_in_reference(), *used_by_examples(), *used_by_documentation()], set()
     while pending:
         module, name = pending.pop()
         if (module, name) in public or module not in FILES or f"{module}.{name}" in FILES:
             continue
-        if module.startswith(("foedus.examples.flower", "foedus.deploy")):  # applications, not libraries
+        if module.startswith(APPLICATIONS):
             continue
         if name in definitions(module):
             for expression in filter(None, annotations(definitions(module)[name])):

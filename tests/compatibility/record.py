@@ -1,6 +1,6 @@
-"""Record the files in ``release/`` by running the release, which is exported from the git history.
+"""Record the files in ``releases/RELEASE`` by running that release, which is exported from the git history.
 
-Usage: ``PYTHONPATH=tests/support python tests/compatibility/record.py [PART...]``
+Usage: ``PYTHONPATH=tests/support python tests/compatibility/record.py RELEASE [PART...]``
 """
 
 import json
@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from release import RECORDED, export_release, write_snapshot
+from release import RELEASES
 
 HERE = Path(__file__).resolve().parent
 BUNDLED_TASKS = (
@@ -16,35 +16,45 @@ BUNDLED_TASKS = (
     "foedus.examples.shakespeare.task:task_for",
     "foedus.simulations.datasets.classifier:classifier",
 )
+NOT_MODULES = ("foedus.deploy.", "foedus.docs.", "foedus.examples.flower", "foedus.templates.")
 
 
-def record_interfaces(release, folder):
-    names = release.python(HERE / "find_public_names.py").split()
-    for name, items in json.loads(release.python(HERE / "describe_interfaces.py", *names)).items():
-        write_snapshot(name, items)
+def record_interfaces(release, code, folder):
+    names = code.python(HERE / "find_public_names.py").split()
+    for name, items in json.loads(code.python(HERE / "describe_interfaces.py", *names)).items():
+        release.write_snapshot(name, items)
 
 
-def record_constants(release, folder):
-    write_snapshot("constants", json.loads(release.python(HERE / "describe_constants.py")))
+def record_modules(release, code, folder):
+    paths = (path.relative_to(code.path).with_suffix("") for path in code.path.glob("foedus/**/*.py"))
+    modules = (".".join(path.parts).removesuffix(".__init__") for path in paths)
+    release.write_snapshot("modules", {module: "" for module in modules if not module.startswith(NOT_MODULES)})
 
 
-def record_task_digests(release, folder):
+def record_constants(release, code, folder):
+    release.write_snapshot("constants", json.loads(code.python(HERE / "describe_constants.py")))
+
+
+def record_task_digests(release, code, folder):
     outputs = {
-        task: release.python("-m", "foedus", "task", "digest", task, "--json", cwd=folder) for task in BUNDLED_TASKS
+        task: code.python("-m", "foedus", "task", "digest", task, "--json", cwd=folder) for task in BUNDLED_TASKS
     }
-    write_snapshot("tasks", {task: json.loads(output)["data"]["code_sha256"] for task, output in outputs.items()})
+    release.write_snapshot(
+        "tasks", {task: json.loads(output)["data"]["code_sha256"] for task, output in outputs.items()}
+    )
 
 
-def record_json(release, folder):
-    write_snapshot("json", json.loads(release.python(HERE / "describe_json.py", cwd=folder)))
+def record_json(release, code, folder):
+    release.write_snapshot("json", json.loads(code.python(HERE / "describe_json.py", cwd=folder)))
 
 
-def record_homes(release, folder):
-    release.python(HERE / "write_homes.py", RECORDED / "homes.tar.xz", cwd=folder)
+def record_homes(release, code, folder):
+    code.python(HERE / "write_homes.py", release.recorded / "homes.tar.xz", cwd=folder)
 
 
 PARTS = {
     "interfaces": record_interfaces,
+    "modules": record_modules,
     "constants": record_constants,
     "tasks": record_task_digests,
     "json": record_json,
@@ -52,8 +62,9 @@ PARTS = {
 }
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as code:
-        release = export_release(Path(code))
-        for part in sys.argv[1:] or PARTS:
+    release = RELEASES[sys.argv[1]]
+    with tempfile.TemporaryDirectory() as exported:
+        code = release.export(Path(exported))
+        for part in sys.argv[2:] or PARTS:
             with tempfile.TemporaryDirectory() as folder:
-                PARTS[part](release, Path(folder))
+                PARTS[part](release, code, Path(folder))

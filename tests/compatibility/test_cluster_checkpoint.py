@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-from release import CURRENT, export_release, has_history
+from release import CURRENT, V0_1
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not has_history(), reason="needs the git history")]
+pytestmark = pytest.mark.slow
 STEPS = 8
 
 TASK = """
@@ -65,7 +65,7 @@ with contextlib.suppress(InterruptedError):
 
 
 def test_a_pipeline_resumes_from_a_checkpoint_of_the_release(tmp_path, tmp_path_factory):
-    release = export_release(tmp_path_factory.mktemp("release"))
+    release = V0_1.export(tmp_path_factory.mktemp("release"))
     (tmp_path / "tied.py").write_text(TASK)
     (tmp_path / "stop").touch()
     release.python("-P", "-c", CLIENT, tmp_path)

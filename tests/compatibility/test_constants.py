@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from foedus.client_sdk.policy import Policy
-from release import read_snapshot
+from release import each_release
 from release_federation import invoke
 
 
@@ -15,15 +15,17 @@ def current():
     return runpy.run_path(str(Path(__file__).with_name("describe_constants.py")))["describe_constants"]()
 
 
+@each_release
 @pytest.mark.parametrize("kind", ["digest", "error", "event", "key-label", "label", "ledger", "metric"])
-def test_released_constants_are_unchanged(current, kind):
-    released = {item: value for item, value in read_snapshot("constants").items() if item.startswith(f"{kind} ")}
+def test_released_constants_are_unchanged(current, kind, release):
+    constants = release.read_snapshot("constants")
+    released = {item: value for item, value in constants.items() if item.startswith(f"{kind} ")}
     assert released
     assert {item: current.get(item) for item in released} == released
 
 
-@pytest.mark.parametrize("task", read_snapshot("tasks"))
-def test_released_pin_allows_bundled_task(task):
-    digest = json.loads(invoke("task", "digest", task, "--json"))["data"]["code_sha256"]
-    policy = Policy(tasks={"bundled": {"code_sha256": read_snapshot("tasks")[task]}})
-    assert policy.tasks["bundled"].allows(digest)
+@each_release
+def test_released_pins_allow_the_bundled_tasks(release):
+    for task, pin in release.read_snapshot("tasks").items():
+        digest = json.loads(invoke("task", "digest", task, "--json"))["data"]["code_sha256"]
+        assert Policy(tasks={"bundled": {"code_sha256": pin}}).tasks["bundled"].allows(digest), task

@@ -5,7 +5,7 @@ from functools import partial
 import numpy as np
 import pytest
 from foedus.server.config import ServerHome
-from release import COMMIT, Version, export_release, has_history
+from release import V0_1, Version
 from release_federation import MASKS, Federation, reference_model
 
 pytestmark = pytest.mark.slow
@@ -14,9 +14,7 @@ FEDADAM = 'server_optimizer = { name = "fedadam" }'
 
 
 def test_extension_equals_a_longer_run_of_the_release(tmp_path_factory):
-    if not has_history():
-        pytest.skip(f"needs commit {COMMIT} (release 0.1.0); run `git fetch --unshallow`")
-    release = export_release(tmp_path_factory.mktemp("release"))
+    release = V0_1.export(tmp_path_factory.mktemp("release"))
     with Federation(tmp_path_factory.mktemp("homes")) as federation:
         home = ServerHome(federation.folder / "server")
         home.database.unlink()  # the release cannot open the current schema

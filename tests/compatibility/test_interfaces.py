@@ -1,11 +1,12 @@
 """The released Python API, command line and TOML keys are still available, under the released names."""
 
+import importlib.util
 import inspect
 import json
 from pathlib import Path
 
 import pytest
-from release import CURRENT, read_snapshot
+from release import CURRENT, RELEASES, each_release
 
 # Deliberate changes, each listed in the changelog: item suffix -> (released text, current text).
 CHANGED_DEFAULTS = {
@@ -60,13 +61,27 @@ def is_compatible(released, current):
 
 @pytest.fixture(scope="module")
 def current():
-    names = [item for item in read_snapshot("python") if "." not in item.partition(":")[2]]
+    items = {item for release in RELEASES.values() for item in release.read_snapshot("python")}
+    names = sorted(item for item in items if "." not in item.partition(":")[2])
     return json.loads(CURRENT.python(Path(__file__).with_name("describe_interfaces.py"), *names))
 
 
+@each_release
+def test_released_modules_can_still_be_imported(release):
+    def exists(module):
+        try:
+            return importlib.util.find_spec(module) is not None
+        except ModuleNotFoundError as error:  # of a parent package, or of an optional dependency that it imports
+            return not error.name.startswith("foedus")
+
+    missing = [module for module in release.read_snapshot("modules") if not exists(module)]
+    assert not missing, "add these modules to _compat.txt"
+
+
+@each_release
 @pytest.mark.parametrize("interface", ["python", "cli", "toml"])
-def test_released_interface_is_still_available(current, interface):
-    released = read_snapshot(interface)
+def test_released_interface_is_still_available(current, interface, release):
+    released = release.read_snapshot(interface)
     assert len(released) > 100
     for suffix, change in CHANGED_DEFAULTS.items():
         released |= {item: text.replace(*change) for item, text in released.items() if item.endswith(suffix)}

@@ -4,7 +4,7 @@ import foedus
 import numpy as np
 import pytest
 from foedus.protos.v1.common_pb2 import PHASE_TRAIN
-from release import COMMIT, CURRENT, export_release, has_history
+from release import CURRENT, V0_1
 from release_federation import GOSSIP, MASKS, TASK, Federation, reference_model
 
 pytestmark = pytest.mark.slow
@@ -12,9 +12,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
-    if not has_history():
-        pytest.skip(f"needs commit {COMMIT} (release 0.1.0); run `git fetch --unshallow`")
-    return export_release(tmp_path_factory.mktemp("release"))
+    return V0_1.export(tmp_path_factory.mktemp("release"))
 
 
 def run_federation(folder, versions):

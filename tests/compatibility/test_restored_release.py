@@ -9,12 +9,12 @@ from contextlib import closing
 import numpy as np
 import pytest
 from foedus.errors import RunStateError
-from release import COMMIT, CURRENT, RECORDED, export_release, has_history
+from release import CURRENT, V0_1
 from release_federation import GOSSIP, MASKS, Federation, invoke, reference_model
 
 
 def test_a_released_home_is_restored_whole_and_unmigrated(tmp_path):
-    with tarfile.open(RECORDED / "homes.tar.xz") as archive:
+    with tarfile.open(V0_1.recorded / "homes.tar.xz") as archive:
         archive.extractall(tmp_path, filter="tar")
     old, new = tmp_path / "server", tmp_path / "new"
 
@@ -33,9 +33,7 @@ def test_a_released_home_is_restored_whole_and_unmigrated(tmp_path):
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
-    if not has_history():
-        pytest.skip(f"needs commit {COMMIT} (release 0.1.0); run `git fetch --unshallow`")
-    release = export_release(tmp_path_factory.mktemp("release"))
+    release = V0_1.export(tmp_path_factory.mktemp("release"))
     with Federation(tmp_path_factory.mktemp("restored")) as federation:
         federation.start_server()
         for index, version in enumerate([release] * 4 + [CURRENT]):

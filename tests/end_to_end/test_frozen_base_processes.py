@@ -15,7 +15,7 @@ from foedus.core.configuration import validate
 from foedus.modelfile import ModelFile
 from foedus.plan import Plan
 from frozen_task import BOUND_BYTES, EMBEDDING_BYTES, reference, save_pretrained, task_for
-from release import COMMIT, CURRENT, export_release, has_history
+from release import CURRENT, V0_1
 from release_federation import Federation
 
 pytestmark = pytest.mark.slow
@@ -107,9 +107,7 @@ def list_large_files(folder):
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
-    if not has_history():
-        pytest.skip(f"needs commit {COMMIT} (release 0.1.0); run `git fetch --unshallow`")
-    return export_release(tmp_path_factory.mktemp("release"))
+    return V0_1.export(tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from expiry import expire
 from foedus.cli import root
 from foedus.errors import CertificateExpired
-from release import COMMIT, export_release, has_history
+from release import V0_1
 from release_federation import MASKS, Federation, invoke, reference_model
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
@@ -19,9 +19,7 @@ KEPT = ("key.pem", "signing.pem", "roster-key.pub", "policy.toml", "site.toml")
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
-    if not has_history():
-        pytest.skip(f"needs commit {COMMIT} (release 0.1.0); run `git fetch --unshallow`")
-    return export_release(tmp_path_factory.mktemp("release"))
+    return V0_1.export(tmp_path_factory.mktemp("release"))
 
 
 def until(condition, seconds=120):

@@ -23,10 +23,7 @@ def test_the_wire_keeps_the_promise_of_the_last_release() -> None:
 def test_the_baseline_covers_every_schema() -> None:
     schemas = {path.name for path in compatibility.BASELINE.parent.glob("v1/*.proto")}
     assert {file.name.rsplit("/")[-1] for file in compatibility.current().file} == schemas
-    assert {file.name.rsplit("/")[-1] for file in compatibility.baseline().file} == schemas - {
-        "committee.proto",
-        "split.proto",
-    }  # unreleased
+    assert {file.name.rsplit("/")[-1] for file in compatibility.baseline().file} == schemas
 
 
 def message(described: FileDescriptorSet, name: str) -> DescriptorProto:

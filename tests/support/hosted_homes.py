@@ -19,7 +19,7 @@ from foedus.server.objects.client import ObjectClient
 from foedus.server.storage.runs import RunRecords
 from foedus.simulations.local import free_port
 from loopback import plan
-from release import RECORDED
+from release import V0_1
 
 MODEL = bytes(range(256)) * 40
 BLOB = f"blobs/{hashlib.sha256(MODEL).hexdigest()}"
@@ -52,7 +52,7 @@ def create_local_home(folder):
 
 def extract_released_homes(folder):
     """Extract the homes that release 0.1.0 left during a masked round, and replace their ports with free ones."""
-    with tarfile.open(RECORDED / "homes.tar.xz") as archive:
+    with tarfile.open(V0_1.recorded / "homes.tar.xz") as archive:
         archive.extractall(folder, filter="tar")
     address = re.compile(r"127\.0\.0\.1:\d+")
     moved = {old: f"127.0.0.1:{free_port()}" for old in address.findall((folder / "server/server.toml").read_text())}

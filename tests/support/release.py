@@ -1,4 +1,4 @@
-"""Run programs with the code of release 0.1.0, exported from the git history, or with the current code."""
+"""Run programs with the code of a release, exported from the git history, or with the current code."""
 
 import io
 import os
@@ -8,9 +8,9 @@ import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 
-COMMIT = "fdae260"
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
-RECORDED = ROOT / "tests" / "compatibility" / "release"
 
 
 @dataclass(frozen=True)
@@ -36,31 +36,47 @@ class Version:
 CURRENT = Version()
 
 
-def has_history():
-    """Return whether the release commit is available. Shallow clones and source archives lack it."""
-    try:
-        return subprocess.run(["git", "cat-file", "-e", COMMIT], cwd=ROOT, capture_output=True).returncode == 0
-    except FileNotFoundError:
-        return False
+@dataclass(frozen=True)
+class Release:
+    """A released version, and the files that ``tests/compatibility/record.py`` recorded from it."""
+
+    name: str
+    commit: str
+
+    @property
+    def recorded(self):
+        return ROOT / "tests" / "compatibility" / "releases" / self.name
+
+    def is_in_history(self):
+        """Return whether the commit is available. Shallow clones and source archives lack it."""
+        try:
+            return subprocess.run(["git", "cat-file", "-e", self.commit], cwd=ROOT, capture_output=True).returncode == 0
+        except FileNotFoundError:
+            return False
+
+    def export(self, folder):
+        """Export the code into ``folder`` and return it as a ``Version``. Skip the test if the commit is missing."""
+        if not self.is_in_history():
+            pytest.skip(f"needs commit {self.commit} (release {self.name}); run `git fetch --unshallow`")
+        command = ["git", "archive", "--prefix=foedus/", self.commit, ".", ":!tests", ":!benchmarks"]
+        with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=ROOT))) as archive:
+            archive.extractall(folder, filter="data")
+        version = Version(folder)
+        imported = version.python("-P", "-c", "import foedus.errors; print(foedus.errors.__file__)")
+        assert Path(imported.strip()).is_relative_to(folder), imported
+        return version
+
+    def read_snapshot(self, name):
+        """Read lines of the form ``item<TAB>description``. The description is optional."""
+        text = (self.recorded / f"{name}.tsv").read_text(encoding="utf-8")
+        return dict(line.partition("\t")[::2] for line in text.splitlines())
+
+    def write_snapshot(self, name, items):
+        lines = (f"{item}\t{description}".rstrip() + "\n" for item, description in sorted(items.items()))
+        (self.recorded / f"{name}.tsv").write_text("".join(lines), encoding="utf-8")
 
 
-def export_release(folder):
-    """Export the release into ``folder`` and check that its processes import that copy."""
-    command = ["git", "archive", "--prefix=foedus/", COMMIT, ".", ":!tests", ":!benchmarks"]
-    with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=ROOT))) as archive:
-        archive.extractall(folder, filter="data")
-    release = Version(folder)
-    imported = release.python("-P", "-c", "import foedus.errors; print(foedus.errors.__file__)")
-    assert Path(imported.strip()).is_relative_to(folder), imported
-    return release
-
-
-def read_snapshot(name):
-    """Read lines of the form ``item<TAB>description``. The description is optional."""
-    text = (RECORDED / f"{name}.tsv").read_text(encoding="utf-8")
-    return dict(line.partition("\t")[::2] for line in text.splitlines())
-
-
-def write_snapshot(name, items):
-    lines = (f"{item}\t{description}".rstrip() + "\n" for item, description in sorted(items.items()))
-    (RECORDED / f"{name}.tsv").write_text("".join(lines), encoding="utf-8")
+V0_1 = Release("0.1.0", "fdae260")
+V0_2 = Release("0.2.0", "3ba2e36")  # its ``__version__`` is "0.1.0" too
+RELEASES = {release.name: release for release in (V0_1, V0_2)}
+each_release = pytest.mark.parametrize("release", RELEASES.values(), ids=RELEASES)

@@ -11,7 +11,7 @@ from foedus.client_sdk.storage import database
 from foedus.client_sdk.storage.database import open_outbox_database
 from foedus.client_sdk.storage.outbox import Outbox
 from foedus.core.clock import ManualClock
-from release import RECORDED
+from release import V0_1
 
 
 def is_wal(path):
@@ -73,7 +73,7 @@ def test_the_wal_needs_no_further_disk_space(tmp_path, mount):
 @pytest.mark.parametrize("index", ["kept", "missing", "damaged", "closed cleanly"])
 def test_log_of_a_killed_released_site_is_read_without_loss(tmp_path, mount, index, kind):
     mount(kind)
-    with tarfile.open(RECORDED / "homes.tar.xz") as archive:
+    with tarfile.open(V0_1.recorded / "homes.tar.xz") as archive:
         archive.extractall(tmp_path, [m for m in archive if m.name.startswith("site-0/outbox/")], filter="data")
     folder = tmp_path / "site-0/outbox"
     path, shared_memory = folder / "outbox.sqlite", folder / "outbox.sqlite-shm"

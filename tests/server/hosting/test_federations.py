@@ -10,7 +10,7 @@ import pytest
 from foedus.server.config import ServerHome
 from foedus.server.objects.client import ObjectClient
 from hosted_homes import extract_released_homes, read_state, server
-from release import COMMIT, export_release, has_history
+from release import V0_1
 from release_federation import Federation, reference_model
 from services import Postgres, SeaweedFS
 
@@ -40,10 +40,9 @@ def test_a_masked_round_of_the_release_continues_after_migration(tmp_path, postg
     assert not any(secret in federation.log("server") for secret in (Postgres.PASSWORD, SeaweedFS.SECRET))
 
 
-@pytest.mark.skipif(not has_history(), reason=f"needs commit {COMMIT} (release 0.1.0); run `git fetch --unshallow`")
 def test_the_release_cannot_serve_a_migrated_home(tmp_path, database_url):
     extract_released_homes(tmp_path)
-    release, home = export_release(tmp_path / "release"), ServerHome(tmp_path / "server")
+    release, home = V0_1.export(tmp_path / "release"), ServerHome(tmp_path / "server")
     old = home.config.read_text()
     server("migrate", home.folder, "--database", database_url)
     for text, error in ((home.config.read_text(), "database"), (old, "version")):
