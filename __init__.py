@@ -14,7 +14,7 @@ from .core.extras import explain_imports
 
 sys.meta_path.insert(0, AliasFinder())
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "ArrayTask",

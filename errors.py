@@ -84,7 +84,7 @@ class PeerUntrusted(ConnectionFailed):
 
 
 class VersionMismatch(ConnectionFailed):
-    """Server and site are more than one minor version apart."""
+    """The site has another major version than the server, or is more than one minor version newer."""
 
     grpc_status = "FAILED_PRECONDITION"
 

@@ -5,7 +5,7 @@
 The first round is reported apart. Later rounds come from extending the run. ``written`` is the kernel's count of the
 pages that a process and its workers dirtied, including databases and logs. ``stored`` excludes the pages of files that
 were deleted before they reached the disk. The databases are checkpointed every 15 to 30 rounds, so fewer rounds
-understate both. ``limit_bytes`` is the target for a later round. ``peak_mb`` is the sum of the peak resident memory of
+understate both. ``limit_bytes`` applies to each stored copy. ``peak_mb`` is the sum of the peak resident memory of
 a site's processes, and the baseline is one process that trains the same batches with peft alone.
 """
 

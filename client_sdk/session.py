@@ -79,6 +79,9 @@ MIN_HEARTBEAT_SECONDS = 1.0  # between the heartbeats that report a change of ac
 EARLY_HEARTBEATS_PER_SECOND = 200  # of all sites of a cohort together
 POLICY_POLL_SECONDS = 2.0
 RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel after a certificate renewal
+# A server of release 0.2.0 calls itself 0.1.0, so it takes this version for more than one minor version newer.
+MISNAMED_SERVER = "this server runs foedus 0.1.0 "
+VERSION_FOR_MISNAMED_SERVER = "0.2.0"
 
 
 @dataclass(slots=True)
@@ -109,6 +112,7 @@ class ServerConnection:
     _server: ServerLocator = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
+    _version: str = field(init=False, default=__version__)  # to announce in the next Hello
     _cohort_size: int = field(init=False, default=0)  # of the latest assignment
     _outgoing: asyncio.Queue[SiteMessage | None] | None = field(init=False, default=None)
     _closing: dict[asyncio.Task[None], grpc.aio.Channel] = field(default_factory=dict)
@@ -176,6 +180,10 @@ class ServerConnection:
             while True:
                 failure = await self._find_server() or await self._run_session({worker, secagg, peers, renewal})
                 _require_running(worker, secagg, peers, renewal)
+                announced, self._version = self._version, __version__
+                if announced == __version__ and _is_from_misnamed_server(failure):
+                    self._version = VERSION_FOR_MISNAMED_SERVER
+                    continue
                 if isinstance(failure, FATAL_ERRORS):
                     raise failure
                 if self._renewed.is_set():
@@ -225,7 +233,7 @@ class ServerConnection:
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in offered.items())
         outgoing.put_nowait(
             Hello(
-                __version__,
+                self._version,
                 offers,
                 time.time(),
                 self.peer_transport.begin_session(),
@@ -402,6 +410,10 @@ class ServerConnection:
 
     def _open_channel(self) -> grpc.aio.Channel:
         return self.home.credentials().channel(self._server.current)
+
+
+def _is_from_misnamed_server(failure: FoedusError | None) -> bool:
+    return isinstance(failure, VersionMismatch) and str(failure).startswith(MISNAMED_SERVER)
 
 
 def _require_running(*tasks: asyncio.Task[None]) -> None:

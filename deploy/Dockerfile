@@ -1,5 +1,5 @@
 # Image for both servers and sites. Build it from the repository root:
-#   docker build -f deploy/Dockerfile -t foedus:0.1.0 .
+#   docker build -f deploy/Dockerfile -t foedus:0.3.0 .
 # For a server-only image without torch: --build-arg EXTRAS=server,postgres,s3
 # In production, pin the base image by digest: --build-arg BASE=python:3.11.7-slim-bookworm@sha256:…
 ARG BASE=python:3.11.7-slim-bookworm

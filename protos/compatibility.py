@@ -1,7 +1,7 @@
 """Backward compatibility check of the protobuf schemas against the last release.
 
 ``baseline.binpb`` holds the released descriptors. Additions are allowed. Removing, renaming, renumbering or retyping
-would break sites that are one minor version behind, and renaming would also break JSON output.
+would break sites of earlier releases, and renaming would also break JSON output.
 
 ``python -m foedus.protos.compatibility`` lists breaking changes and exits with 1 if there are any. ``--update``
 replaces the baseline; use it only at a release.

@@ -125,19 +125,22 @@ async def _receive_hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> He
         raise ProtocolError("a site's first message must be Hello")
     if not is_compatible(__version__, hello.version):
         raise VersionMismatch(
-            f"this server runs foedus {__version__} and the site {hello.version}, more than one minor version apart",
+            f"this server runs foedus {__version__} and the site {hello.version}, which it does not support",
             hint="upgrade the older of the two",
         )
     return hello
 
 
 def is_compatible(mine: str, theirs: str) -> bool:
-    """Return whether two "major.minor.patch" versions are at most one minor version apart."""
+    """Return whether a server accepts a site: of the same major version, and at most one minor version newer.
+
+    Features are negotiated in ``Hello``, never inferred from the version: release 0.2.0 reports "0.1.0".
+    """
     try:
         (major, minor), (their_major, their_minor) = (map(int, v.split(".")[:2]) for v in (mine, theirs))
     except ValueError:
         return False
-    return major == their_major and abs(minor - their_minor) <= 1
+    return major == their_major and their_minor <= minor + 1
 
 
 def _to_error(reason: str) -> FoedusError:

@@ -49,9 +49,9 @@ def evaluation(work, sha256="ab" * 32, num_examples=1, **metrics):
 FIRST = {
     "heartbeat": (beat(), ProtocolError, "first message must be Hello"),
     "empty": (session_pb2.SiteMessage(), ProtocolError, "empty message"),
-    "too old": (hello(version="9.0.0"), VersionMismatch, "more than one minor version apart"),
+    "too new": (hello(version="9.0.0"), VersionMismatch, "does not support"),
     "no version": (hello(version=""), ProtocolError, "version is ''"),
-    "bad version": (hello(version="one"), VersionMismatch, "more than one minor"),
+    "bad version": (hello(version="one"), VersionMismatch, "does not support"),
     "bad task": (
         hello(tasks=[session_pb2.TaskOffer(name="../x", code_sha256=CODE)]),
         ProtocolError,

@@ -2,6 +2,6 @@ apiVersion: v2
 name: foedus
 description: An active foedus server and its standby, on PostgreSQL and S3-compatible storage
 type: application
-version: 0.1.0
-appVersion: "0.1.0"
+version: 0.3.0
+appVersion: "0.3.0"
 kubeVersion: ">=1.28.0-0"
