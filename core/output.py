@@ -60,6 +60,14 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join("  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in cells)
 
 
+def format_share(count: int, total: int) -> str:
+    """Format a share as a whole percentage, which is 0% or 100% only if it is exact. Without a total, return "-"."""
+    if not total:
+        return "-"
+    percent = round(100 * count / total)
+    return f"{min(max(percent, 1), 99) if 0 < count < total else percent}%"
+
+
 def format_time(unix_seconds: float) -> str:
     """Format a Unix time in UTC, or return "never" for 0."""
     if not unix_seconds:

@@ -61,7 +61,7 @@ class RunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports")
+    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses")
     class PrivacyReportsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -69,6 +69,13 @@ class Run(_message.Message):
         key: str
         value: _common_pb2.PrivacyReport
         def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ...) -> None: ...
+    class SiteStatusesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -83,6 +90,7 @@ class Run(_message.Message):
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     CALIBRATED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     PRIVACY_REPORTS_FIELD_NUMBER: _ClassVar[int]
+    SITE_STATUSES_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: str
@@ -97,7 +105,8 @@ class Run(_message.Message):
     notices: _containers.RepeatedCompositeFieldContainer[Notice]
     calibrated_rounds: int
     privacy_reports: _containers.MessageMap[str, _common_pb2.PrivacyReport]
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ...) -> None: ...
+    site_statuses: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("code", "text", "level", "round", "num_rounds")
@@ -156,7 +165,7 @@ class Round(_message.Message):
     def __init__(self, number: _Optional[int] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., model_sha256: _Optional[str] = ..., started_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., training_metrics: _Optional[_Mapping[str, float]] = ..., evaluation_metrics: _Optional[_Mapping[str, float]] = ..., participations: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ..., account_json: _Optional[str] = ..., num_deliveries: _Optional[int] = ..., num_models: _Optional[int] = ...) -> None: ...
 
 class Participation(_message.Message):
-    __slots__ = ("site", "phase", "verdict", "code", "reason", "num_examples", "metrics", "weight", "score", "seal")
+    __slots__ = ("site", "phase", "verdict", "code", "reason", "num_examples", "metrics", "weight", "score", "seal", "counted_in")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -174,6 +183,7 @@ class Participation(_message.Message):
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SCORE_FIELD_NUMBER: _ClassVar[int]
     SEAL_FIELD_NUMBER: _ClassVar[int]
+    COUNTED_IN_FIELD_NUMBER: _ClassVar[int]
     site: str
     phase: _common_pb2.Phase
     verdict: str
@@ -184,7 +194,8 @@ class Participation(_message.Message):
     weight: float
     score: float
     seal: str
-    def __init__(self, site: _Optional[str] = ..., phase: _Optional[_Union[_common_pb2.Phase, str]] = ..., verdict: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., weight: _Optional[float] = ..., score: _Optional[float] = ..., seal: _Optional[str] = ...) -> None: ...
+    counted_in: int
+    def __init__(self, site: _Optional[str] = ..., phase: _Optional[_Union[_common_pb2.Phase, str]] = ..., verdict: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., weight: _Optional[float] = ..., score: _Optional[float] = ..., seal: _Optional[str] = ..., counted_in: _Optional[int] = ...) -> None: ...
 
 class RunEvent(_message.Message):
     __slots__ = ("unix_seconds", "name", "run", "round", "site", "detail", "metrics")
@@ -322,14 +333,20 @@ class SiteTotalsBatch(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[SiteTotals, _Mapping]]] = ...) -> None: ...
 
 class SiteTotals(_message.Message):
-    __slots__ = ("site", "tallies", "traffic")
+    __slots__ = ("site", "tallies", "traffic", "status", "num_counted", "num_rounds")
     SITE_FIELD_NUMBER: _ClassVar[int]
     TALLIES_FIELD_NUMBER: _ClassVar[int]
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    NUM_COUNTED_FIELD_NUMBER: _ClassVar[int]
+    NUM_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     site: str
     tallies: _containers.RepeatedCompositeFieldContainer[Tally]
     traffic: Traffic
-    def __init__(self, site: _Optional[str] = ..., tallies: _Optional[_Iterable[_Union[Tally, _Mapping]]] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
+    status: str
+    num_counted: int
+    num_rounds: int
+    def __init__(self, site: _Optional[str] = ..., tallies: _Optional[_Iterable[_Union[Tally, _Mapping]]] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ..., status: _Optional[str] = ..., num_counted: _Optional[int] = ..., num_rounds: _Optional[int] = ...) -> None: ...
 
 class Tally(_message.Message):
     __slots__ = ("count", "latest_round", "latest")

@@ -8,12 +8,14 @@ from itertools import groupby
 from operator import itemgetter
 
 from ...core.output import rank_metrics
+from ...plan import Plan
 from ...protos.assignments import PHASES
 from ...protos.messages import Phase
 from ...protos.v1 import operations_pb2 as pb
 from ..database import Row, Store
 from ..storage.audit_log import GENESIS
 from ..storage.records import EXCLUDED
+from .shares import count_rounds
 
 MAX_POINTS = 2000
 MAX_CURVES = 6  # with names of 128 characters, the reply stays below the message size limit
@@ -76,8 +78,8 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
     return pb.Curves(points=points, stride=stride, metrics=names, account_json=account[0][0] if account else "")
 
 
-def read_site_totals(store: Store, run: str) -> list[pb.SiteTotals]:
-    """Return the totals of each site that has an assignment or traffic in a run, by name."""
+def read_site_totals(store: Store, run: str, plan: Plan, statuses: Mapping[str, str]) -> list[pb.SiteTotals]:
+    """Return the totals of each site that has a status, an assignment or traffic in a run, by name."""
     rows = store.query(
         f"SELECT {_PARTICIPATION}, count, latest FROM (SELECT site, phase, count(*) AS count, max(round) AS latest "  # noqa: S608
         "FROM participations WHERE run = ?1 GROUP BY site, phase, verdict, code = ?2) AS tally JOIN participations p "
@@ -90,8 +92,18 @@ def read_site_totals(store: Store, run: str) -> list[pb.SiteTotals]:
         for site, group in groupby(rows, itemgetter("site"))
     }
     traffic = _sum_traffic(store, run, "site")
-    sites = sorted(map(str, {*tallies, *traffic}))
-    return [pb.SiteTotals(site=site, tallies=tallies.get(site), traffic=traffic.get(site)) for site in sites]
+    num_rounds, counted = count_rounds(store, run, plan)
+    return [
+        pb.SiteTotals(
+            site=site,
+            tallies=tallies.get(site),
+            traffic=traffic.get(site),
+            status=statuses.get(site, ""),
+            num_counted=counted.get(site, 0),
+            num_rounds=num_rounds,
+        )
+        for site in sorted(map(str, {*statuses, *tallies, *traffic}))
+    ]
 
 
 def read_site_work(

@@ -209,7 +209,7 @@ class Client:
             timeout: Longest wait for the run in seconds. By default there is no limit.
             trackers: Trackers to keep up to date in the background. They receive the earlier rounds too.
             reconnect_seconds: How long to keep trying after the connection is lost.
-            warn: Receives a line if a tracker fails.
+            warn: Receives a line if a tracker fails, or if the run finished with a ``reason``, such as missing sites.
 
         Raises:
             RoundFailed: The run failed or was stopped. ``show`` still returns its history.
@@ -236,6 +236,8 @@ class Client:
                             f"run {result.id} has done {result.round} rounds after {timeout:g} s, and is {state}"
                         )
             raise_if_failed(result)
+        if result.reason:
+            warn(f"run {result.id} finished: {result.reason}")
         return result
 
     def export(self, run: RunSummary | str, *trackers: Tracker) -> Run:

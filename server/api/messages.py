@@ -6,6 +6,8 @@ Heavy modules are imported on use, so that ``--help`` stays fast.
 from __future__ import annotations
 
 import json
+from collections import Counter
+from collections.abc import Container, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, cast
 
@@ -22,6 +24,7 @@ from .results import (
     Run,
     RunState,
     RunSummary,
+    SiteShare,
     describe_notices,
 )
 
@@ -50,12 +53,15 @@ def read_run(message: operations_pb2.Run) -> Run:
     """Convert a run from ``operator.show``, with its rounds."""
     summary, guarantees = read_summary(message), read_guarantees(message)
     accounts = [round.account_json for round in message.rounds]
+    completed = {round.number for round in message.rounds if round.state in ("committed", "evaluated")}
+    rounds = tuple(_read_round(one, completed, gossip=summary.plan["gossip"] is not None) for one in message.rounds)
     return Run(
         **vars(summary),
         calibrated_rounds=message.calibrated_rounds or None,
         privacy=describe_privacy(summary.plan, accounts, guarantees, message.calibrated_rounds),
         privacy_by_site=guarantees,
-        rounds=tuple(_read_round(round, gossip=summary.plan["gossip"] is not None) for round in message.rounds),
+        rounds=rounds,
+        sites=_count_shares(rounds, message.site_statuses),
     )
 
 
@@ -120,7 +126,29 @@ def read_query(message: operations_pb2.Query) -> QueryResult:
     )
 
 
-def _read_round(message: operations_pb2.Round, *, gossip: bool) -> Round:
+def _count_shares(rounds: Sequence[Round], statuses: Mapping[str, str]) -> tuple[SiteShare, ...]:
+    from ..storage.records import EXCLUDED
+
+    parts = [part for round in rounds for part in round.participations]
+    updates = [part for part in parts if part.phase == "train"]
+    asked = Counter(part.site for part in updates)
+    counted = Counter(part.site for part in updates if part.counted_in)
+    excluded = Counter(part.site for part in updates if part.code == EXCLUDED)
+    num_rounds = sum(round.complete for round in rounds)
+    return tuple(
+        SiteShare(
+            site=site,
+            status=statuses.get(site, ""),
+            num_asked=asked[site],
+            num_counted=counted[site],
+            num_excluded=excluded[site],
+            share=counted[site] / num_rounds if num_rounds else None,
+        )
+        for site in sorted({*statuses, *(part.site for part in parts)})
+    )
+
+
+def _read_round(message: operations_pb2.Round, completed: Container[int], *, gossip: bool) -> Round:
     return Round(
         number=message.number,
         state=message.state,
@@ -133,14 +161,17 @@ def _read_round(message: operations_pb2.Round, *, gossip: bool) -> Round:
         training_metrics=dict(message.training_metrics),
         evaluation_metrics=dict(message.evaluation_metrics),
         account=json.loads(message.account_json) if message.account_json else None,
-        participations=tuple(map(_read_participation, message.participations)),
+        participations=tuple(_read_participation(part, message.number, completed) for part in message.participations),
     )
 
 
-def _read_participation(message: operations_pb2.Participation) -> Participation:
+def _read_participation(message: operations_pb2.Participation, number: int, completed: Container[int]) -> Participation:
+    phase, counted_in = _name_phase(message.phase), message.counted_in
+    if not message.HasField("counted_in") and (phase, message.verdict) == ("train", "accepted"):  # an older server
+        counted_in = number
     return Participation(
         site=message.site,
-        phase=_name_phase(message.phase),
+        phase=phase,
         verdict=message.verdict,
         code=message.code,
         reason=message.reason,
@@ -149,6 +180,7 @@ def _read_participation(message: operations_pb2.Participation) -> Participation:
         weight=message.weight if message.HasField("weight") else None,
         score=message.score if message.HasField("score") else None,
         seal=message.seal or None,
+        counted_in=counted_in if counted_in in completed else None,
     )
 
 

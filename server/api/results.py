@@ -61,6 +61,8 @@ class Participation:
         weight: The update's aggregation weight, if the rule gives one.
         score: The update's score (lower is more trusted), if the rule gives one.
         seal: In a gossip run, the signed head of the site's merge ledger.
+        counted_in: The completed round that aggregated the update, if any. A buffered or late update counts in a later
+            round than its own.
     """
 
     site: str
@@ -73,6 +75,29 @@ class Participation:
     weight: float | None
     score: float | None
     seal: str | None
+    counted_in: int | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteShare:
+    """One site's share of a run's rounds.
+
+    Attributes:
+        site: The site's name.
+        status: "member", "optional" (rounds do not need it), "expected" (it has not been available yet) or "removed".
+            Empty if the server is older than 0.3.0.
+        num_asked: The number of rounds in which it was asked for an update.
+        num_counted: The number of completed rounds that aggregated its update.
+        num_excluded: The number of its valid updates that the aggregation rule did not use.
+        share: ``num_counted`` as a fraction of the completed rounds, or None before the first is complete.
+    """
+
+    site: str
+    status: str
+    num_asked: int
+    num_counted: int
+    num_excluded: int
+    share: float | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,7 +156,7 @@ class RunSummary:
         id: The run's id.
         name: The plan's name.
         state: "queued", "running", "paused", "finished", "failed" or "stopped".
-        reason: The reason why the run waits or has ended.
+        reason: The reason why the run waits or has ended. That of a finished run names the sites that it lacked.
         round: The last completed round.
         created: The time of submission.
         initial_sha256: The digest of the initial model.
@@ -173,12 +198,14 @@ class Run(RunSummary):
         privacy: The privacy statement, or "" without differential privacy.
         privacy_by_site: Each site's record-level guarantee, or None where its ledger has not reported.
         rounds: All rounds, including an unfinished one.
+        sites: Each site's share of the rounds, by name. A site of the run that has never counted is included.
     """
 
     calibrated_rounds: int | None = field(repr=False)
     privacy: str = field(repr=False)
     privacy_by_site: Mapping[str, Guarantee | None] = field(repr=False)
     rounds: tuple[Round, ...] = field(repr=False)
+    sites: tuple[SiteShare, ...] = field(default=(), repr=False)
 
     def curve(self, metric: str) -> list[tuple[int, float]]:
         """Return a (round, value) pair for each round that reports the evaluation metric."""
@@ -229,6 +256,7 @@ class Run(RunSummary):
             "privacy": self.privacy,
             "privacy_by_site": {site: one and one.to_json() for site, one in self.privacy_by_site.items()},
             "notices": describe_notices(self.notices),
+            "sites": [dict(vars(site)) for site in self.sites],
             "rounds": [vars(r) | {"participations": [dict(vars(p)) for p in r.participations]} for r in self.rounds],
         }
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from ... import __version__
 from ...core.metric_direction import infer_goal
@@ -38,6 +39,16 @@ class _Curve:
     last: float
 
 
+class _SiteRow(NamedTuple):
+    """A row of the table of sites. ``num_examples`` is the site's latest count, or 0."""
+
+    site: str
+    status: str
+    num_asked: int
+    num_counted: int
+    num_examples: int
+
+
 def render(run: Mapping[str, Any]) -> str:
     """Render the report from the output of ``foedus run show --json``, escaping all text."""
     plan, rounds, environment = run["plan"], run["rounds"], make_environment("foedus.server.commands")
@@ -58,7 +69,8 @@ def render(run: Mapping[str, Any]) -> str:
         curves=[_plot_curve(name, points) for name, points in list(evaluation.items())[:MAX_CURVES]],
         series={phase: found for phase, found in series.items() if found},
         comparison=compare_latest(run),
-        sites=_summarise_sites(rounds),
+        sites=_summarise_sites(run),
+        num_completed=sum(round["state"] in ("committed", "evaluated") for round in rounds),
         refusals=[row for row in uncounted if row[1]["verdict"] != UNSELECTED],
         unselected=[row for row in uncounted if row[1]["verdict"] == UNSELECTED],
         scores=score_map(rounds),
@@ -123,13 +135,15 @@ def _plot_curve(name: str, points: Points) -> _Curve:
     )
 
 
-def _summarise_sites(rounds: Sequence[Mapping[str, Any]]) -> list[tuple[str, int, int, int]]:
-    """Return (name, rounds assigned, rounds counted, latest example count or 0) for each site."""
-    found: dict[str, tuple[int, int, int]] = {}
-    for round in rounds:
-        for part in round["participations"]:
-            if part["phase"] == "train":
-                asked, counted, examples = found.get(part["site"], (0, 0, 0))
-                accepted = part["verdict"] == "accepted"
-                found[part["site"]] = (asked + 1, counted + accepted, part["num_examples"] or examples)
-    return [(name, *values) for name, values in sorted(found.items())]
+def _summarise_sites(run: Mapping[str, Any]) -> list[_SiteRow]:
+    """Return a row for each site. Output of releases before 0.3.0 has no shares, so its accepted updates count."""
+    updates = [part for round in run["rounds"] for part in round["participations"] if part["phase"] == "train"]
+    examples = {part["site"]: part["num_examples"] for part in updates if part["num_examples"]}
+    if "sites" in run:
+        return [
+            _SiteRow(one["site"], one["status"], one["num_asked"], one["num_counted"], examples.get(one["site"], 0))
+            for one in run["sites"]
+        ]
+    asked = Counter(part["site"] for part in updates)
+    accepted = Counter(part["site"] for part in updates if part["verdict"] == "accepted")
+    return [_SiteRow(site, "", asked[site], accepted[site], examples.get(site, 0)) for site in sorted(asked)]

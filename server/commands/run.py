@@ -95,7 +95,7 @@ def ls(operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def show(id: str, operator: Path, as_json: bool) -> None:
-    """Show a run's rounds, metrics and excluded sites."""
+    """Show a run's rounds and metrics, and each site's share of the rounds."""
     from ..api.client import describe_resume
 
     result = open_client(operator).show(id)

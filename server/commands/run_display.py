@@ -31,7 +31,7 @@ MAX_SITE_ROWS = 12
 BAR_WIDTH = 30
 # Events that the live view shows, so that they need no line of their own unless they carry a detail.
 ROUTINE_EVENTS = frozenset(
-    {"watch_began", "round_closed", "update_accepted", "model_trained", "model_adopted", "site_ready", "run_running"}
+    {"round_closed", "update_accepted", "model_trained", "model_adopted", "site_ready", "run_running"}
 )
 STATE_STYLES = {"done": "green", "waiting": "dim", "late": "yellow", "offline": "yellow", "absent": "yellow"} | {
     "rejected": "red",
@@ -102,6 +102,8 @@ def needs_line(event: Event) -> bool:
     if event.name in ("round_committed", "round_evaluated"):
         is_evaluated = event.run.plan["evaluation"]["every"] == 1
         return bool(event.detail or (event.metrics and (event.name == "round_evaluated" or not is_evaluated)))
+    if event.name == "watch_began":  # the live view shortens a long reason
+        return event.run.ended and bool(event.run.reason)
     if event.name in ("round_opened", "committee_started"):  # their details only list the participants
         return False
     return event.name not in ROUTINE_EVENTS or bool(event.detail)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...core.output import escape, format_metrics, format_parameters, format_time, table
+from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, table
 from ..api.messages import read_event, read_run, read_summary
 from ..api.privacy import describe_privacy as describe_privacy
 from ..api.privacy import read_guarantees as read_guarantees
@@ -55,6 +55,8 @@ def format_run(run: Run | operations_pb2.Run) -> str:
             ],
         ),
     ]
+    if found.sites:
+        lines += ["", _format_shares(found)]
     if comparison := compare_latest(found.to_json()):
         lines += ["", _format_comparison(comparison)]
     reported = [metrics for r in found.rounds for metrics in (r.training_metrics, r.evaluation_metrics)]
@@ -69,6 +71,22 @@ def format_notice(notice: Mapping[str, Any]) -> str:
     more = f" and {notice['num_rounds'] - 1} more" if notice["num_rounds"] > 1 else ""
     when = f" (round {notice['round']}{more})" if notice["round"] else ""
     return f"{label}{when}: {notice['text']}"
+
+
+def _format_shares(run: Run) -> str:
+    num_rounds = sum(round.complete for round in run.rounds)
+    rows = [
+        (
+            one.site,
+            one.status or "-",
+            one.num_asked,
+            one.num_excluded,
+            f"{one.num_counted} of {num_rounds}",
+            format_share(one.num_counted, num_rounds),
+        )
+        for one in run.sites
+    ]
+    return table(("SITE", "STATUS", "ASKED", "EXCLUDED BY RULE", "ROUNDS COUNTED", "SHARE"), rows)
 
 
 def _format_comparison(comparison: Comparison) -> str:

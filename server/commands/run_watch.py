@@ -86,10 +86,12 @@ def follow(operator: Path, id: str, as_json: bool, trackers: Sequence[Tracker] =
             if view is not None:
                 view.update(event)
             detail = refusals.shorten(event.name, event.site, event.detail)
+            lines = [format_notice(notice) for notice in notices]
             if event.name != "notice_recorded" and detail is not None and (view is None or needs_line(event)):
-                print_line(format_event(replace(event, detail=detail)))
-            for notice in notices:
-                print_line(format_notice(notice))
+                # The line that says how the run has ended comes last.
+                lines.insert(len(lines) if last.ended else 0, format_event(replace(event, detail=detail)))
+            for line in lines:
+                print_line(line)
     raise_if_failed(last)
 
 

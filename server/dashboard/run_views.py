@@ -128,7 +128,7 @@ async def _build_updates(source: Source, progress: pb.RunProgress, _plan: Values
         "numbers": numbers,
         "span": span,
         "phases": {number: phase.value for phase, number in PHASES.items()},
-        "sites": [counts for site in totals if (counts := _count_updates(site))["asked"]],
+        "sites": [counts for site in totals if (counts := _count_updates(site, progress))["asked"] or site.status],
         "problems": sorted(problems, key=lambda tally: -tally.latest_round),
     }
 
@@ -139,7 +139,7 @@ async def _build_traffic(source: Source, progress: pb.RunProgress, _plan: Values
     return {
         "chart": charts.specify_traffic(curves),
         "stride": curves.stride,
-        "sites": totals,
+        "sites": [site for site in totals if site.tallies or site.HasField("traffic")],
         "recorded_from": recorded[0] if recorded and recorded[0] > curves.points[0].round else None,
         "down": sum(site.traffic.download_bytes for site in totals),
         "up": sum(site.traffic.upload_bytes for site in totals),
@@ -186,7 +186,7 @@ def _describe_part(part: pb.Participation) -> Values:
     }
 
 
-def _count_updates(site: pb.SiteTotals) -> Values:
+def _count_updates(site: pb.SiteTotals, progress: pb.RunProgress) -> Values:
     counts = dict.fromkeys(("asked", "accepted", "excluded", "rejected", "missing", "examples"), 0)
     for tally in sorted(site.tallies, key=lambda tally: tally.latest_round):
         part = tally.latest
@@ -196,4 +196,7 @@ def _count_updates(site: pb.SiteTotals) -> Values:
             if part.verdict != "asked":
                 known = part.verdict if part.verdict in ("accepted", "rejected") else "missing"
                 counts["excluded" if part.code == EXCLUDED else known] += tally.count
-    return {"site": site.site, **counts}
+    counted, num_rounds = site.num_counted, site.num_rounds
+    if not site.HasField("num_counted"):  # an older server, whose accepted updates include those of the open round
+        counted, num_rounds = min(counts["accepted"], progress.run.round), progress.run.round
+    return {"site": site.site, "status": site.status, "counted": counted, "num_rounds": num_rounds, **counts}

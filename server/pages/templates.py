@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from ...core.extras import explain_imports
-from ...core.output import escape, format_time
+from ...core.output import escape, format_share, format_time
 
 with explain_imports():
     import jinja2
@@ -27,6 +27,7 @@ def make_environment(package: str, folder: str = ".") -> jinja2.Environment:
     environment.filters.update(
         moment=format_time, bytes=format_bytes, duration=format_duration, number=format_number, sentence=capitalise
     )
+    environment.filters["share"] = format_share
     return environment
 
 

@@ -50,8 +50,10 @@ class HistoryMethods(operations_pb2_grpc.OperationsServicer):
 
     async def ListSiteTotals(self, request: pb.RunRequest, context: Context) -> AsyncIterator[pb.SiteTotalsBatch]:
         """Stream each site's participation counts and traffic in a run."""
-        id = self._fed.runs.find_listed(request.run).id
-        for batch in self._split(await self._read(lambda store: queries.read_site_totals(store, id)), MAX_TOTALS):
+        run = self._fed.runs.find_listed(request.run)
+        statuses = views.map_site_statuses(self._fed, run)
+        totals = await self._read(lambda store: queries.read_site_totals(store, run.id, run.plan, statuses))
+        for batch in self._split(totals, MAX_TOTALS):
             yield pb.SiteTotalsBatch(sites=batch)
 
     async def ListSiteWork(self, request: pb.SiteWorkRequest, context: Context) -> AsyncIterator[pb.SiteWorkBatch]:

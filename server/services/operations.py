@@ -87,8 +87,10 @@ class OperationsService(HistoryMethods):
         return operations_pb2.ListRunsReply(runs=runs)
 
     async def ShowRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.Run:
-        """Return a run with the privacy reports of its sites. Its digests are those of whole model files."""
-        run = views.run_to_pb(self._fed, self._fed.runs.find_listed(request.run))
+        """Return a run with the statuses and privacy reports of its sites, and the digests of whole model files."""
+        record = self._fed.runs.find_listed(request.run)
+        run = views.run_to_pb(self._fed, record)
+        run.site_statuses.update(views.map_site_statuses(self._fed, record))
         digests = run.initial_sha256, run.last_sha256, run.best_sha256
         whole = await map_to_whole_digests(self._fed, run.id, digests)
         run.initial_sha256, run.last_sha256, run.best_sha256 = (whole.get(sha256, sha256) for sha256 in digests)

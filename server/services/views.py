@@ -10,6 +10,7 @@ from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
 from ...protos.messages import Phase
 from ...protos.v1 import operations_pb2
+from ..activity.shares import find_counting_round
 from ..federation import Federation
 from ..monitoring.events import RunEvent
 from ..notices import list_notices
@@ -17,6 +18,7 @@ from ..storage.members import Member
 from ..storage.queries import AskedSite, StoredQuery
 from ..storage.records import Participation, Round, Run, RunState
 from ..storage.registry import SiteReputation
+from ..storage.run_sites import SiteStatus
 
 MAX_PARTICIPATIONS = 100  # per round message
 MAX_PARTICIPATION_BYTES = 2 << 20  # per round message; half of the message size limit
@@ -47,11 +49,19 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
     )
 
 
+def map_site_statuses(fed: Federation, record: Run) -> dict[str, str]:
+    """Return the status of each site of a run. A site that the plan names is expected until the run records it."""
+    named = dict.fromkeys(record.plan.cohort.sites, SiteStatus.EXPECTED.value)
+    return named | {site: one.status.value for site, one in fed.run_sites.all(record.id).items()}
+
+
 def rounds_to_pb(fed: Federation, record: Run) -> Iterator[operations_pb2.Round]:
     """Yield a run's rounds in order. A large round is split into several messages with the same number."""
     for round in fed.rounds.all(record.id):
         parts = [part for phase in Phase for part in fed.participations.in_phase(record.id, round.number, phase)]
-        first, *more = _split_participations(parts)
+        first, *more = _split_participations(
+            _participation_to_pb(part, find_counting_round(record.plan, round.number, part)) for part in parts
+        )
         message = _round_to_pb(round, first)
         if record.plan.gossip is not None:
             models = fed.gossip.models(record.id, round.number)
@@ -116,11 +126,11 @@ def roster_to_pb(record: Roster | None, committee: CommitteeRoster | None, serve
     )
 
 
-def _split_participations(parts: Iterable[Participation]) -> list[list[operations_pb2.Participation]]:
-    """Convert participations, in one or more groups that each fit a message."""
+def _split_participations(parts: Iterable[operations_pb2.Participation]) -> list[list[operations_pb2.Participation]]:
+    """Split participations into one or more groups that each fit a message."""
     groups: list[list[operations_pb2.Participation]] = [[]]
     size = 0
-    for message in map(_participation_to_pb, parts):
+    for message in parts:
         size += message.ByteSize()
         if len(groups[-1]) == MAX_PARTICIPATIONS or size > MAX_PARTICIPATION_BYTES:
             groups.append([])
@@ -144,7 +154,7 @@ def _round_to_pb(round: Round, parts: Iterable[operations_pb2.Participation]) ->
     )
 
 
-def _participation_to_pb(part: Participation) -> operations_pb2.Participation:
+def _participation_to_pb(part: Participation, counted_in: int) -> operations_pb2.Participation:
     return operations_pb2.Participation(
         site=part.site,
         phase=PHASES[part.phase],
@@ -156,6 +166,7 @@ def _participation_to_pb(part: Participation) -> operations_pb2.Participation:
         weight=part.weight,
         score=part.score,
         seal=part.seal,  # gossip: signed head of the site's merge ledger
+        counted_in=counted_in,
     )
 
 

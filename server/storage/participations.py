@@ -281,6 +281,8 @@ def record_counted(db: Connection, run: str, number: int, scores: Mapping[str, U
         (run, number),
     )
     prepared = {row["site"]: row["round"] for row in rows}
+    if late := [(score.round, site) for site, score in scores.items() if score.round != number]:
+        mark_combined(db, run, number, late)
     db.executemany(
         "INSERT INTO counted_updates SELECT run, ?, number, base_sha256, ? FROM rounds WHERE run = ? AND number = ? "
         "ON CONFLICT (run, site) DO UPDATE SET round = excluded.round, model_sha256 = excluded.model_sha256, "

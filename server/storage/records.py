@@ -141,7 +141,7 @@ class Participation:
         weight: Weight of the update in the aggregate, if the rule assigns one.
         score: Outlier score of the update, if the rule assigns one. Lower is more trusted.
         summed: Whether the update is part of an aggregate that was aborted after unmasking.
-        combined_in: Round that a buffered or invalid update counts in, or None until that round closes.
+        combined_in: Round that a buffered, late or invalid update counts in, or None until that is decided.
         clock: The site's logical clock at the time of assignment, in an asynchronous run.
         seal: Signed head of the site's merge ledger, in a gossip run.
     """

@@ -127,7 +127,7 @@ def test_privacy_loss_is_set_against_the_plans_targets():
 def test_a_run_without_rounds():
     text = " ".join(read(render(run(rounds=[], round=0))).text)
     assert "No evaluation." in text
-    assert "every selected site took part" in text
+    assert "every site that was asked has responded" in text
 
 
 def scored(site, score, verdict="accepted", weight=0.5):
@@ -157,7 +157,7 @@ def test_report_shows_scores_and_exclusions():
     assert "round 2: excluded, score 40" in text
     assert "1 eve train not used LeftOut excluded by multi-krum 300" in text
     # The honest site's exclusion is neutral, and only the two outlying scores are highlighted.
-    assert Counter(re.findall('<rect class="(.*?)"', page)) == {"counted": 6, "excluded": 1, "excluded outlying": 2}
+    assert Counter(re.findall('<rect class="(.*?)" x=', page)) == {"counted": 6, "excluded": 1, "excluded outlying": 2}
     assert "badge bad" not in page
     assert 'aria-label="eve was excluded from 2 of 3 rounds"' in page
 
