@@ -12,7 +12,7 @@ INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints
 TEST_ENV := PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=0 OMP_NUM_THREADS=1
 PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile
 
-.PHONY: help demo test test-changed test-slow test-gpu test-all services slurm chromium flower check format docs protos baseline bench wheel clean
+.PHONY: help demo test test-changed test-slow test-mutations test-gpu test-all services slurm chromium flower check format docs protos baseline bench wheel clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -28,6 +28,7 @@ help:
 	@echo 'make test    run the quick tests, which cover every feature; ARGS="-k layout" selects some'
 	@echo '             test-changed: the slow tests related to your changes since main, or since BASE=COMMIT'
 	@echo '             test-slow: exhaustive sweeps and long runs; test-all: both tiers, Slurm, Chromium and Flower'
+	@echo '             test-mutations: check that quick tests notice deliberate faults, such as missing noise'
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
 	@echo 'make services  install PostgreSQL, SeaweedFS, Helm and Kubernetes for tests; make test also tries to'
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
@@ -55,6 +56,9 @@ test-changed: $(VENV)/.installed-dev
 test-slow: $(VENV)/.installed-dev
 	-tests/support/install_services.sh
 	$(PYTEST) --tier=slow $(ARGS)
+
+test-mutations: $(VENV)/.installed-dev
+	$(TEST_ENV) $(BIN)/python tests/support/mutations.py $(MUTATIONS)
 
 test-gpu: $(VENV)/.installed-dev
 	TEST_DEVICE=cuda $(TEST_ENV) $(BIN)/pytest tests/gpu $(ARGS)

@@ -33,6 +33,10 @@ def test_a_named_task_with_the_same_code_is_allowed():
         ({}, replace(REQUEST, task="lung"), "SiteVeto"),
         ({"hours": "20:00-06:00"}, REQUEST, "SiteVeto"),
         ({"smallest_cohort": 6}, REQUEST, "SiteVeto"),
+        ({"protections": ["masks", "committee"]}, REQUEST, "SiteVeto"),
+        ({"protections": ["none", "masks"]}, replace(REQUEST, protection="groups"), "SiteVeto"),
+        ({"protections": ["masks"]}, replace(REQUEST, protection="masks", prepares=True), "SiteVeto"),
+        ({"tasks": {"heart": {"code_sha256": CODE, "protections": ["masks"]}}}, REQUEST, "SiteVeto"),
         ({"max_rounds": 3}, REQUEST, "BudgetExhausted"),
         ({"max_rounds": 2}, REQUEST, "BudgetExhausted"),
     ],
@@ -47,6 +51,11 @@ def test_each_limit_refuses_with_a_reason(limits, request_, code):
 @pytest.mark.parametrize("limits", [{"hours": "12:30-12:31"}, {"smallest_cohort": 5}, {"max_rounds": 4}])
 def test_each_limit_is_met_exactly(limits):
     assert check(policy(**limits), REQUEST) is None
+
+
+def test_a_site_that_requires_masks_trains_under_them_and_still_evaluates():
+    assert check(policy(protections=["masks"]), replace(REQUEST, protection="masks")) is None
+    assert check(policy(protections=["masks"]), replace(REQUEST, trains=False)) is None
 
 
 def test_an_evaluation_spends_no_round():

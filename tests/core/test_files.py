@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 from foedus.core.files import atomic_write
 
@@ -24,3 +26,16 @@ def test_what_was_not_written_whole_does_not_appear(tmp_path):
     with pytest.raises(TypeError), atomic_write(path) as file:
         file.writelines([b"half", None])
     assert not [*tmp_path.iterdir()]
+
+
+def test_a_durable_write_syncs_the_file_and_then_its_folder(tmp_path, monkeypatch):
+    path, synced = tmp_path / "model", []
+
+    def record(descriptor):
+        status = os.fstat(descriptor)
+        synced.append((status.st_ino, status.st_size, path.exists()))
+
+    monkeypatch.setattr(os, "fsync", record)
+    with atomic_write(path) as file:
+        file.write(b"whole")
+    assert synced == [(path.stat().st_ino, 5, False), (tmp_path.stat().st_ino, tmp_path.stat().st_size, True)]

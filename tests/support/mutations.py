@@ -1,0 +1,215 @@
+"""Deliberate faults in the privacy, security and durability code, each with the quick test that must notice it.
+
+``make test-mutations`` runs this file. It applies each fault to a copy of the checkout and runs that test. Functions
+and tests are found by name, so they can move without a change here.
+"""
+
+import ast
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from xml.etree import ElementTree
+
+from changes import git
+
+ROOT = Path(__file__).resolve().parents[2]
+NOT_SOURCE = ("benchmarks", "build", "deploy", "dist", "docs", "tests", "typings")
+
+
+@dataclass(frozen=True)
+class Mutation:
+    """A fault, and the test that must fail with it.
+
+    Attributes:
+        function: A unique end of the function's dotted name, such as ``Ledger.charge`` or ``signing.verify``.
+        test: The unique name of a test function.
+        old: Code of the function, as ``ast.unparse`` formats it. If empty, the function does nothing and returns None.
+        new: The replacement of every occurrence of ``old``.
+    """
+
+    function: str
+    test: str
+    old: str = ""
+    new: str = ""
+
+
+MUTATIONS = {
+    "no-dpsgd-noise": Mutation(
+        "DpSgdMechanism.gradient",
+        "test_noise_has_its_deviation_over_the_public_batch_and_is_new_each_time",
+        "self.noise.add(",
+        "(lambda sums, *_, **__: sums)(",
+    ),
+    "no-dpsgd-clipping": Mutation("clip_factors", "test_one_bound_holds_over_all_tensors", "max=1", "min=1, max=1"),
+    "no-tabular-noise": Mutation("training._add_noise", "test_noise_and_reported_figures_are_those_of_the_plan"),
+    "no-central-noise": Mutation("gaussian.add_noise", "test_noise_does_not_hang_on_how_many_answer"),
+    "no-central-clipping": Mutation(
+        "clipped_weights",
+        "test_every_update_is_clipped_and_the_sum_divided_by_a_public_number",
+        "np.maximum(norms_N, clip_norm)",
+        "np.full_like(norms_N, clip_norm)",
+    ),
+    "no-distributed-noise": Mutation("noise.add_noise", "test_a_mean_under_masks_has_the_noise_that_the_plan_says"),
+    "no-charge": Mutation("PrivacyBudgets.charge", "test_what_was_done_for_one_federation_counts_for_another"),
+    "no-charge-before-training": Mutation(
+        "JobExecutor._train",
+        "test_in_an_asynchronous_run_each_training_is_charged_whenever_its_update_comes",
+        "self.accounts.charge_training",
+        "lambda *_: None",
+    ),
+    "no-budget-limit": Mutation(
+        "balance.require_budget",
+        "test_the_budget_is_of_all_runs_together_and_each_dataset_has_its_own",
+        "limits.limited",
+        "False",
+    ),
+    "no-policy-check": Mutation("check_assignment", "test_a_policys_veto_is_the_operators_to_read"),
+    "no-protection-check": Mutation(
+        "policy.check_round", "test_each_limit_refuses_with_a_reason", "protection not in policy.protections", "False"
+    ),
+    "no-code-check": Mutation("policy.check_code", "test_each_limit_refuses_with_a_reason"),
+    "no-masks": Mutation(
+        "masking.mask",
+        "test_the_words_sent_look_nothing_like_the_update",
+        "apply_session_masks(",
+        "(lambda *_, **__: None)(",
+    ),
+    "no-survivor-agreement": Mutation(
+        "require_agreement", "test_two_lists_of_survivors_are_acknowledged_by_too_few_each"
+    ),
+    "no-message-signature": Mutation("signing.verify", "test_acks_that_nobody_signed_are_refused"),
+    "no-roster-signature": Mutation("Roster.verify", "test_a_roster_with_an_invented_site_is_refused"),
+    "no-contribution-signature": Mutation("ContributionHeader.verify", "test_members_refuse_dishonest_jobs"),
+    "no-client-certificate": Mutation(
+        "server_credentials",
+        "test_tls_itself_refuses",
+        "require_client_authentication=True",
+        "require_client_authentication=False",
+    ),
+    "no-role-check": Mutation("AccessControl.authorise", "test_each_role_may_do_what_the_table_says"),
+    "no-revocation": Mutation("Registry.authorise", "test_who_is_no_active_member_may_do_nothing_at_all"),
+    "no-upload-digest": Mutation("IncomingFile.verify", "test_an_interrupted_upload_resumes_and_keeps_no_corruption"),
+    "no-update-validation": Mutation("scan_upload", "test_refused_for_good"),
+    "no-sync-before-reply": Mutation(
+        "_guard_call", "test_receipts_replies_and_errors_wait_for_the_sync", "await self._flush()", "pass"
+    ),
+    "no-ledger-sync": Mutation(
+        "ChainedFile.append", "test_each_append_syncs_the_entry_and_then_the_counter", "is_fsync_enabled()", "False"
+    ),
+    "no-file-sync": Mutation(
+        "atomic_write", "test_a_durable_write_syncs_the_file_and_then_its_folder", "is_fsync_enabled()", "False"
+    ),
+}
+
+
+class Outdated(Exception):
+    """A mutation no longer fits the code."""
+
+
+@cache
+def _read_files(root, *, tests):
+    if tests:
+        paths = list((root / "tests").rglob("test_*.py"))
+    else:
+        packages = [path for path in root.iterdir() if (path / "__init__.py").exists() and path.name not in NOT_SOURCE]
+        paths = [*root.glob("*.py"), *(path for package in packages for path in package.rglob("*.py"))]
+    return {path: path.read_text() for path in sorted(paths)}
+
+
+def _list_functions(node, prefix):
+    for child in node.body:
+        if isinstance(child, ast.ClassDef):
+            yield from _list_functions(child, f"{prefix}.{child.name}")
+        elif isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
+            yield f"{prefix}.{child.name}", child
+
+
+def _require_one(found, name):
+    if len(found) != 1:
+        places = [str(path) for path, *_ in found]
+        raise Outdated(f"expected one definition of {name}, found {places}: correct it in tests/support/mutations.py")
+    return found[0]
+
+
+def find_test(root, mutation):
+    """Return the node id of a mutation's test."""
+    found = [(path,) for path, text in _read_files(root, tests=True).items() if f"def {mutation.test}(" in text]
+    [path] = _require_one(found, mutation.test)
+    return f"{path.relative_to(root)}::{mutation.test}"
+
+
+def mutate(root, mutation):
+    """Return the path of the file that a mutation changes, and its text with the fault."""
+    *_, owner, name = ("", *mutation.function.split("."))
+    found = []
+    for path, text in _read_files(root, tests=False).items():
+        if f"def {name}(" in text and (owner in ("", path.stem) or f"class {owner}" in text):
+            module = ast.parse(text)
+            for dotted, node in _list_functions(module, f".{path.stem}"):
+                if dotted.endswith(f".{mutation.function}"):
+                    found.append((path, module, node))
+    path, module, node = _require_one(found, mutation.function)
+    body = ast.unparse(node.body)
+    if mutation.old not in body:
+        raise Outdated(f"{mutation.function} has no {mutation.old!r}: correct it in tests/support/mutations.py")
+    node.body = ast.parse(body.replace(mutation.old, mutation.new) if mutation.old else "return None").body
+    return path, ast.unparse(module)
+
+
+def _copy_checkout(folder):
+    """Copy the checkout and its compiled extensions to a folder that is named like the package."""
+    copy = folder / "foedus"
+    names = git(ROOT, "ls-files", "--cached", "--others", "--exclude-standard")
+    extensions = [path for pattern in ("aggregators/compute/*.so", "committee/mpc/*.so") for path in ROOT.glob(pattern)]
+    for path in [ROOT / name for name in names] + extensions:
+        if path.is_file():
+            target = copy / path.relative_to(ROOT)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(path, target)
+    return copy
+
+
+def _run_tests(copy, tests):
+    """Run the quick cases of ``tests`` in the copy, up to the first failure. Return (a test failed, the process)."""
+    report = copy.with_name("report.xml")
+    report.unlink(missing_ok=True)
+    command = [sys.executable, "-m", "pytest", "-q", "-x", "--tier=quick", f"--junitxml={report}", *tests]
+    environment = os.environ | {"PYTHONPATH": str(copy.parent), "PYTHONSAFEPATH": "1"}
+    done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
+    # An error in an import or a fixture does not show that the test notices the fault.
+    failed = report.exists() and ElementTree.parse(report).find(".//failure") is not None  # noqa: S314
+    return failed, done
+
+
+def main(names):
+    if unknown := sorted(set(names) - set(MUTATIONS)):
+        sys.exit(f"unknown mutations {unknown}; choose from {', '.join(MUTATIONS)}")
+    chosen = {name: MUTATIONS[name] for name in names or MUTATIONS}
+    missed = []
+    with tempfile.TemporaryDirectory(prefix="foedus-mutations-") as folder:
+        copy = _copy_checkout(Path(folder))
+        tests = {name: find_test(copy, mutation) for name, mutation in chosen.items()}
+        _, control = _run_tests(copy, sorted(set(tests.values())))
+        if control.returncode != 0:
+            sys.exit(f"{control.stdout}{control.stderr}\nThe tests must pass in the quick tier without any fault.")
+        for name, mutation in chosen.items():
+            path, text = mutate(copy, mutation)
+            original = path.read_text()
+            path.write_text(text)
+            failed, done = _run_tests(copy, [tests[name]])
+            path.write_text(original)
+            print(f"{'caught' if failed else 'MISSED'}  {name}  {tests[name]}", flush=True)
+            if not failed:
+                missed.append(name)
+                print(done.stdout[-2000:], done.stderr[-2000:], flush=True)
+    print(f"{len(chosen) - len(missed)} of {len(chosen)} faults were caught")
+    return 1 if missed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
