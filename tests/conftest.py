@@ -2,7 +2,7 @@
 
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["on_postgres", "pytester", "seeding", "selection", "services", "tiers"]
+pytest_plugins = ["on_postgres", "overhead", "pytester", "seeding", "selection", "services", "tiers"]
 
 # A property still fails if all of its inputs are rejected.
 settings.register_profile(

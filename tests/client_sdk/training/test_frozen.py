@@ -49,8 +49,8 @@ def make_task(path, during_loss=lambda: None, max_norm=None):
 
 
 @pytest.fixture
-def pretrained(tmp_path):
-    return save_pretrained(tmp_path / "pretrained.safetensors", 0)
+def pretrained(disk_path):
+    return save_pretrained(disk_path / "pretrained.safetensors", 0)
 
 
 def name_embedding(folder, whole):
@@ -86,14 +86,14 @@ EMBEDDING_BYTES = 2000 * 16 * 4
 
 
 @pytest.fixture
-def site(tmp_path, pretrained, monkeypatch):
+def site(disk_path, pretrained, monkeypatch):
     """A site's store with a manifest, and a function that runs a job and counts its hashes of the embedding."""
     monkeypatch.setattr(digest_cache, "SETTLE_SECONDS", 0.02)
     sizes, sha256 = [], hashlib.sha256
     monkeypatch.setattr(hashlib, "sha256", lambda raw=b"", **options: sizes.append(len(raw)) or sha256(raw, **options))
     whole = make_task(pretrained).initial(0)
-    manifest = write_model(tmp_path / "whole", whole).manifest()
-    (store := tmp_path / "store").mkdir()
+    manifest = write_model(disk_path / "whole", whole).manifest()
+    (store := disk_path / "store").mkdir()
     (store / manifest.sha256).write_bytes(manifest.content)
     wait_until_settled(pretrained)
     if digest_cache.FileVersion.read(pretrained) is None:
