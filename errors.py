@@ -43,6 +43,7 @@ class ConfigError(FoedusError):
 
     exit_status = EXIT_USAGE
     grpc_status = "INVALID_ARGUMENT"
+    rules: tuple[str, ...] = ()  # identifiers of the checks that refused a plan; they are not sent to a client
 
 
 class EnrolmentError(FoedusError):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ..core.conflict import Conflict
 from ..core.parameters import Scalar
-from ..errors import ConfigError
 from ..layout import Layout
 from ..plan import AlgorithmPlan, Plan
 from .extras import require_maskable
@@ -24,25 +24,37 @@ def fit_algorithm(plan: Plan) -> Plan:
     return plan.model_copy(update={"algorithm": table})
 
 
-def validate_algorithm(plan: Plan) -> None:
-    """Raise ConfigError if the plan's algorithm is unknown or conflicts with another setting."""
+def list_algorithm_conflicts(plan: Plan) -> Iterator[Conflict]:
+    """Yield the settings with which the plan's algorithm conflicts.
+
+    Raises:
+        ConfigError: The algorithm is unknown, or its own ``validate_plan`` refuses the plan.
+    """
     if (algorithm := algorithm_for(plan.algorithm)) is None:
         return
+    refusal = f"algorithm {algorithm.name!r} cannot be combined with"
+    reasons: dict[Feature, str] = {}
     for feature, reason in list_conflicts(algorithm):
         if feature.is_used(plan):
-            raise ConfigError(
-                f"algorithm {algorithm.name!r} cannot be combined with {feature}: {reason}",
-                hint=f"{feature.fix}, or choose another algorithm",
-            )
+            reasons.setdefault(feature, reason)
+    for feature, reason in reasons.items():
+        rule = f"algorithm/{feature.name.lower().replace('_', '-')}"
+        yield Conflict(rule, f"{refusal} {feature}: {reason}", f"{feature.fix}, or choose another algorithm")
     if algorithm.keeps_state and plan.site_privacy and plan.site_privacy.population is not None:
-        raise ConfigError(
-            f"algorithm {algorithm.name!r} cannot be combined with privacy.population: a site's state depends on "
-            "when it was sampled, which the amplified privacy accounting does not cover",
-            hint="remove privacy.population, or choose another algorithm",
+        yield Conflict(
+            "algorithm/sampled-state",
+            f"{refusal} privacy.population: a site's state depends on when it was sampled, which the amplified "
+            "privacy accounting does not cover",
+            "remove privacy.population, or choose another algorithm",
         )
-    if algorithm.has_server_half():
-        _validate_transport(plan, algorithm.name)
-    algorithm.validate_plan(plan)
+    if algorithm.has_server_half() and plan.secure.noise != "none":
+        yield Conflict(
+            "algorithm/distributed-dp",
+            f"{refusal} distributed DP: the noise would not cover what its server half receives",
+            "remove secure.noise, or choose another algorithm",
+        )
+    if not reasons:  # the algorithm's own checks may rely on what it has declared
+        algorithm.validate_plan(plan)
 
 
 def validate_algorithm_model(plan: Plan, layout: Layout, *, size_only: bool = False) -> None:
@@ -69,19 +81,3 @@ def list_conflicts(algorithm: Algorithm) -> Iterator[tuple[Feature, str]]:
         yield Feature.CENTRAL_DP, "the noise would not cover what its server half receives and stores"
     if algorithm.overrides("downloads"):
         yield Feature.LATE_UPDATES, "a late update was trained with the broadcast of an earlier round"
-
-
-def _validate_transport(plan: Plan, name: str) -> None:
-    """Refuse the secure aggregation modes that carry nothing but a clipped update."""
-    if plan.protection not in ("none", "masks", "groups"):
-        raise ConfigError(
-            f"algorithm {name!r} cannot be combined with protection {plan.protection!r}: that mode carries only the "
-            "update, and the algorithm's server half needs further sums",
-            hint='set protection to "masks" or "groups", or choose another algorithm',
-        )
-    if plan.protection != "none" and plan.secure.noise != "none":
-        raise ConfigError(
-            f"algorithm {name!r} cannot be combined with distributed DP: the noise would not cover what its server "
-            "half receives",
-            hint="remove secure.noise, or choose another algorithm",
-        )

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
-from ..errors import ConfigError
+from ..core.conflict import Conflict
 from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from .limits import (
     count_fewest_sites,
@@ -55,17 +56,15 @@ def count_lowest_quorum(plan: Plan) -> int:
     return plan.fewest_updates if plan.buffer is not None else resolve_quorum(plan, plan.cohort.sites_needed)
 
 
-def validate_committee_plan(plan: Plan) -> None:
-    """Raise ConfigError for the first setting of a plan that the committee does not support."""
-    if reason := find_unsupported(plan.aggregator) or _find_conflict(plan):
-        raise ConfigError(f"protection 'committee': {reason}")
+def list_committee_conflicts(plan: Plan) -> Iterator[Conflict]:
+    """Yield a conflict if the committee cannot compute the plan's rule, or else not with its numbers of updates."""
+    if reason := find_unsupported(plan.aggregator):
+        yield Conflict("committee/rule", f"protection 'committee': {reason}")
+    elif reason := _check_sizes(plan):
+        yield Conflict("committee/round-size", f"protection 'committee': {reason}")
 
 
-def _find_conflict(plan: Plan) -> str | None:
-    if plan.secure.noise != "none":
-        return "distributed DP needs a sum of all updates: remove secure.noise, and use DP-SGD ([privacy]) instead"
-    if plan.cohort.late != "drop":
-        return 'late updates cannot be aggregated: set cohort.late to "drop"'
+def _check_sizes(plan: Plan) -> str | None:
     rule, floor = plan.aggregator, count_quorum_floor(plan)
     needs = f"{rule.name}{'' if rule.f is None else f' with f = {rule.f}'} needs {floor} updates"
     if floor > count_fewest_sites(rule):

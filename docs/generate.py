@@ -28,7 +28,7 @@ from foedus.committee.limits import TRUST_MODEL
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
-from foedus.planning.validation import fit_plan
+from foedus.planning.resolver import fit_plan
 from foedus.privacy.analytics.query import Query
 from foedus.server.config import ServerConfig
 from foedus.simulations.scenarios.settings import Scenario

@@ -144,8 +144,8 @@ def run_or_emulate(
 
 def _count_secure_uploads(history: History, plan: Plan, num_sites: int) -> History:
     """Return the history with each plain upload counted at the size that it has under the plan's protection."""
-    from ..planning.check.outline import outline_round
     from ..planning.check.traffic import estimate_round_traffic
+    from ..planning.outline import outline_round
 
     outline = outline_round(plan, num_sites, history.model.layout)
     unprotected = replace(outline, plan=plan.model_copy(update={"protection": "none"}), session=None)

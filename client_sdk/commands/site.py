@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...core.clock import SystemClock
-from ...core.output import echo, emit, escape, format_time, json_option
+from ...core.output import echo, emit, escape, format_time, json_option, print_warning
 from ...errors import EXIT_FAILED, ConfigError
 from .approve import approve
 from .cluster import cluster_agent, plan, profile
@@ -155,11 +155,21 @@ def doctor(home: Path, as_json: bool) -> None:
 @click.option(
     "--plan", type=click.Path(path_type=Path, dir_okay=False), help="Train with this plan instead of for one step."
 )
+@click.option(
+    "--sites", type=click.IntRange(1, 10_000), help="Number of sites that train, to which the plan is fitted."
+)
 @click.option("--query", type=click.Path(path_type=Path, dir_okay=False), help="Preview this query instead of a TASK.")
 @home_option
 @json_option
 def preview(
-    task: str | None, folder: Path, model: Path | None, plan: Path | None, query: Path | None, home: Path, as_json: bool
+    task: str | None,
+    folder: Path,
+    model: Path | None,
+    plan: Path | None,
+    sites: int | None,
+    query: Path | None,
+    home: Path,
+    as_json: bool,
 ) -> None:
     """Show what would leave the site, sending nothing.
 
@@ -178,7 +188,10 @@ def preview(
         raise click.UsageError("specify a TASK or --query")
     from ..diagnostics.preview import preview as write_preview
 
-    data = write_preview(home, task, folder, model=model, plan=plan)
+    data = write_preview(home, task, folder, model=model, plan=plan, num_sites=sites or 0)
+    for notice in () if as_json else data["notices"]:
+        if notice["level"] == "warning":
+            print_warning(notice["text"])
     emit(data, json.dumps(data, indent=2), as_json=as_json)
 
 

@@ -15,10 +15,7 @@ import numpy as np
 
 from ... import __version__
 from ...algorithms.extras import build_update_layout
-from ...algorithms.personalised import add_global_metrics
 from ...algorithms.registry import algorithm_for
-from ...algorithms.validation import fit_algorithm, validate_algorithm, validate_algorithm_model
-from ...committee.planning import fit_cohort_to_committee, validate_committee_plan
 from ...core.clock import SystemClock
 from ...core.configuration import load
 from ...core.files import atomic_write, private_folder, write
@@ -26,13 +23,12 @@ from ...errors import ConfigError, PolicyRefused, SiteVeto, TaskFailed
 from ...interchange.checkpoint import is_foedus_model
 from ...layout import Layout, Role
 from ...modelfile import Model, ModelFile, write_model
-from ...plan import Gossip, LocalTraining, Plan, Protection, SplitLearning
+from ...plan import DEFAULT_MIN_SITES, Gossip, LocalTraining, Plan, Protection, SplitLearning
+from ...planning.resolver import RunSpec, resolve
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, Mode
 from ...privacy.secagg.parameters.staleness import to_round_plan
 from ...privacy.secagg.planning.session import count_averaged_buffers, is_example_weighted
-from ...privacy.secagg.planning.small_cohorts import fit_cohort_to_masks
-from ...privacy.secagg.planning.validation import validate_secagg_model, validate_secagg_plan
 from ...protos.bounds import MAX_REASON_LENGTH
 from ...protos.messages import (
     COMMITTEE_VERSION,
@@ -50,7 +46,6 @@ from ...protos.messages import (
 from ...site_state import SiteState
 from ...update_compression.stream import Chunk, read_file
 from ...update_compression.uploads import UpdateCompressor, shrink_layout, uses_error_feedback
-from ...update_compression.validation import validate_compression
 from ..algorithm.features import list_features
 from ..config import SiteConfig
 from ..frozen import with_own_base
@@ -88,7 +83,9 @@ REASON = (
 IN_THE_CLEAR = "the change in each trainable value, plus the model's buffers, unmasked: the server sees it"
 
 
-def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Path | None) -> dict[str, Any]:
+def preview(
+    home: Path, task: str, folder: Path, *, model: Path | None, plan: Path | None, num_sites: int = 0
+) -> dict[str, Any]:
     """Train and evaluate a task for one round, and write ``update.bin`` and ``update.json`` to ``folder``.
 
     The production code encodes the update; secure aggregation runs against simulated sites or candidates. A committee
@@ -97,12 +94,15 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
     which models the site downloads. For a split learning plan, ``step.bin`` holds the first step's activations, and
     ``update.json`` describes them under ``split`` instead of the other messages.
 
+    The plan is resolved as at submission, for ``num_sites`` sites, or 0 if that is unknown.
+
     Returns:
         The content of ``update.json``: every field of every message, a description of the payload and its tensors, the
         site-level ``epsilon`` under distributed DP, and the example-level ``charge``. The run ID and the refusal reason
         are placeholders. ``evaluation`` is None if the plan or policy rules it out, ``secure`` has the messages of
         masking protocols, ``committee`` is None without a committee, and ``peers`` is None without gossip.
-        ``algorithm`` is None for FedAvg, and otherwise lists the further vectors in the payload.
+        ``algorithm`` is None for FedAvg, and otherwise lists the further vectors in the payload. ``notices`` and
+        ``privacy`` are the notices and the privacy statement of submission.
 
     Raises:
         ConfigError: the task is not installed, or the model or plan is invalid.
@@ -117,7 +117,8 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
             f"there is no task {task!r} at this site", hint=f"installed tasks: {', '.join(tasks) or 'none'}"
         )
     installed = tasks[task].task
-    run_plan = fit_algorithm(fit_cohort_to_committee(fit_cohort_to_masks(load(Plan, plan)), 0)) if plan else None
+    stated = load(Plan, plan) if plan else None
+    run_plan = _resolve(stated, num_sites, None).plan if stated else None
     training = run_plan.training if run_plan else LocalTraining(steps=1)
     job = TrainingJob(
         state=SiteState(),
@@ -132,13 +133,13 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
     )
     policy = load(Policy, site_home.policy)
     budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
-    if run_plan and run_plan.split:
-        return _preview_split(run_plan, run_plan.split, tasks, job, budgets, task, model, folder)
+    if stated and stated.split:  # this site may be too small to build the whole model
+        return _preview_split(_resolve(stated, num_sites, None), stated.split, tasks, job, budgets, task, model, folder)
     received = with_own_base(import_model(model, installed), installed) if model else installed.initial(0)
     protection: Protection = run_plan.protection if run_plan else "none"
-    use = None
+    spec, use = _resolve(stated, num_sites, received.layout) if stated else None, None
     if run_plan:
-        _validate_plan(run_plan, policy, task, received.layout)
+        _check_policy(run_plan, policy, task)
         use = budgets.plan_use(tasks[task], job, Phase.TRAIN, protection)
     committee = None
     if run_plan and use and protection == "committee":
@@ -195,13 +196,32 @@ def preview(home: Path, task: str, folder: Path, *, model: Path | None, plan: Pa
         if evaluates
         else None,
         "refusal": asdict(Refusal(work, TaskFailed.__name__, REASON)),
+        **_describe_spec(spec),
     }
     write(folder / "update.json", json.dumps(sent, indent=2) + "\n")
     return sent
 
 
+def _resolve(plan: Plan, num_sites: int, layout: Layout | None) -> RunSpec:
+    """Resolve the plan, and refuse it if no round can finish among a given number of sites."""
+    try:
+        spec = resolve(plan, num_sites, layout)
+    except ConfigError as error:
+        if num_sites or error.rules != ("central-dp/cohort-size",):
+            raise
+        return resolve(plan, DEFAULT_MIN_SITES, layout)  # a server would take the size from its federation
+    if num_sites:
+        spec.require_round()
+    return spec
+
+
+def _describe_spec(spec: RunSpec | None) -> dict[str, Any]:
+    notices = [{"code": one.code, "level": one.level, "text": one.text} for one in (spec.notices if spec else ())]
+    return {"notices": notices, "privacy": spec.privacy if spec else ""}
+
+
 def _preview_split(
-    plan: Plan,
+    spec: RunSpec,
     settings: SplitLearning,
     tasks: Mapping[str, InstalledTask],
     job: TrainingJob,
@@ -210,9 +230,7 @@ def _preview_split(
     model: Path | None,
     folder: Path,
 ) -> dict[str, Any]:
-    if plan.protection != "none" or plan.example_privacy or plan.evaluation.protected or plan.gossip:
-        raise ConfigError("a server refuses this plan's combination with [split]", hint="run 'foedus plan check'")
-    policy = load(Policy, budgets.home.policy)
+    plan, policy = spec.plan, load(Policy, budgets.home.policy)
     if refusal := check_split(policy, task, settings):
         raise SiteVeto(refusal.reason)
     _check_policy(plan, policy, task)
@@ -222,6 +240,7 @@ def _preview_split(
         **preview_split(tasks[task].task, settings, job, model, folder),
         "charge": _compute_charge(budgets, use),
         "refusal": asdict(Refusal(Work(RUN, 1, Phase.TRAIN), TaskFailed.__name__, REASON)),
+        **_describe_spec(spec),
     }
     write(folder / "update.json", json.dumps(sent, indent=2) + "\n")
     return sent
@@ -246,19 +265,6 @@ def _build_hello(tasks: Mapping[str, InstalledTask], peer_record: bytes, member_
 def _prepares(plan: Plan) -> bool:
     """Return whether the site holds its update until an asynchronous secure aggregation requests it."""
     return plan.buffer is not None and plan.protection != "none"
-
-
-def _validate_plan(plan: Plan, policy: Policy, task: str, layout: Layout) -> None:
-    """Run the checks that the server and the site apply before training."""
-    _check_policy(plan, policy, task)
-    validate_compression(plan)
-    validate_algorithm(plan)
-    validate_algorithm_model(plan, layout)
-    if plan.protection == "committee":
-        validate_committee_plan(plan)
-    elif plan.protection != "none":
-        validate_secagg_plan(plan)
-        validate_secagg_model(plan, shrink_layout(layout, plan.upload_compression))
 
 
 def _check_policy(plan: Plan, policy: Policy, task: str) -> None:
@@ -365,7 +371,7 @@ def _evaluate(
     phase: Phase,
     plan: Plan | None,
 ) -> dict[str, Any] | None:
-    settings = add_global_metrics(plan).evaluation if plan else None
+    settings = plan.evaluation if plan else None
     try:
         use = budgets.plan_use(task, job, Phase.EVALUATE, "none", settings)
         result = evaluate_task(

@@ -6,7 +6,7 @@ from ...committee.limits import DISTANCE_RULES, find_exposure
 from ...plan import Gossip
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ..notices.secagg import VISIBLE_TO_SERVER
-from .outline import STRICT_LIMITS, RoundOutline, find_refusal
+from ..outline import STRICT_LIMITS, RoundOutline, find_refusal
 
 DP_SGD_EPSILON = 10.0  # default of committee.dp_sgd_epsilon in a site's policy
 _MODELS = "every global model"

@@ -12,7 +12,7 @@ from ...errors import TooFewUpdates
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ...privacy.secagg.parameters.groups import count_surviving_groups, min_groups
 from ...privacy.secagg.planning.validation import count_selected
-from .outline import RoundOutline
+from ..outline import RoundOutline
 
 
 @dataclass(frozen=True, slots=True)

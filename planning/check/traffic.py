@@ -18,7 +18,7 @@ from ...privacy.secagg.protocol.share_sizes import max_share_bytes, proof_width,
 from ...privacy.sharing.field import ELEMENT_BYTES
 from ...update_compression.downloads import max_patch_bytes
 from ...update_compression.uploads import UpdateCompressor, shrink_layout
-from .outline import RoundOutline
+from ..outline import RoundOutline
 
 
 @dataclass(frozen=True, slots=True)

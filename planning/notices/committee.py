@@ -1,4 +1,4 @@
-"""Notices that state whom the committee trusts, what it reveals and which settings it ignores."""
+"""Notices that state whom the committee trusts and what it reveals."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ from ...committee.limits import (
 )
 from ...committee.planning import count_lowest_quorum
 from ...core.notice import Notice
-from ...plan import Plan, SecureAggregation
-
-_POOLING_KEYS = ("colluders", "min_honest")  # of [secure]; they apply to masked evaluation metrics
+from ...plan import Plan
 
 
 def describe_committee(plan: Plan) -> Iterator[Notice]:
@@ -30,19 +28,6 @@ def describe_committee(plan: Plan) -> Iterator[Notice]:
         "info",
     )
     yield Notice("committee_trust", TRUST_MODEL)
-    if keys := list_ignored_keys(plan):
-        text = f"The committee ignores {', '.join(f'secure.{key}' for key in keys)}."
-        if "clip_norm" in keys:
-            text += " Updates are not clipped to a norm."
-        yield Notice("committee_ignored_keys", text)
-
-
-def list_ignored_keys(plan: Plan) -> list[str]:
-    """Return the keys that a committee plan sets in ``[secure]`` to no effect."""
-    secure, defaults = plan.secure, SecureAggregation()
-    used = {"min_sites", *(_POOLING_KEYS if plan.evaluation.protection == "masks" else ())}
-    stated = secure.model_fields_set.intersection(secure.adaptive_keys)  # serialization marks all other keys as set
-    return [key for key, value in secure if key not in used and (key in stated or value != getattr(defaults, key))]
 
 
 def check_exposure(plan: Plan, num_sites: int) -> Iterator[Notice]:

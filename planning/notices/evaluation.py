@@ -1,4 +1,4 @@
-"""Validation and notices for a plan's evaluation settings."""
+"""Notices for a plan's evaluation settings."""
 
 from __future__ import annotations
 
@@ -6,17 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from ...core.metric_direction import infer_goal, needs_whole_dataset
 from ...core.notice import Notice
-from ...errors import ConfigError
 from ...plan import Plan
-
-
-def validate_evaluation(plan: Plan) -> None:
-    """Raise ConfigError if the plan's coordinator cannot protect evaluation as asked."""
-    if plan.evaluation.protected and plan.gossip is not None:
-        raise ConfigError(
-            "gossip runs support neither evaluation.privacy nor evaluation.protection",
-            hint="remove them, and set evaluation.every = 0 if no exact metric may leave a site",
-        )
 
 
 def describe_evaluation(plan: Plan) -> Iterator[Notice]:

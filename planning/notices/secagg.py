@@ -8,7 +8,7 @@ from ...core.notice import Notice
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ...privacy.secagg.planning.session import is_example_weighted
 from ...privacy.secagg.protocol.share_sizes import UNEQUAL_RULES
-from .committee import check_exposure, describe_committee
+from .committee import describe_committee
 
 VISIBLE_TO_SERVER = {  # what the server learns about the updates in each mode
     "masks": "their sum over at least {n} sites",
@@ -84,34 +84,6 @@ def _check_sums(plan: Plan) -> Iterator[Notice]:
         )
 
 
-def describe_submission(submitted: Plan, accepted: Plan, num_sites: int) -> Iterator[Notice]:
-    """Yield the notices that depend on the plan as submitted or on the number of sites, which a run records."""
-    if submitted.protection_is_auto:
-        text = f'protection = "auto" selected "{accepted.protection}" for the rule {accepted.aggregator.name}.'
-        yield Notice("protection_selected", text, "info")
-    if accepted.protection != "committee":
-        yield from describe_cohort_changes(submitted, accepted)
-    elif accepted.cohort.minimum != submitted.cohort.minimum:
-        text = f"Rounds wait for at least {accepted.cohort.minimum} sites (cohort.minimum and secure.min_sites)."
-        yield Notice("secagg_plan_adjusted", text, "info")
-    yield from check_exposure(accepted, num_sites)
-
-
-def describe_cohort_changes(submitted: Plan, accepted: Plan) -> Iterator[Notice]:
-    """Yield a warning that lists the cohort and buffer settings changed to make masking possible."""
-    tables = {"cohort", "buffer"}
-    before, after = submitted.model_dump(include=tables), accepted.model_dump(include=tables)
-    changes = [
-        f"{table}.{key} from {before[table][key] or 'unset'} to {value}"
-        for table, values in after.items()
-        for key, value in (values or {}).items()
-        if value != before[table][key]
-    ]
-    if changes:
-        text = f"Secure aggregation needs at least three sites in the same round. Changed {', '.join(changes)}."
-        yield Notice("secagg_plan_adjusted", text)
-
-
 def check_plan_precision(plan: Plan) -> Iterator[Notice]:
     """Report the differences from plain FedAvg that follow from the plan alone."""
     if plan.protection in ("none", "committee") or plan.site_privacy is not None:
@@ -130,3 +102,11 @@ def check_plan_precision(plan: Plan) -> Iterator[Notice]:
             "report whether they clipped, because the guarantee would not cover that",
             "info",
         )
+
+
+def describe_submission(submitted: Plan, _accepted: Plan, num_sites: int) -> tuple[Notice, ...]:
+    """Return the notices that a run records."""
+    from importlib import import_module
+
+    resolver = import_module("foedus.planning.resolver")
+    return tuple(resolver.resolve(submitted, num_sites, calibrate=False).recorded_notices)

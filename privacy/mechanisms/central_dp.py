@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 
+from ...core.conflict import Conflict
 from ...errors import ConfigError
 from ...layout import Layout
 from ...plan import Plan, SitePrivacy
@@ -136,70 +137,62 @@ def _sensitivity(privacy: SitePrivacy, rounds: int) -> float:
     return sensitivity(rounds, min(rounds, privacy.separation or rounds))
 
 
-def validate_central_dp(plan: Plan) -> None:
-    """Raise ``ConfigError`` for the first plan setting that would invalidate the central DP guarantee."""
+def list_central_dp_conflicts(plan: Plan) -> Iterator[Conflict]:
+    """Yield the settings that would invalidate the central DP guarantee."""
     privacy, rule, cohort = plan.site_privacy, plan.aggregator, plan.cohort
     if privacy is None:
         return
-    checks = (
-        (
-            cohort.count is None,
+    is_masked = plan.protection == "masks"
+    checks = {
+        "cohort-size": (
+            cohort.count is None and plan.coordinator == "synchronous",
             "set cohort.count: the sum must be divided by a fixed number, or the noise would depend on who responds",
         ),
-        (
+        "example-weights": (
             rule.weighting == "examples",
             "remove aggregator.weighting: the noise is calibrated for equal weights, and would not hide a site that "
             "reports more examples",
         ),
-        (
+        "robust-rule": (
             rule.name != "mean" or bool(rule.pre),
             f"aggregator {rule.name!r}{' with pre' if rule.pre else ''} compares updates, so one site can change "
             "the result by more than the noise hides: use mean, without pre",
         ),
-        (
+        "second-bound": (
             rule.clip_norm is not None or rule.reject_norm is not None,
             "privacy.clip_norm already bounds every update: remove aggregator.clip_norm and reject_norm",
         ),
-        *_check_secagg(plan, privacy),
-        (cohort.late != "drop", "a late update belongs to a sum that was already released: set cohort.late to drop"),
-        (
-            privacy.population is not None and cohort.count is not None and cohort.count > privacy.population,
-            f"cohort.count is {cohort.count}, above privacy.population {privacy.population}",
-        ),
-        (
-            privacy.population is not None and (cohort.quorum is not None or cohort.over_selection > 0),
-            "Poisson sampling gives a cohort of any size, even 0: remove cohort.quorum and over_selection",
-        ),
-    )
-    for violated, reason in checks:
-        if violated:
-            raise ConfigError(f"central DP: {reason}")
-
-
-def _check_secagg(plan: Plan, privacy: SitePrivacy) -> tuple[tuple[bool, str], ...]:
-    if plan.protection == "none":
-        return ()
-    return (
-        (
-            plan.protection != "masks",
-            f"protection {plan.protection!r} reveals more than the one sum that the noise covers: use masks",
-        ),
-        (
+        "distributed-dp": (
             plan.secure.noise != "none",
             "either the sites or the server may add noise, not both: remove secure.noise or [privacy]",
         ),
-        (
-            plan.secure.clip_norm != privacy.clip_norm,
+        "masked-bound": (
+            is_masked and plan.secure.clip_norm != privacy.clip_norm,
             f"with secure aggregation every site clips its own update: set secure.clip_norm to {privacy.clip_norm:g} "
             "too",
         ),
-        (
-            privacy.clipping == "adaptive" or privacy.population is not None or privacy.mechanism == "tree",
+        "masked-mechanism": (
+            is_masked
+            and (privacy.clipping == "adaptive" or privacy.population is not None or privacy.mechanism == "tree"),
             "secure aggregation needs a fixed clip norm and cohort size, and its rounds can abort: remove "
-            "privacy.clipping, "
-            "population and mechanism",
+            "privacy.clipping, population and mechanism",
         ),
-    )
+        "late-updates": (
+            cohort.late != "drop",
+            "a late update belongs to a sum that was already released: set cohort.late to drop",
+        ),
+        "population": (
+            privacy.population is not None and cohort.count is not None and cohort.count > privacy.population,
+            f"cohort.count is {cohort.count}, above privacy.population {privacy.population}",
+        ),
+        "poisson-quorum": (
+            privacy.population is not None and (cohort.quorum is not None or cohort.over_selection > 0),
+            "Poisson sampling gives a cohort of any size, even 0: remove cohort.quorum and over_selection",
+        ),
+    }
+    for name, (violated, reason) in checks.items():
+        if violated:
+            yield Conflict(f"central-dp/{name}", f"central DP: {reason}")
 
 
 def validate_central_dp_model(plan: Plan, layout: Layout) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ...planning.privacy_statement import describe_planned_site_level, describe_targets
 from ...privacy.accounting.run_account import read_account
 from ...privacy.guarantee import Guarantee, find_weakest
 
@@ -57,7 +58,7 @@ def describe_privacy(
         guarantees: Result of ``read_guarantees``.
         calibrated_rounds: Rounds over which a target ε is spread, if the run was extended.
     """
-    records = _describe_ledgers(guarantees or {}) or _describe_targets(plan, calibrated_rounds or plan["rounds"])
+    records = _describe_ledgers(guarantees or {}) or describe_targets(plan, calibrated_rounds or plan["rounds"])
     return ". ".join(filter(None, (_describe_site_level(plan, accounts), records)))
 
 
@@ -70,9 +71,7 @@ def _describe_site_level(plan: Mapping[str, Any], accounts: Sequence[str]) -> st
         if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
             text += "; the guarantee does not hold against the server, so the sites' ledgers do not count it"
         return text
-    if plan["privacy"] is not None and plan["privacy"]["unit"] == "site":
-        return "central (site-level) DP; no privacy budget has been spent yet"
-    return ""
+    return describe_planned_site_level(plan)
 
 
 def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
@@ -89,26 +88,3 @@ def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
         "neighbours: add or remove one record; training set sizes and whether the sets overlap are public)"
         + (f"; unknown for {names}, whose ledgers have not reported" if missing else "")
     )
-
-
-def _describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
-    """Describe the planned DP until a site reports its privacy ledger. State no ε if evaluation has no noise."""
-    training = plan["privacy"] if plan["privacy"] and plan["privacy"]["unit"] == "example" else None
-    evaluates, held_out = plan["evaluation"]["every"], plan["evaluation"].get("privacy")
-    targets = []
-    if training and evaluates and not held_out:
-        targets.append("DP-SGD with exact evaluation, which leaves every evaluated record unprotected")
-    elif training and training["target_epsilon"] is None:
-        noise = f"noise_multiplier {training['noise_multiplier']:g} at clip_norm {training['clip_norm']:g}"
-        targets.append(f"DP-SGD with {noise} in every round")
-    elif training:
-        target = f"ε = {training['target_epsilon']:g} at δ = {training['delta']:g}"
-        covered = f"all {plan['rounds']} rounds together"
-        if plan["rounds"] > calibrated_rounds:
-            covered = f"the first {calibrated_rounds} rounds, and more for all {plan['rounds']}"
-        targets.append(f"DP-SGD with {target} for {covered}")
-    if evaluates and held_out:
-        targets.append("private evaluation")
-    if not targets:
-        return ""
-    return f"planned: {', and '.join(targets)}; no site has reported its ledger ('foedus ledger show' at the site)"

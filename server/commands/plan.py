@@ -49,7 +49,8 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
     from ...algorithms.registry import algorithm_for
     from ...core.configuration import read_toml, validate
     from ...plan import Plan
-    from ...planning.check.verdict import NOMINAL_LAYOUT, Blocked, check_plan
+    from ...planning.check.verdict import Blocked, check_plan
+    from ...planning.outline import NOMINAL_LAYOUT
     from ...tabular.plan import TabularPlan
     from ...tabular.recipe import draft_plan
 
@@ -81,7 +82,7 @@ def _find_layout(parsed: Plan, folder: Path, model: Path | None, num_values: int
     from ...interchange.assembly import guess_layout
     from ...interchange.checkpoint import is_foedus_model, open_checkpoint
     from ...modelfile import ModelFile
-    from ...planning.check.outline import make_flat_layout
+    from ...planning.outline import make_flat_layout
 
     if num_values is not None:
         return make_flat_layout(num_values)
@@ -103,7 +104,7 @@ def _describe_blocked(result: Blocked, num_sites: int) -> dict[str, Any]:
         "sites": result.nearest.num_sites,
         "text": result.nearest.describe(num_sites),
     }
-    reason = {"reason": str(result.error), "hint": result.error.hint}
+    reason = {"reason": str(result.error), "hint": result.error.hint, "rules": list(result.error.rules)}
     return {"can_run": False, "refused_at_submission": result.refused, **reason, "nearest": nearest}
 
 
@@ -116,6 +117,7 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
         "learns": dict(result.learns),
         "tolerates": asdict(result.tolerance),
         "strict_refusal": result.strict_refusal,
+        "privacy": result.privacy,
         "model_values": num_values if sized else None,
         "bytes_per_round": traffic if sized else None,
         "bytes_per_value": {key: round(size / num_values, 2) for key, size in traffic.items()},
@@ -142,6 +144,7 @@ def _format_runnable(data: dict[str, Any]) -> str:
             ("" if row else "who learns", f"{party}: {text}")
             for row, (party, text) in enumerate(data["learns"].items())
         ),
+        *([("privacy", data["privacy"])] if data["privacy"] else []),
         ("tolerates", _count(tolerates["attackers"], "Byzantine site") + " among a site's neighbours" * gossip),
         ("", f"{_count(tolerates['dropouts'], 'dropout')} during a round"),
         ("", f"{_count(tolerates['offline'], 'site')} offline when a round starts"),

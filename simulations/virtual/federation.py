@@ -28,7 +28,8 @@ from ...core.files import disable_fsync, private_folder
 from ...errors import ConfigError, Deadlock, NotFound, ServerUnreachable, TaskFailed
 from ...modelfile import Model, ModelFile, round_sha256, write_model
 from ...plan import Plan
-from ...planning.validation import prepare_plan, validate_initial_model
+from ...planning.resolver import prepare_plan
+from ...planning.validation import validate_initial_model
 from ...protos.messages import Outcome, Phase, Release, Work
 from ...server.config import Aggregation, ServerConfig, ServerHome
 from ...server.rounds.peers import list_merged

@@ -14,7 +14,7 @@ from foedus.client_sdk.task import TrainingJob, train_model
 from foedus.errors import ConfigError, InvalidUpdate, ProtocolError
 from foedus.plan import AlgorithmPlan, LocalTraining, Plan
 from foedus.planning.check.verdict import Blocked, check_plan
-from foedus.planning.validation import fit_plan
+from foedus.planning.resolver import fit_plan
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256, training_sha256
 from foedus.protos.messages import Assignment, Phase, Work

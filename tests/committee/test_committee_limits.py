@@ -10,7 +10,7 @@ from foedus.aggregators.registry import aggregator_for
 from foedus.committee.limits import RULES, count_fewest_sites, count_tolerated, find_exposure, resolve_quorum
 from foedus.errors import TooFewUpdates
 from foedus.plan import AggregatorPlan, Plan
-from foedus.planning.validation import prepare_plan
+from foedus.planning.resolver import prepare_plan
 
 TABLES = [
     *(AggregatorPlan(name=name, f=f) for name, f in product(RULES, (0, 1, 2))),

@@ -18,7 +18,7 @@ from foedus.core.toml_parser import MAX_DEPTH, parse_toml
 from foedus.errors import ConfigError
 from foedus.modelfile import ModelFile
 from foedus.plan import Plan
-from foedus.planning.validation import prepare_plan
+from foedus.planning.resolver import prepare_plan
 from foedus.privacy.analytics.query import Query
 from foedus.protos.invitation import Invitation, read_invitation
 from foedus.server.commands.roster_signing import read_roster_key

@@ -15,9 +15,9 @@ from foedus.errors import ConfigError, PolicyRefused
 from foedus.plan import PROTECTIONS, Plan
 from foedus.planning.check.disclosure import DP_SGD_EPSILON
 from foedus.planning.check.nearest import apply_changes
-from foedus.planning.check.outline import STRICT_LIMITS, choose_default_limits, make_flat_layout
 from foedus.planning.check.verdict import Blocked, Runnable, check_plan
-from foedus.planning.validation import prepare_plan
+from foedus.planning.outline import STRICT_LIMITS, choose_default_limits, make_flat_layout
+from foedus.planning.resolver import prepare_plan
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
 from foedus.protos.status import from_rpc_error

@@ -29,7 +29,7 @@ def shrink_plan(plan: Plan, *, spoilers: int, resting: int) -> Plan:
     """Lower the plan's cohort sizes by the number of excluded sites.
 
     In the sketch and shares modes, at least half of the blamed sites are faulty (see ``resolve_disputes``), so the
-    tolerances ``f`` and ``wrong_holders`` are lowered by that number. Check the result with ``validate_secagg_plan``.
+    tolerances ``f`` and ``wrong_holders`` are lowered by that number. Validate the result before using it.
 
     Args:
         spoilers: the number of sites excluded because they were blamed for an abort.

@@ -11,15 +11,13 @@ from ....plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 
 
 def fit_cohort_to_masks(plan: Plan) -> Plan:
-    """Return the plan with at least three sites per round, dropping late updates if it is synchronous.
+    """Return the plan with at least three sites per round.
 
-    A late update cannot be unmasked. Sizes that contradict a larger ``secure.min_sites`` are left for validation.
+    Sizes that contradict a larger ``secure.min_sites`` are left for validation.
     """
     if plan.protection != "masks" or plan.gossip is not None:
         return plan
     cohort, buffer = plan.cohort, plan.buffer
-    if buffer is None:
-        cohort = cohort.model_copy(update={"late": "drop"})
     if plan.secure.min_sites == MIN_MASKED_SITES:
         sizes = {"count": cohort.count, "quorum": cohort.quorum}
         if buffer is not None:

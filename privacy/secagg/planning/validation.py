@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
 
+from ....core.conflict import Conflict, raise_conflicts
 from ....errors import ConfigError
 from ....layout import Layout
 from ....plan import Plan
@@ -24,19 +24,17 @@ SKETCH_RULES = ("multi-krum", "bulyan-selection", "mda", "mean")
 SHARES_RULES = (*SKETCH_RULES, *UNEQUAL_RULES, *GROUPED_RULES)
 
 
-def validate_secagg_plan(plan: Plan) -> None:
-    """Check that the plan, and its fallback if it has one, is compatible with its secure aggregation mode.
-
-    Raises:
-        ConfigError: describes the first conflict.
-    """
-    plan = to_round_plan(plan)
-    for wrong, reason in (*_common_conflicts(plan), *_mode_conflicts(plan)):
+def list_secagg_conflicts(plan: Plan) -> Iterator[Conflict]:
+    """Yield the limits of its secure aggregation mode that a plan misses, or else those that its fallback misses."""
+    plan, found = to_round_plan(plan), False
+    for rule, (wrong, reason) in (_common_conflicts(plan) | _mode_conflicts(plan)).items():
         if wrong:
-            raise ConfigError(f"protection {plan.protection!r}: {reason}")
-    if (fallback := make_fallback_plan(plan)) is not None:
-        with _explain_fallback(plan, fallback):
-            validate_secagg_plan(fallback)
+            found = True
+            yield Conflict(f"{plan.protection}/{rule}", f"protection {plan.protection!r}: {reason}")
+    if not found and (fallback := make_fallback_plan(plan)) is not None:
+        for conflict in list_secagg_conflicts(fallback):
+            yield _explain_fallback(plan, fallback, conflict.text)
+            return
 
 
 def validate_secagg_model(plan: Plan, layout: Layout) -> None:
@@ -46,8 +44,10 @@ def validate_secagg_model(plan: Plan, layout: Layout) -> None:
         ConfigError: the model has buffers that the mode cannot average or too many values, or the scale is too large.
     """
     if (fallback := make_fallback_plan(plan)) is not None:
-        with _explain_fallback(plan, fallback):
+        try:
             validate_secagg_model(fallback, layout)
+        except ConfigError as error:
+            raise_conflicts([_explain_fallback(plan, fallback, str(error))])
     others = layout.num_buffers + layout.num_counters
     if plan.protection != "none" and others and plan.aggregator.buffers != "local" and not supports_fixed_point(plan):
         raise ConfigError(
@@ -78,15 +78,11 @@ def _check_scale(plan: Plan, num_coordinates: int) -> str | None:
     return check_shares_scale(secure.scale, secure.clip_norm, num_coordinates, packing)
 
 
-@contextmanager
-def _explain_fallback(plan: Plan, fallback: Plan) -> Iterator[None]:
-    try:
-        yield
-    except ConfigError as error:
-        invited, left = plan.cohort.sites_needed, fallback.cohort.sites_needed
-        reason = f"an abort after unmasking excludes {invited - left} of {invited} sites, leaving {left}: {error}"
-        hint = 'raise cohort.minimum or cohort.count, or set secure.fallback to "none"'
-        raise ConfigError(f"secure.fallback {plan.secure.fallback!r}: {reason}", hint=hint) from None
+def _explain_fallback(plan: Plan, fallback: Plan, cause: str) -> Conflict:
+    invited, left = plan.cohort.sites_needed, fallback.cohort.sites_needed
+    reason = f"an abort after unmasking excludes {invited - left} of {invited} sites, leaving {left}: {cause}"
+    hint = 'raise cohort.minimum or cohort.count, or set secure.fallback to "none"'
+    return Conflict("sketch/fallback-limits", f"secure.fallback {plan.secure.fallback!r}: {reason}", hint)
 
 
 def min_rule_inputs(plan: Plan) -> int:
@@ -103,60 +99,42 @@ def min_rule_inputs(plan: Plan) -> int:
     )
 
 
-def _common_conflicts(plan: Plan) -> tuple[tuple[bool, str], ...]:
-    rule, fewest = plan.aggregator, plan.cohort.fewest_updates
-    return (
-        (
+def _common_conflicts(plan: Plan) -> dict[str, tuple[bool, str]]:
+    fewest = plan.cohort.fewest_updates
+    return {
+        "fallback": (
             plan.secure.fallback in ("groups", "shares") and plan.protection != "sketch",
             "only protection 'sketch' can fall back to another mode: remove secure.fallback",
         ),
-        (
+        "fallback-regroup": (
             plan.secure.fallback == "groups" and plan.secure.regroup == "run",
             'a fallback round changes the groups: set secure.regroup to "round", which every site must allow',
         ),
-        (
-            plan.secure.packing is not None and plan.protection != "shares",
-            "only protection 'shares' uses packing: remove secure.packing",
-        ),
-        (rule.reference is not None, f"aggregator {rule.name!r} would show the server {rule.reference}'s update"),
-        (
-            rule.clip_norm is not None,
-            "the server cannot clip hidden updates: set secure.clip_norm instead of aggregator.clip_norm",
-        ),
-        (plan.cohort.late != "drop", "late updates cannot be aggregated: set cohort.late to drop"),
-        (
+        "min-sites": (
             fewest < plan.secure.min_sites,
             f"a round may close with {fewest} updates, but secure.min_sites is {plan.secure.min_sites}: raise "
             "cohort.quorum (or minimum)",
         ),
-        (
-            plan.secure.noise != "none" and plan.protection not in ("masks", "groups"),
-            "noise would distort the distances that the rule uses: remove secure.noise",
-        ),
-        (
-            rule.weighting == "examples" and (plan.protection != "masks" or plan.secure.noise != "none"),
+        "noise-weights": (
+            plan.aggregator.weighting == "examples" and plan.secure.noise != "none",
             "example weights need protection 'masks' without noise: remove aggregator.weighting",
         ),
-    )
+    }
 
 
-def _mode_conflicts(plan: Plan) -> tuple[tuple[bool, str], ...]:
+def _mode_conflicts(plan: Plan) -> dict[str, tuple[bool, str]]:
     rule, n = plan.aggregator, plan.cohort.fewest_updates
     match plan.protection:
         case "masks":
-            conflict = f"aggregator {rule.name!r} needs individual updates, but masking reveals only their sum"
             invited = plan.cohort.sites_needed
             colluding = resolve_colluders(plan, invited)
-            return (
-                (rule.name != "mean", f"{conflict}: use protection 'auto'"),
-                (bool(rule.pre), "aggregator.pre needs individual updates, which are hidden: remove it"),
-                (rule.reject_norm is not None, "update norms are hidden: remove aggregator.reject_norm"),
-                (
+            return {
+                "colluders": (
                     invited < colluding + plan.secure.min_honest,
                     f"Needs {colluding + plan.secure.min_honest} sites for {colluding} colluding and "
                     f"{plan.secure.min_honest} honest; you have {invited}. Add sites or lower secure.colluders.",
                 ),
-            )
+            }
         case "groups":
             invited = plan.cohort.sites_needed
             fault = check_grouping(
@@ -168,12 +146,11 @@ def _mode_conflicts(plan: Plan) -> tuple[tuple[bool, str], ...]:
                 away=invited - n,
                 min_sites=plan.secure.min_sites,
             )
-            return ((fault is not None, f"{fault}"),)
+            return {"grouping": (fault is not None, f"{fault}")}
         case _:  # "sketch" or "shares": the rule scores secret-shared random projections or full updates
             shares = plan.protection == "shares"
             n = plan.cohort.sites_needed if shares else n
             tolerances = resolve_tolerances(plan, n)
-            allowed, grouped = SHARES_RULES if shares else SKETCH_RULES, rule.name in GROUPED_RULES
             fault = check_tolerances(
                 n,
                 byzantine=rule.f or 0,
@@ -182,30 +159,36 @@ def _mode_conflicts(plan: Plan) -> tuple[tuple[bool, str], ...]:
                 wrong_holders=tolerances.wrong_holders,
                 packing=resolve_packing(plan, n) if shares else 1,
             )
-            return (
-                (
-                    rule.name == "krum",
-                    "aggregator 'krum' selects one update, which would reveal it: use multi-krum",
-                ),
-                (
-                    grouped and not shares,
-                    f"aggregator {rule.name!r} needs several sums, but only one can be unmasked: use "
-                    "bulyan-selection (its first stage), or protection 'shares' or 'groups'",
-                ),
-                (
-                    rule.name not in allowed,
-                    f"aggregator {rule.name!r} does more than {'weight' if shares else 'select'} updates by "
-                    f"distance: use one of {', '.join(allowed)}",
-                ),
-                (bool(rule.pre), "aggregator.pre needs individual updates, which are hidden: remove it"),
-                (
-                    (selected := count_selected(plan, n)) < (least := _min_sum_size(plan, n)),
+            if (unsupported := _find_unsupported_rule(plan)) is not None:
+                return {"rule": (True, unsupported)}
+            selected, least = count_selected(plan, n), _min_sum_size(plan, n)
+            small = check_selected_grouping(plan) if rule.name in GROUPED_RULES else None
+            return {
+                "selected": (
+                    selected < least,
                     f"aggregator {rule.name!r} selects {selected} of {n} updates, but sites require {least} in a "
                     "sum: raise cohort.quorum (or minimum), or lower aggregator.f",
                 ),
-                (fault is not None, f"{fault}"),
-                ((small := check_selected_grouping(plan) if grouped and shares else None) is not None, f"{small}"),
-            )
+                "tolerances": (fault is not None, f"{fault}"),
+                "grouping": (small is not None, f"{small}"),
+            }
+
+
+def _find_unsupported_rule(plan: Plan) -> str | None:
+    """Return why the mode "sketch" or "shares" cannot compute the plan's rule, or None if it can."""
+    name, shares = plan.aggregator.name, plan.protection == "shares"
+    allowed = SHARES_RULES if shares else SKETCH_RULES
+    if name in allowed:
+        return None
+    if name == "krum":
+        return "aggregator 'krum' selects one update, which would reveal it: use multi-krum"
+    if name in GROUPED_RULES:
+        return (
+            f"aggregator {name!r} needs several sums, but only one can be unmasked: use "
+            "bulyan-selection (its first stage), or protection 'shares' or 'groups'"
+        )
+    verb = "weight" if shares else "select"
+    return f"aggregator {name!r} does more than {verb} updates by distance: use one of {', '.join(allowed)}"
 
 
 def count_selected(plan: Plan, n: int) -> int:

@@ -7,8 +7,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.policy import Policy
 from foedus.errors import ConfigError
 from foedus.plan import Plan, SecureAggregation
+from foedus.planning.resolver import prepare_plan
 from foedus.planning.sampling import sample_uniform
-from foedus.planning.validation import prepare_plan
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.planning.session import build_session

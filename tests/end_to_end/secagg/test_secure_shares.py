@@ -14,8 +14,9 @@ from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
 from foedus.layout import infer_layout
 from foedus.modelfile import Model
+from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.crypto.padding import PADDING_VALUES
-from foedus.privacy.secagg.planning.validation import validate_secagg_model, validate_secagg_plan
+from foedus.privacy.secagg.planning.validation import validate_secagg_model
 from foedus.privacy.secagg.protocol import share_sizes as share_terms
 from foedus.protos.messages import Phase, Work
 from foedus.server.services.access import caller
@@ -201,8 +202,8 @@ async def test_an_update_of_150_000_values_is_shared(tmp_path, operator):
 )
 def test_shares_mode_rejects_invalid_plan(aggregator, changes, reason):
     with pytest.raises(ConfigError, match=reason):
-        validate_secagg_plan(shared_plan(aggregator, **changes))
-    validate_secagg_plan(shared_plan({"name": "geometric-median", "f": 1}))
+        validate_plan(shared_plan(aggregator, **changes))
+    validate_plan(shared_plan({"name": "geometric-median", "f": 1}))
 
 
 def test_packing_requires_shares_mode():
@@ -210,7 +211,7 @@ def test_packing_requires_shares_mode():
         update={"protection": "sketch"}
     )
     with pytest.raises(ConfigError, match=r"remove secure\.packing"):
-        validate_secagg_plan(wanted)
+        validate_plan(wanted)
 
 
 @pytest.mark.parametrize(("protection", "finest"), [("sketch", 2.0**16), ("shares", 2.0**17)])

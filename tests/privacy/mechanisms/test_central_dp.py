@@ -11,6 +11,7 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.plan import Plan
+from foedus.planning.validation import validate_plan
 from foedus.privacy.accounting.accountant import Accountant, epsilon
 from foedus.privacy.accounting.run_account import RunAccount, compose_round, read_account
 from foedus.privacy.mechanisms.central_dp import (
@@ -20,7 +21,6 @@ from foedus.privacy.mechanisms.central_dp import (
     deviation_of_mean,
     get_noise_multiplier,
     rounds_within_budget,
-    validate_central_dp,
     validate_central_dp_model,
 )
 
@@ -104,9 +104,9 @@ def test_a_site_rests_between_two_rounds_of_a_tree() -> None:
     ],
 )
 def test_invalid_central_dp_plan_is_rejected_at_submission(changes: dict[str, Any], told: str) -> None:
-    validate_central_dp(plan())
+    validate_plan(plan())
     with pytest.raises(ConfigError, match=told):
-        validate_central_dp(plan(**changes))
+        validate_plan(plan(**changes))
 
 
 @pytest.mark.parametrize("cohort", [{"count": 5, "quorum": 3}, {"count": 5, "over_selection": 0.5}, {"count": 11}])
@@ -114,7 +114,7 @@ def test_poisson_sampling_rejects_conflicting_cohort_settings(cohort: dict[str, 
     with pytest.raises(
         ConfigError, match=r"central DP: (Poisson sampling gives a cohort of any size|cohort.count is 11)"
     ):
-        validate_central_dp(plan({"noise_multiplier": 1.0, "population": 10}, cohort=cohort))
+        validate_plan(plan({"noise_multiplier": 1.0, "population": 10}, cohort=cohort))
 
 
 def test_a_target_that_cannot_be_met_is_refused() -> None:

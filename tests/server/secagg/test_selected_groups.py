@@ -15,7 +15,7 @@ from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.plan import Plan
-from foedus.privacy.secagg.planning.validation import validate_secagg_plan
+from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.protocol.dealing import SharingScheme
 from foedus.privacy.secagg.server.share_reconstruction import reconstruct_sums
 from foedus.privacy.secagg.server.share_verification import Candidates
@@ -207,7 +207,7 @@ def test_a_plan_with_a_cohort_that_makes_too_few_groups_is_refused(
     num_sites: int, f: int, changes: dict[str, object], reason: str
 ) -> None:
     with pytest.raises(ConfigError, match=reason):
-        validate_secagg_plan(planned(num_sites, f, **changes))
+        validate_plan(planned(num_sites, f, **changes))
 
 
 @pytest.mark.parametrize(
@@ -221,15 +221,13 @@ def test_a_plan_with_a_cohort_that_makes_too_few_groups_is_refused(
     ],
 )
 def test_what_a_refusal_asks_for_is_taken(num_sites: int, f: int, changes: dict[str, object]) -> None:
-    validate_secagg_plan(planned(num_sites, f, **changes))
+    validate_plan(planned(num_sites, f, **changes))
 
 
 def test_sketch_mode_supports_only_bulyan_selection() -> None:
     with pytest.raises(ConfigError, match="only one can be unmasked: use bulyan-selection"):
-        validate_secagg_plan(planned(protection="sketch"))
-    validate_secagg_plan(planned(protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}))
-    validate_secagg_plan(planned(aggregator={"name": "bulyan-selection", "f": 1}))
+        validate_plan(planned(protection="sketch"))
+    validate_plan(planned(protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}))
+    validate_plan(planned(aggregator={"name": "bulyan-selection", "f": 1}))
     with pytest.raises(ConfigError, match="aggregator 'bulyan-selection' selects 3 of 7 updates, but sites require 5"):
-        validate_secagg_plan(
-            planned(7, protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}, secure={})
-        )
+        validate_plan(planned(7, protection="sketch", aggregator={"name": "bulyan-selection", "f": 1}, secure={}))

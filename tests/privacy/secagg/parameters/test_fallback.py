@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from foedus.errors import ConfigError
 from foedus.plan import Plan
+from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.planning.fallback import count_held_out, make_fallback_plan, replace_mode, shrink_plan
 from foedus.privacy.secagg.planning.session import resolve_packing, resolve_tolerances
-from foedus.privacy.secagg.planning.validation import validate_secagg_plan
 
 
 def plan(minimum: int = 10, *, f: int = 2, protection: str = "sketch", rule: str = "mda", **secure: object) -> Plan:
@@ -37,12 +37,12 @@ def test_two_that_have_spoilt_a_sketch_are_two_sites_and_one_liar_less() -> None
     assert numbers(wanted) == (10, 2, 1, 2)
     left = shrink_plan(wanted, spoilers=2, resting=0)
     assert (numbers(left), left.aggregator.f) == ((8, 2, 1, 1), 1)
-    validate_secagg_plan(left)
+    validate_plan(left)
 
 
 def test_smaller_cohort_fails_with_unchanged_tolerances() -> None:
     with pytest.raises(ConfigError, match="Needs 9 sites to tolerate 2 colluding, 0 dropouts and 2 faulty; you have 8"):
-        validate_secagg_plan(shrink_plan(plan(), spoilers=0, resting=2))
+        validate_plan(shrink_plan(plan(), spoilers=0, resting=2))
 
 
 def test_what_the_plan_says_itself_is_lowered_too() -> None:
@@ -75,7 +75,7 @@ def test_the_fallback_has_the_rest_of_the_sites_and_none_of_its_own() -> None:
 @pytest.mark.parametrize("fallback", [None, "none"])
 def test_a_plan_without_a_fallback_is_held_to_nothing_more(fallback: str | None) -> None:
     assert make_fallback_plan(plan(fallback=fallback)) is None
-    validate_secagg_plan(plan(fallback=fallback))
+    validate_plan(plan(fallback=fallback))
 
 
 @pytest.mark.parametrize(
@@ -92,14 +92,14 @@ def test_a_plan_without_a_fallback_is_held_to_nothing_more(fallback: str | None)
 )
 def test_invalid_fallback_is_rejected_at_submission(minimum: int, secure: dict[str, object], reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        validate_secagg_plan(plan(minimum, f=1, **secure))
+        validate_plan(plan(minimum, f=1, **secure))
 
 
 def test_a_fallback_that_can_be_is_taken() -> None:
-    validate_secagg_plan(plan(14, f=1, fallback="shares"))
-    validate_secagg_plan(plan(40, f=1, fallback="groups", regroup="round", group_size=9, colluders=6))
+    validate_plan(plan(14, f=1, fallback="shares"))
+    validate_plan(plan(40, f=1, fallback="groups", regroup="round", group_size=9, colluders=6))
 
 
 def test_only_sketches_have_a_fallback() -> None:
     with pytest.raises(ConfigError, match=r"remove secure\.fallback"):
-        validate_secagg_plan(plan(20, protection="shares", fallback="groups"))
+        validate_plan(plan(20, protection="shares", fallback="groups"))

@@ -10,12 +10,12 @@ from foedus.aggregators.rules.bulyan import Bulyan
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
+from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from foedus.privacy.secagg.parameters.share_thresholds import answers_needed
 from foedus.privacy.secagg.planning.session import build_session
-from foedus.privacy.secagg.planning.validation import validate_secagg_plan
 from foedus.privacy.secagg.protocol.selected_groups import assign_selected_groups
 from foedus.privacy.secagg.protocol.share_messages import Selection
 from hypothesis import given, reject
@@ -61,7 +61,7 @@ def described(plan: Plan, num_sites: int | None = None, num_coordinates: int = 1
 @pytest.mark.parametrize("num_sites", [5, 7, 10, 11, 12, 20, 30, 57, 100, 256])
 def test_masks_are_agreed_to_by_any_number_of_sites(num_sites: int, secure: dict[str, object]) -> None:
     plan = planned("masks", num_sites, secure=secure)
-    validate_secagg_plan(plan)
+    validate_plan(plan)
     session = described(plan)
     ANY.require(session)
     assert session.needed_survivors == num_sites  # the quorum
@@ -95,7 +95,7 @@ def test_what_a_server_takes_the_usual_policy_agrees_to(
         protection, num_sites, quorum, aggregator=aggregator, secure={"min_sites": 5, **secure, "clip_norm": clip_norm}
     )
     try:
-        validate_secagg_plan(plan)
+        validate_plan(plan)
     except ConfigError:
         reject()
     policy = TRUSTING if "colluders" in secure else ANY  # how many may collude is the plan's word then
@@ -118,7 +118,7 @@ def test_every_cohort_that_a_plan_may_draw_makes_groups_enough_for_bulyan(
     cohort = {"minimum": minimum, "quorum": max(1, minimum - away), **({"count": minimum} if counted else {})}
     plan = planned("shares", minimum, aggregator=aggregator, secure=secure, cohort=cohort)
     try:
-        validate_secagg_plan(plan)
+        validate_plan(plan)
     except ConfigError:
         reject()
     asked = minimum if counted else min(64, minimum + more)
@@ -153,5 +153,5 @@ def test_more_sites_than_are_needed_are_more_colluders() -> None:
 
 def test_plan_with_too_few_honest_sites_is_rejected() -> None:
     with pytest.raises(ConfigError, match="Needs 7 sites for 4 colluding and 3 honest; you have 6"):
-        validate_secagg_plan(planned("masks", 6, secure={"colluders": 4}))
-    validate_secagg_plan(planned("masks", 7, secure={"colluders": 4}))
+        validate_plan(planned("masks", 6, secure={"colluders": 4}))
+    validate_plan(planned("masks", 7, secure={"colluders": 4}))

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from ...algorithms.extras import build_update_layout
-from ...committee.limits import resolve_quorum
-from ...committee.protocol.descriptor import MAX_UPLOADS
-from ...errors import ConfigError, SecureSumFailed
-from ...layout import Layout, Role, TensorSpec
-from ...plan import MIN_MASKED_SITES, Plan
-from ...privacy.mechanisms.central_dp import count_rest_rounds
-from ...privacy.secagg.client.policy import SumPolicy
-from ...privacy.secagg.crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES
-from ...privacy.secagg.crypto.roster import Roster
-from ...privacy.secagg.parameters.descriptor import FRESH_WEIGHT, Mode, Noise, SessionDescriptor
-from ...privacy.secagg.planning.session import MODES, build_session, count_averaged_buffers
-from ...privacy.secagg.planning.validation import count_selected
-from ...update_compression.uploads import shrink_layout
-from ..sampling import sample_uniform
+from ..algorithms.extras import build_update_layout
+from ..committee.limits import resolve_quorum
+from ..committee.protocol.descriptor import MAX_UPLOADS
+from ..errors import ConfigError, SecureSumFailed
+from ..layout import Layout, Role, TensorSpec
+from ..plan import MIN_MASKED_SITES, Plan
+from ..privacy.mechanisms.central_dp import count_rest_rounds
+from ..privacy.secagg.client.policy import SumPolicy
+from ..privacy.secagg.crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES
+from ..privacy.secagg.crypto.roster import Roster
+from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT, Mode, Noise, SessionDescriptor
+from ..privacy.secagg.planning.session import MODES, build_session, count_averaged_buffers
+from ..privacy.secagg.planning.validation import count_selected
+from ..update_compression.uploads import shrink_layout
+from .sampling import sample_uniform
 
 STRICT_LIMITS = SumPolicy(modes=frozenset(Mode))  # of a site that requires secure aggregation and sets nothing else
 
@@ -49,6 +49,9 @@ class RoundOutline:
 def make_flat_layout(num_values: int) -> Layout:
     """Return the layout of a model with one trainable tensor."""
     return Layout((TensorSpec("values", (num_values,), "float32", Role.TRAINABLE),))
+
+
+NOMINAL_LAYOUT = make_flat_layout(10**6)  # stands in for a model whose size is unknown
 
 
 def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:

@@ -1,0 +1,298 @@
+"""Which settings combine with which coordinators and secure aggregation modes.
+
+A setting states what it needs, and each coordinator and mode states what it provides. A new mode therefore supports
+nothing until it says so. Limits on numbers, such as quorums, are functions of the mode.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Set
+from dataclasses import dataclass
+from enum import StrEnum
+
+from ..aggregators.registry import aggregator_for
+from ..algorithms.registry import algorithm_for
+from ..core.conflict import Conflict
+from ..plan import AggregatorPlan, FedAvg, Plan
+
+
+class Coordination(StrEnum):
+    """What a coordinator can provide. The value names it in messages."""
+
+    GLOBAL_MODEL = "a model at the server"
+    COHORT = "a cohort that is fixed before training"
+    AGGREGATION = "one party that aggregates all updates"
+
+
+class Access(StrEnum):
+    """What a secure aggregation mode can provide. The value names it in messages."""
+
+    SINGLE_UPDATES = "individual updates at the server"
+    COMPARISON = "a comparison of individual updates"
+    VECTORS = "individual updates or group means at the server"
+    NORMS = "the norms of the updates"
+    CLIPPING = "updates that are clipped to a norm"
+    EXAMPLE_WEIGHTS = "a mean weighted by example counts"
+    MASKED_SUM = "a masked sum of all updates"
+    ONE_SUM = "one sum as the only result"
+    EXTRAS = "further sums beside the update"
+
+
+@dataclass(frozen=True, slots=True)
+class Provider:
+    """A coordinator or a mode.
+
+    Attributes:
+        nature: A clause that explains why it provides no more.
+    """
+
+    name: str
+    provides: Set[Coordination | Access]
+    nature: str
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """A setting that not every coordinator and mode supports.
+
+    Attributes:
+        name: A stable identifier.
+        label: Its name in messages and in the reference.
+        fix: What to change if something that it needs is missing.
+    """
+
+    name: str
+    label: str
+    is_used: Callable[[Plan], object]
+    needs: Set[Coordination | Access]
+    fix: str
+
+
+def _index(*providers: Provider) -> dict[str, Provider]:
+    return {provider.name: provider for provider in providers}
+
+
+COORDINATORS = _index(
+    Provider("synchronous", {*Coordination}, ""),
+    Provider(
+        "asynchronous",
+        {Coordination.GLOBAL_MODEL, Coordination.AGGREGATION},
+        "in an asynchronous run every idle site trains, and no round waits for a particular site",
+    ),
+    Provider("gossip", set(), "in a gossip run every connected site takes part, and mixes models with its neighbours"),
+    Provider(
+        "gossip-leader",
+        {Coordination.AGGREGATION},
+        "in a gossip run every connected site takes part, and the server holds no model",
+    ),
+)
+
+MODES = _index(
+    Provider("none", {*Access} - {Access.MASKED_SUM}, "the plan sets no protection, so the server sees every update"),
+    Provider(
+        "masks",
+        {Access.CLIPPING, Access.EXAMPLE_WEIGHTS, Access.MASKED_SUM, Access.ONE_SUM, Access.EXTRAS},
+        "protection 'masks' reveals only the sum",
+    ),
+    Provider("committee", {Access.COMPARISON}, "protection 'committee' computes only the rule, with equal weights"),
+    Provider(
+        "groups",
+        {Access.COMPARISON, Access.VECTORS, Access.NORMS, Access.CLIPPING, Access.MASKED_SUM, Access.EXTRAS},
+        "protection 'groups' reveals an equally weighted sum for each group",
+    ),
+    Provider(
+        "sketch",
+        {Access.COMPARISON, Access.NORMS, Access.CLIPPING},
+        "protection 'sketch' reveals distances and an equally weighted sum of the selected updates",
+    ),
+    Provider(
+        "shares",
+        {Access.COMPARISON, Access.NORMS, Access.CLIPPING},
+        "protection 'shares' reveals distances and sums of the selected updates",
+    ),
+)
+
+
+def _samples_sites(plan: Plan) -> bool:
+    return plan.cohort.fraction < 1 or plan.cohort.count is not None or plan.cohort.over_selection > 0
+
+
+def _has_server_half(plan: Plan) -> bool:
+    algorithm = algorithm_for(plan.algorithm)
+    return algorithm is not None and algorithm.has_server_half()
+
+
+SETTINGS = (
+    Setting(
+        "secure-aggregation",
+        "secure aggregation",
+        lambda plan: plan.protection != "none",
+        {Coordination.GLOBAL_MODEL},
+        'remove protection; gossip.mixing = "masked" hides models from neighbours',
+    ),
+    Setting(
+        "fixed-groups",
+        "protection 'groups' or 'shares'",
+        lambda plan: plan.protection in ("groups", "shares"),
+        {Coordination.COHORT},
+        "use protection 'auto'",
+    ),
+    Setting(
+        "fallback",
+        "secure.fallback",
+        lambda plan: plan.protection not in ("none", "committee") and plan.secure.fallback not in (None, "none"),
+        {Coordination.COHORT},
+        "remove secure.fallback",
+    ),
+    Setting(
+        "sampling",
+        "site sampling",
+        _samples_sites,
+        {Coordination.COHORT},
+        "remove cohort.fraction, count and over_selection",
+    ),
+    Setting(
+        "late-updates",
+        'cohort.late = "keep"',
+        lambda plan: plan.cohort.late == "keep",
+        {Coordination.COHORT, Access.SINGLE_UPDATES},
+        'set cohort.late = "drop"',
+    ),
+    Setting(
+        "fedasync",
+        "FedAsync",
+        lambda plan: plan.buffer is not None and plan.buffer.algorithm == "fedasync",
+        {Access.SINGLE_UPDATES},
+        'set buffer.algorithm = "fedbuff"',
+    ),
+    Setting(
+        "aggregator",
+        "[aggregator]",
+        lambda plan: plan.aggregator.model_copy(update={"buffers": "average"}) != AggregatorPlan(),
+        {Coordination.AGGREGATION},
+        'remove [aggregator], and set gossip.mixing = "clipped" to tolerate Byzantine sites',
+    ),
+    Setting(
+        "robust-rule",
+        "a robust rule",
+        lambda plan: plan.aggregator.name != "mean",
+        {Access.COMPARISON},
+        "use protection 'auto'",
+    ),
+    Setting(
+        "reference-site",
+        "aggregator.reference",
+        lambda plan: plan.aggregator.reference,
+        {Coordination.COHORT, Access.SINGLE_UPDATES},
+        "choose another aggregator",
+    ),
+    Setting(
+        "rule-history",
+        "a rule that remembers each site's updates",
+        lambda plan: aggregator_for(plan.aggregator).rule.reference == "history",
+        {Coordination.GLOBAL_MODEL},
+        "choose another aggregator",
+    ),
+    Setting(
+        "pre-aggregation",
+        "aggregator.pre",
+        lambda plan: plan.aggregator.pre,
+        {Access.VECTORS},
+        "remove aggregator.pre",
+    ),
+    Setting(
+        "update-bound",
+        "aggregator.clip_norm",
+        lambda plan: plan.aggregator.clip_norm,
+        {Access.CLIPPING},
+        "remove aggregator.clip_norm",
+    ),
+    Setting(
+        "reject-norm",
+        "aggregator.reject_norm",
+        lambda plan: plan.aggregator.reject_norm,
+        {Access.NORMS},
+        "remove aggregator.reject_norm",
+    ),
+    Setting(
+        "example-weights",
+        'aggregator.weighting = "examples"',
+        lambda plan: plan.aggregator.weighting == "examples",
+        {Access.EXAMPLE_WEIGHTS},
+        "remove aggregator.weighting",
+    ),
+    Setting(
+        "local-buffers",
+        'aggregator.buffers = "local"',
+        lambda plan: plan.aggregator.buffers == "local",
+        {Coordination.GLOBAL_MODEL},
+        'remove aggregator.buffers = "local"',
+    ),
+    Setting(
+        "server-optimizer",
+        "a server optimizer",
+        lambda plan: plan.server_optimizer != FedAvg(),
+        {Coordination.GLOBAL_MODEL},
+        "remove [server_optimizer]",
+    ),
+    Setting(
+        "server-half",
+        "an algorithm's server half",
+        _has_server_half,
+        {Access.EXTRAS},
+        'set protection to "masks" or "groups", or choose another algorithm',
+    ),
+    Setting(
+        "central-dp",
+        "central DP",
+        lambda plan: plan.site_privacy,
+        {Coordination.COHORT, Access.ONE_SUM},
+        'use synchronous rounds with protection "none" or "masks", or set privacy.unit = "example"',
+    ),
+    Setting(
+        "distributed-dp",
+        "distributed DP (secure.noise)",
+        lambda plan: plan.secure.noise != "none",
+        {Access.MASKED_SUM},
+        'set protection = "masks" with the mean, or remove secure.noise and use DP-SGD ([privacy])',
+    ),
+    Setting(
+        "compression",
+        "[compression]",
+        lambda plan: plan.upload_compression or plan.download_compression,
+        {Coordination.GLOBAL_MODEL},
+        'remove [compression], and set gossip.mixing = "choco" and gossip.compression',
+    ),
+    Setting(
+        "protected-evaluation",
+        "private or masked evaluation",
+        lambda plan: plan.evaluation.protected,
+        {Coordination.GLOBAL_MODEL},
+        "remove evaluation.privacy and evaluation.protection, and set evaluation.every = 0 if no exact metric may "
+        "leave a site",
+    ),
+    Setting(
+        "split-learning",
+        "split learning",
+        lambda plan: plan.split,
+        {Coordination.COHORT, Access.SINGLE_UPDATES},
+        'set coordinator = "synchronous" and remove protection',
+    ),
+)
+
+
+def find_missing(setting: Setting, provider: Provider) -> Coordination | Access | None:
+    """Return something that a setting needs and that a coordinator or mode lacks, or None if it supports it."""
+    kind = Coordination if provider.name in COORDINATORS else Access
+    return next((need for need in kind if need in setting.needs and need not in provider.provides), None)
+
+
+def list_unsupported(plan: Plan) -> Iterator[Conflict]:
+    """Yield a conflict for each setting that the plan's coordinator or mode does not support."""
+    has_leader = plan.gossip is not None and plan.gossip.topology == "leader"
+    providers = (COORDINATORS["gossip-leader" if has_leader else plan.coordinator], MODES[plan.protection])
+    for setting in SETTINGS:
+        for provider in providers:
+            if (missing := find_missing(setting, provider)) and setting.is_used(plan):
+                text = f"{setting.label} needs {missing}, but {provider.nature}: {setting.fix}"
+                yield Conflict(f"{setting.name}/{provider.name}", text)

@@ -1,0 +1,52 @@
+"""The privacy statement of a plan, before anything has been spent.
+
+Plans are read as JSON, because an operator's client shows the runs of servers of other releases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def describe_planned_privacy(plan: Mapping[str, Any]) -> str:
+    """Return the statement of a run that has not started, or "" if it uses no differential privacy."""
+    return ". ".join(filter(None, (describe_planned_site_level(plan), describe_targets(plan, plan["rounds"]))))
+
+
+def describe_planned_site_level(plan: Mapping[str, Any]) -> str:
+    """Describe the planned central or distributed DP."""
+    privacy, secure = plan["privacy"], plan.get("secure", {})
+    if privacy is not None and privacy["unit"] == "site":
+        if privacy["target_epsilon"] is None:
+            level = f"noise_multiplier {privacy['noise_multiplier']:g} at clip_norm {privacy['clip_norm']:g}"
+        else:
+            level = f"at most ε = {privacy['target_epsilon']:g} at δ = {privacy['delta']:g}"
+        return f"central (site-level) DP with {level}; no privacy budget has been spent yet"
+    if secure.get("noise", "none") != "none" and plan["protection"] in ("masks", "groups"):
+        level = f"noise_multiplier {secure['noise_multiplier']:g} at clip_norm {secure['clip_norm']:g}"
+        return f"distributed (site-level) DP with {level}; no privacy budget has been spent yet"
+    return ""
+
+
+def describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
+    """Describe the planned DP until a site reports its privacy ledger. State no ε if evaluation has no noise."""
+    training = plan["privacy"] if plan["privacy"] and plan["privacy"]["unit"] == "example" else None
+    evaluates, held_out = plan["evaluation"]["every"], plan["evaluation"].get("privacy")
+    targets = []
+    if training and evaluates and not held_out:
+        targets.append("DP-SGD with exact evaluation, which leaves every evaluated record unprotected")
+    elif training and training["target_epsilon"] is None:
+        noise = f"noise_multiplier {training['noise_multiplier']:g} at clip_norm {training['clip_norm']:g}"
+        targets.append(f"DP-SGD with {noise} in every round")
+    elif training:
+        target = f"ε = {training['target_epsilon']:g} at δ = {training['delta']:g}"
+        covered = f"all {plan['rounds']} rounds together"
+        if plan["rounds"] > calibrated_rounds:
+            covered = f"the first {calibrated_rounds} rounds, and more for all {plan['rounds']}"
+        targets.append(f"DP-SGD with {target} for {covered}")
+    if evaluates and held_out:
+        targets.append("private evaluation")
+    if not targets:
+        return ""
+    return f"planned: {', and '.join(targets)}; no site has reported its ledger ('foedus ledger show' at the site)"

@@ -1,0 +1,156 @@
+"""``resolve``: the one answer to what a plan does. Submission, checks, previews and simulations all ask it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from ..algorithms.personalised import add_global_metrics
+from ..core.configuration import validate_json
+from ..core.conflict import raise_conflicts
+from ..core.notice import Notice
+from ..errors import ConfigError
+from ..layout import Layout
+from ..plan import Plan
+from ..privacy.mechanisms.central_dp import calibrate_plan
+from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
+from ..privacy.secagg.planning.session import MODES
+from .effects import check_protective_keys, list_stated_keys, warn_of_other_keys
+from .fitting import Fitting, count_robust_inputs
+from .notices.committee import check_exposure
+from .notices.sources import list_plan_notices
+from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
+from .privacy_statement import describe_planned_privacy
+from .validation import check_counts, find_conflicts, validate_layout
+
+
+@dataclass(frozen=True, slots=True)
+class RunSpec:
+    """What a plan does in a federation. Sites never trust a server's ``RunSpec``: they enforce their own policies.
+
+    Attributes:
+        plan: The plan that a run stores: fitted to the federation, with its DP noise calibrated.
+        num_sites: Number of sites that the plan admits, or 0 if unknown.
+        recorded_notices: The notices that the stored plan alone does not imply, so that a run must record them.
+        outline: A round with all sites connected, or None if their number is unknown or there is an obstacle.
+        obstacle: Why no round can finish among these sites with default policies. A server accepts such a plan and
+            waits for more sites, or for other policies.
+    """
+
+    plan: Plan
+    num_sites: int
+    recorded_notices: tuple[Notice, ...]
+    outline: RoundOutline | None = None
+    obstacle: ConfigError | None = None
+
+    @property
+    def notices(self) -> tuple[Notice, ...]:
+        """All statements and warnings, as a run shows them after submission."""
+        return (*list_plan_notices(self.plan), *self.recorded_notices)
+
+    @property
+    def privacy(self) -> str:
+        """The privacy statement before the first round, or "" without differential privacy."""
+        return describe_planned_privacy(self.plan.model_dump(mode="json"))
+
+    @property
+    def update_bound(self) -> float | None:
+        """The L2 norm to which every update is clipped, at first if it adapts, or None."""
+        plan = self.plan
+        if plan.site_privacy is not None:
+            return plan.site_privacy.clip_norm
+        if plan.protection not in MODES:
+            return plan.aggregator.clip_norm
+        return plan.secure.explicit_clip_norm if supports_fixed_point(plan) else plan.secure.clip_norm
+
+    def require_round(self) -> RoundOutline:
+        """Return the outline of a round, among the fewest sites if their number is unknown.
+
+        Raises:
+            ConfigError: No round can finish.
+        """
+        if self.obstacle is not None:
+            raise self.obstacle
+        return self.outline or outline_round(self.plan, count_sites_needed(self.plan), NOMINAL_LAYOUT)
+
+
+def resolve(
+    plan: Plan,
+    num_sites: int = 0,
+    layout: Layout | None = None,
+    *,
+    stated: Collection[str] = (),
+    running: bool = False,
+    calibrate: bool = True,
+) -> RunSpec:
+    """Fit a plan to a federation and a model, check it, and state what it does.
+
+    Args:
+        plan: The plan as its author wrote it. A plan that was resolved before resolves to itself.
+        num_sites: Number of sites that train and that the plan admits, or 0 if unknown.
+        layout: The model's layout, if known.
+        stated: For a plan that arrived in serialised form, the result of ``effects.list_stated_keys`` before that.
+        running: The plan belongs to a run that has started, perhaps under a release that accepted keys without effect.
+        calibrate: Calibrate central DP's noise to its target ε, which can take seconds.
+
+    Raises:
+        ConfigError: The plan cannot be run. The message lists every conflict, and ``rules`` identifies them.
+    """
+    raise_conflicts(check_counts(plan))
+    stated = list_stated_keys(plan).union(stated)
+    num_sites = len(plan.cohort.sites) or num_sites
+    fitting = Fitting(_transmit(plan), num_sites, stated)
+    fitting.run()
+    conflicts = find_conflicts(fitting.plan)
+    if fitting.conflicts:  # they explain why the quorum could not be fitted
+        conflicts = [*fitting.conflicts, *(each for each in conflicts if each.rule != "aggregator/quorum")]
+    if not running:
+        conflicts += check_protective_keys(fitting.plan, stated)
+    raise_conflicts(conflicts)
+    fitted = add_global_metrics(fitting.plan)
+    if layout is not None:
+        validate_layout(fitted, layout, size_only=layout == make_flat_layout(layout.num_trainable))
+    if calibrate:
+        fitted = calibrate_plan(fitted)
+    notices = (
+        *fitting.notices,
+        *warn_of_other_keys(fitted, stated),
+        *_check_tolerance(fitted),
+        *check_exposure(fitted, num_sites),
+    )
+    if not num_sites:
+        return RunSpec(fitted, num_sites, notices)
+    try:
+        return RunSpec(fitted, num_sites, notices, outline_round(fitted, num_sites, layout or NOMINAL_LAYOUT))
+    except ConfigError as error:
+        # A plain run says whom it waits for. Under secure aggregation, more sites may not be enough.
+        if fitted.protection != "none":
+            text = f"With the sites enrolled at submission, no round can finish: {error}. See 'foedus plan check'."
+            notices += (Notice("plan_blocked", text),)
+        return RunSpec(fitted, num_sites, notices, obstacle=error)
+
+
+def fit_plan(plan: Plan, num_sites: int = 0) -> Plan:
+    """Return the plan of ``resolve``, without calibrating its noise."""
+    return resolve(plan, num_sites, calibrate=False).plan
+
+
+def prepare_plan(plan: Plan, num_sites: int = 0) -> Plan:
+    """Return the plan of ``resolve``."""
+    return resolve(plan, num_sites).plan
+
+
+def _check_tolerance(plan: Plan) -> Iterator[Notice]:
+    """Warn if a stated quorum or a small federation leaves a rule without ``f`` too few updates to be robust."""
+    if plan.protection == "none" and plan.fewest_updates < (needed := count_robust_inputs(plan)):
+        fewest = f"{plan.fewest_updates} update{'' if plan.fewest_updates == 1 else 's'}"
+        text = (
+            f"A round may finish with {fewest}, among which {plan.aggregator.name} tolerates no Byzantine site. It "
+            f"needs {needed}: set cohort.quorum to {needed} or more."
+        )
+        yield Notice("rule_not_robust", text)
+
+
+def _transmit(plan: Plan) -> Plan:
+    """Return the plan as the server receives it. Serialisation turns some derived defaults into stated values."""
+    return validate_json(Plan, plan.model_dump_json(exclude={"model"}), "the plan")
