@@ -873,6 +873,12 @@ class Plan(_AdaptiveSettings):
         return self
 
     @model_validator(mode="after")
+    def _require_reference_site(self) -> Plan:
+        if (reference := self.aggregator.reference) is not None and not self.cohort.admits(reference):
+            raise ValueError(f"aggregator.reference is {reference!r}, which cohort.sites or cohort.exclude leaves out")
+        return self
+
+    @model_validator(mode="after")
     def _unset_fedavg(self) -> Plan:
         if self.algorithm is not None and self.algorithm.name == "fedavg":
             object.__setattr__(self, "algorithm", None)

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ..core.clock import Clock
-from ..plan import Cohort
+from ..plan import DEFAULT_STRAGGLER_FACTOR, Cohort
 from ..protos.messages import Delivery, Evaluation, Work
 
-LENIENCE = 10  # multiplies the stragglers' time where only half of the sites, and not the quorum, have responded
+LENIENCE = 10  # multiplies the stragglers' time where the plan has not chosen to go on without them
 
 
 class CollectionState(Enum):
@@ -67,6 +67,16 @@ def limit_stragglers(cohort: Cohort, count: int, started: float, lenience: float
     if cohort.round_seconds is not None:
         return []
     return [StragglerLimit(count, lenience * cohort.straggler_factor, cohort.deadline_seconds, started)]
+
+
+def choose_lenience(cohort: Cohort) -> float:
+    """Return the factor for the stragglers' time to train.
+
+    A default quorum can be below the cohort size, as in committee rounds. It guards against a site that never
+    finishes, and should not cost the largest site its place.
+    """
+    is_default = cohort.quorum is None and cohort.straggler_factor == DEFAULT_STRAGGLER_FACTOR
+    return LENIENCE if is_default else 1.0
 
 
 def apply_limits(limits: Iterable[StragglerLimit], num_responses: int, ends: float, now: float) -> float:

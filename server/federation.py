@@ -56,7 +56,7 @@ class Federation:
         hold: Callback that pauses a run after a server-side failure, such as a full disk.
         held: Reason for each held run whose pause could not be stored. These runs resume after a restart.
         refusals: Each site's latest refusal. One that follows an accepted update is not stored elsewhere.
-        backing_off: Runs that are waiting for their next retry.
+        backing_off: Runs that are waiting for their next retry or for offline sites. Resuming ends the wait.
         permanent_codes: Further error codes of refusals that are not worth waiting for.
         whole_digests: The digests of the whole files of recent round files, computed for older sites.
         transfers: The memory budget and the stripes of file transfers.

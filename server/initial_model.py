@@ -100,15 +100,18 @@ async def _learn_schema(
     fewest = await (_wait_for_worker(stub, worker, seconds) if worker else _wait_for_sites(stub, plan, seconds))
     schemas: dict[str, ModelSchema] = {}
     refusals: dict[str, str] = {}
-    chosen = None
+    chosen, num_ignored = None, 0
     call = stub.DescribeTask(operations_pb2.DescribeTaskRequest(task=plan.task, split_worker=worker))
     try:
         async for reply in call:
+            if not worker and not plan.cohort.admits(reply.site):
+                num_ignored += 1
+                continue
             try:
                 schemas[reply.site] = _parse_reply(reply)
             except ConfigError as error:
                 refusals[reply.site] = str(error)
-            num_voters = max(fewest, reply.num_asked - len(refusals))
+            num_voters = max(fewest, reply.num_asked - len(refusals) - num_ignored)
             chosen = choose_schema(schemas, num_voters)
             if chosen and 2 * list(schemas.values()).count(chosen[0]) > num_voters:  # no reply can change it now
                 break
@@ -118,6 +121,8 @@ async def _learn_schema(
         raise _NoSchema("the server's version of foedus cannot ask the sites for it") from None
     finally:
         call.cancel()
+    if chosen is None and num_ignored:  # the ignored replies may have come last
+        chosen = choose_schema(schemas, max(fewest, len(schemas)))
     if chosen:
         if chosen[1]:
             warn(f"task {plan.task!r} has another model at {', '.join(chosen[1][:MAX_LISTED_SITES])}")
@@ -157,6 +162,7 @@ async def _wait_for_sites(stub: operations_pb2_grpc.OperationsStub, plan: Plan, 
     while True:
         members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
         sites = [member for member in members if member.role == "site" and member.state == "active"]
+        sites = [site for site in sites if plan.cohort.admits(site.name)]
         offering = sum(site.connected and plan.task in site.tasks for site in sites)
         offline = sum(not site.connected for site in sites)
         fewest: int = min(plan.cohort.minimum, offering + offline)

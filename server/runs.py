@@ -25,6 +25,7 @@ from .federation import Federation
 from .rounds.assignments import list_open_work
 from .rounds.best_model_upgrade import upgrade_best_models
 from .rounds.buffer import list_buffered, list_training, make_training_work
+from .rounds.membership import describe_missed, record_round
 from .rounds.peers import describe_unmerged
 from .rounds.secure_evaluation import close_session
 from .rounds.stopping import check_privacy_budget, is_last_round
@@ -167,11 +168,12 @@ class RunManager:
     async def _advance(self, run: Run) -> None:
         while run.state is RunState.RUNNING:
             last = self._fed.rounds.last(run.id)
+            if last is not None and last.state in (RoundState.COMMITTED, RoundState.EVALUATED):
+                record_round(self._fed, run, last)
             if last is not None and last.state is RoundState.EVALUATED and is_last_round(run, last):
                 early = check_privacy_budget(last) if last.number < run.plan.rounds else ""
-                self._end(
-                    run.id, RunState.FINISHED, "; ".join(filter(None, (early, describe_unmerged(self._fed, run, last))))
-                )
+                remarks = (early, describe_missed(self._fed, run, last), describe_unmerged(self._fed, run, last))
+                self._end(run.id, RunState.FINISHED, "; ".join(filter(None, remarks)))
                 return
             started = self._fed.clock.monotonic()
             try:

@@ -116,6 +116,11 @@ class Sessions:
         session = self._live.get(name)
         return session is not None and not session.closing and SPLIT_WORKER in session.hello.features
 
+    def list_lacking(self, task: str) -> list[str]:
+        """Return the sorted names of the connected sites that do not offer ``task``."""
+        sessions = (live for live in self._live.values() if not live.closing)
+        return sorted(live.site for live in sessions if all(offer.name != task for offer in live.hello.tasks))
+
     def list_other_offers(self, task: str) -> list[set[str]]:
         """Return the task names of each connected site that does not offer ``task``."""
         offers = ({offer.name for offer in live.hello.tasks} for live in self._live.values() if not live.closing)

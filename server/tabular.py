@@ -14,9 +14,10 @@ from pathlib import Path
 
 from ..core.configuration import validate
 from ..core.parameters import STATISTICS
+from ..core.site_names import require_known_sites
 from ..errors import ConfigError, TooFewSites
 from ..modelfile import write_model
-from ..plan import MIN_MASKED_SITES, Plan
+from ..plan import MIN_MASKED_SITES, Cohort, Plan
 from ..planning.check.verdict import accept_plan
 from ..privacy.analytics.query import Query
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
@@ -69,7 +70,7 @@ async def submit_tabular(
         PolicyRefused: A site refuses a column, or its budget does not cover the whole plan. Nothing was spent.
         RoundFailed, TooFewSites: Sites are missing.
     """
-    sites = await _wait_for_sites(stub, wait_seconds, warn)
+    sites = await _wait_for_sites(stub, _read_names(plan), wait_seconds, warn)
     await asyncio.to_thread(check_tabular_plan, plan, len(sites))
     statistics, query_ids, reused = await _gather(stub, plan, sites, note)
     for warning in statistics.warnings:
@@ -90,12 +91,21 @@ async def submit_tabular(
         return await operator.submit(stub, training, write_model(Path(scratch) / "initial", model, durable=False).path)
 
 
-async def _wait_for_sites(stub: Stub, seconds: float, warn: Report) -> list[str]:
-    """Return the connected sites that offer the task, once all active sites are connected or the time is up."""
+def _read_names(plan: TabularPlan) -> Cohort:
+    """Return cohort settings with only the plan's ``sites`` and ``exclude``."""
+    names = {key: plan.cohort[key] for key in ("sites", "exclude") if key in plan.cohort}
+    return validate(Cohort, names, f"[cohort] of the plan {plan.name!r}")
+
+
+async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Report) -> list[str]:
+    """Return the plan's connected sites that offer the task, once all are connected or the time is up."""
     deadline = time.monotonic() + seconds
     while True:
         members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
-        sites = [member for member in members if member.role == "site" and member.state == "active"]
+        known = {member.name: member for member in members if member.role == "site"}
+        require_known_sites("cohort.sites", cohort.sites, known)  # before any statistic spends privacy budget
+        require_known_sites("cohort.exclude", cohort.exclude, known)
+        sites = [site for name, site in known.items() if site.state == "active" and cohort.admits(name)]
         if not (offline := [site.name for site in sites if not site.connected]) or time.monotonic() >= deadline:
             break
         await asyncio.sleep(POLL_SECONDS)

@@ -20,6 +20,7 @@ from ...protos.messages import Outcome, Release, Work
 from ..federation import Federation
 from ..rounds.assignments import make_query_work
 from ..rounds.secagg_phases import collect_phase, run_phases
+from ..rounds.shortfall import describe_silence
 from ..secagg.sessions import SecAggSession
 from ..secagg.state import snapshot_state
 from ..storage.queries import StoredQuery
@@ -66,8 +67,14 @@ async def answer_query(fed: Federation, id: str) -> StoredQuery:
 
 
 async def _open_attempt(fed: Federation, stored: StoredQuery, work: Work) -> StoredQuery:
-    """Record a new attempt with every site that can answer."""
-    return fed.queries.open_attempt(stored.id, await _wait_for_sites(fed, stored, work))
+    """Record a new attempt with every site that can answer, and name the others."""
+    ready = await _wait_for_sites(fed, stored, work)
+    named = stored.query.sites
+    missing = (fed.registry.active_sites() - fed.registry.hosts() if named is None else set(named)) - {*ready}
+    absent = describe_silence(fed, {site for site in missing if fed.sessions.get(site) is None})
+    unlisted = missing - {*absent, *_list_eligible(fed, stored, work), *fed.secagg.list_blamed(work)}
+    absent |= dict.fromkeys(unlisted, "not in the roster, or without records")  # a refusal keeps its own reason
+    return fed.queries.open_attempt(stored.id, ready, sorted(absent.items()))
 
 
 async def _wait_for_sites(fed: Federation, stored: StoredQuery, work: Work) -> list[str]:

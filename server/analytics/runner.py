@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from ...core.configuration import validate_json
 from ...core.logs import log_event
+from ...core.site_names import require_known_sites
 from ...errors import FoedusError, MessageTooLarge, RunStateError, StoreError
 from ...privacy.analytics.query import Query
 from ...protos.bounds import MAX_QUERY_BYTES
@@ -44,7 +45,7 @@ class QueryRunner:
 
         Raises:
             MessageTooLarge: The query is too large to send to the sites.
-            ConfigError: The query is invalid.
+            ConfigError: The query is invalid, or names an unknown site.
         """
         query = validate_json(Query, query_json, "the query") if len(query_json) <= MAX_QUERY_BYTES else None
         size = len(query.model_dump_json().encode()) if query else len(query_json)
@@ -53,6 +54,8 @@ class QueryRunner:
                 f"the query has {size} bytes, at most {MAX_QUERY_BYTES} are allowed",
                 hint="use fewer bins or categories, or split the query",
             )
+        known = {member.name for member in self._fed.registry.members() if member.role == "site"}
+        require_known_sites("sites", query.sites or (), known)
         stored = self._fed.queries.create(query)
         self._fed.feed.publish("query_queued", run=stored.id, detail=query.name)
         self._start(stored.id)

@@ -94,7 +94,10 @@ async def gather_updates(fed: Federation, run: Run, round: Round) -> Round:
         return round
     reason = describe_shortfall(fed, round, collection, decision)
     fail_attempt(fed, round, reason)
-    asked, expected = list_training_parts(fed, round), round.available & fed.registry.active_sites()
+    asked, expected = (
+        list_training_parts(fed, round),
+        (round.available & fed.registry.active_sites()) - fed.run_sites.list_removed(run.id),
+    )
     offline = expected - {*fed.available(run.plan.task)} - collection.accepted
     spare = len(expected | {part.site for part in asked}) - round.quorum
     return await retry_attempt(fed, run, round, reason, diagnose(fed, asked, decision.silent | offline, spare=spare))
@@ -125,7 +128,8 @@ def _assign_idle_sites(
     if len(collection.accepted) >= collection.target:
         return  # a newer model is about to be committed
     training, now = collection.open_sites, fed.clock.monotonic()
-    others = {*list_available(fed, run, round.number)} - training - collection.accepted
+    others = {*list_available(fed, run, round.number)}.intersection(fed.available_to(run)) - training
+    others -= collection.accepted
     idle = {site for site in others if site not in last_assignments or last_assignments[site].round < round.number}
     if not idle:
         return

@@ -84,7 +84,7 @@ async def run_round(fed: Federation, run: Run) -> Round:
         round = await open_round(fed, run, round)
     elif round.state is RoundState.COLLECTING and round.reason:  # the last attempt failed
         round = await reopen_round(fed, run, round)
-    run = with_protection(run, round.protection)
+    run = with_protection(fed.runs.find(run.id), round.protection)  # it may have been amended during the wait
     coordinator = select_coordinator(run)
     for state, phase, step in (
         (RoundState.COLLECTING, "collect", coordinator.collect),

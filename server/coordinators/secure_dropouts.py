@@ -15,6 +15,7 @@ from ...privacy.secagg.server.share_phases import SharingServer
 from ...privacy.secagg.server.state_machine import MaskingPhase
 from ...protos.messages import Phase, Work
 from ..federation import Federation
+from ..rounds.membership import are_dispensable
 from ..rounds.retries import wait_to_retry
 from ..rounds.shortfall import Shortfall, diagnose
 from ..secagg.sessions import SecAggSession
@@ -72,7 +73,7 @@ async def wait_for_dropouts(
     }
     spare = len(parts) if is_past_upload(session) else len(session.outgoing) - count_required_sites(session) - len(gone)
     shortfall = diagnose(fed, [part for part in parts if part.site not in gone], {*silent} - gone, spare=spare)
-    if not shortfall.recoverable or _can_replace(run, round, session, shortfall, eligible):
+    if not shortfall.recoverable or _can_replace(fed, run, round, session, shortfall, eligible):
         return False
     if not await wait_to_retry(fed, run, round, shortfall):
         return False
@@ -91,7 +92,7 @@ def _attach_refusal(fed: Federation, work: Work, part: Participation) -> Partici
 
 
 def _can_replace(
-    run: Run, round: Round, session: SecAggSession, shortfall: Shortfall, eligible: Collection[str]
+    fed: Federation, run: Run, round: Round, session: SecAggSession, shortfall: Shortfall, eligible: Collection[str]
 ) -> bool:
     """Return whether a new attempt is allowed and can start at once without the missing sites."""
     state = session.state
@@ -106,4 +107,5 @@ def _can_replace(
     others = {*eligible} - shortfall.sites.keys()
     if run.plan.buffer is not None:
         return len(others) >= round.quorum
-    return len(others) >= (run.plan.cohort.sites_needed if len(others) == len(eligible) else round.target)
+    are_left_out = len(others) == len(eligible) or are_dispensable(fed, run, shortfall)
+    return len(others) >= (run.plan.cohort.sites_needed if are_left_out else round.target)

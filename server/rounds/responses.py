@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 from ...protos.messages import Phase, Work
-from ..collection import LENIENCE, Collection, CollectionDecision, StragglerLimit, count_half, limit_stragglers
+from ..collection import (
+    LENIENCE,
+    Collection,
+    CollectionDecision,
+    StragglerLimit,
+    choose_lenience,
+    count_half,
+    limit_stragglers,
+)
 from ..federation import Federation
 from ..storage.records import Participation, Round, RoundState, Run, Verdict
 from .assignments import build_assignment
@@ -72,7 +80,8 @@ def _choose_limits(
 ) -> list[StragglerLimit]:
     cohort, half = run.plan.cohort, count_half(num_asked)
     if work.phase is Phase.TRAIN:  # a Poisson sample has no quorum
-        return limit_stragglers(cohort, round.quorum or half, find_start(fed, round.started, resumed=resumed))
+        started = find_start(fed, round.started, resumed=resumed)
+        return limit_stragglers(cohort, round.quorum or half, started, choose_lenience(cohort) if round.quorum else 1)
     if run.plan.buffer is not None and (newest := fed.rounds.last(run.id)) and newest.state is RoundState.COLLECTING:
         return []  # a background evaluation holds up nothing
     # Evaluation and gossip mixing can finish without the quorum, so they are limited even if it never responds.

@@ -20,12 +20,13 @@ from ..notices import record_notice
 from ..storage.privacy_reports import load_reports
 from ..storage.records import Notice, Round, Run
 from ..storage.retries import RetryState, load_retry_state, save_retry_state
+from .membership import describe_revoked, record_failures
 from .shortfall import Shortfall, format_reasons
 
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 120.0
 CHARGED_DELAYS_SECONDS = (2.0, 120.0, 7200.0)  # few retries may cost privacy budget, so they are spread over hours
-WAKING_EVENTS = ("site_connected", "roster_published", "retry_requested", "run_amended")
+WAKING_EVENTS = ("site_connected", "site_revoked", "roster_published", "retry_requested", "run_amended")
 
 
 def compute_delay(state: RetryState, *, recoverable: bool, charged: bool) -> float:
@@ -53,10 +54,14 @@ async def retry_attempt(
 ) -> Round:
     """After ``fail_attempt``, wait until the next attempt is due and return the round. See ``wait_to_retry``.
 
+    If the next attempt can do without the sites that failed, it is due at once and does not count as a retry.
+
     Raises:
         QuorumNotMet: No retry is left.
     """
     fed.metrics.record_round("failed", max(0.0, fed.clock.now() - round.started))
+    if record_failures(fed, run, round, shortfall) and not charged:
+        return replace(round, reason=reason)
     if not await wait_to_retry(fed, run, round, shortfall, charged, fallback=reason):
         raise QuorumNotMet(reason)
     return replace(round, reason=reason)
@@ -93,6 +98,7 @@ async def wait_to_retry(
     if is_exhausted(plan, state, now):
         return False
     cause = f"waiting for {format_reasons(shortfall.sites)} in round {round.number}" if shortfall.sites else fallback
+    cause += describe_revoked(fed, run, shortfall.sites)
     if paying:
         text = f"A failed attempt cost privacy budget at {paying}, so the run's ε can exceed the planned one."
         record_notice(fed, run.id, Notice("retry_charged", text), round.number)
@@ -118,23 +124,14 @@ def announce_wait(fed: Federation, run: Run, number: int, reason: str) -> None:
         fed.feed.publish("run_waiting", run=run.id, round=number, detail=reason)
 
 
-async def wait_for_sites(
-    fed: Federation,
-    run: Run,
-    number: int,
-    describe: Callable[[], str],
-    since: float | None = None,
-    count_missing: Callable[[], int] = lambda: 1,
-) -> None:
-    """Wait while ``describe`` names missing sites, until ``cohort.deadline_seconds`` from now or after ``since``."""
-    until = (fed.clock.monotonic() if since is None else since) + run.plan.cohort.deadline_seconds
+async def wait_for_sites(fed: Federation, run: Run, number: int, describe: Callable[[], str]) -> None:
+    """Wait while ``describe`` names missing sites, for at most ``cohort.deadline_seconds``."""
+    until = fed.clock.monotonic() + run.plan.cohort.deadline_seconds
     with suppress(TimeoutError):
         while (reason := describe()) and (seconds := until - fed.clock.monotonic()) > 0:
             announce_wait(fed, run, number, reason)
-            num_before, num_missing = len(fed.sessions), count_missing()
             async with asyncio.timeout(seconds):
                 await fed.sessions.wait_for_change()
-                await fed.sessions.wait_for_arrivals(num_before, num_missing)
                 await fed.sessions.wait_to_scan(len(fed.registry.active_sites()))
 
 
@@ -164,7 +161,7 @@ def _concerns(fed: Federation, run: Run, event_run: str, site: str) -> bool:
     state = load_retry_state(fed.runs.store, run.id, round.number) if round else None
     if round is None or state is None or site in state.sites:
         return True
-    return site not in round.available and site in fed.available(run.plan.task)  # a possible substitute
+    return site not in round.available and site in fed.available_to(run)  # a possible substitute
 
 
 def _find_new_charges(

@@ -36,11 +36,13 @@ class Shortfall:
         temporary: The reason for each site that may take part later.
         permanent: The reason for each site that is expected to refuse again.
         recoverable: Whether the round can finish once the temporarily unavailable sites are back.
+        refusing: The sites in ``permanent`` whose policy refuses the work, or whose budget is spent.
     """
 
     temporary: Mapping[str, str]
     permanent: Mapping[str, str]
     recoverable: bool
+    refusing: frozenset[str] = frozenset()
 
     @property
     def sites(self) -> dict[str, str]:
@@ -56,6 +58,12 @@ def is_permanent(code: str, reason: str) -> bool:
     if error is errors.StaleRound:
         return _ROUND_RELEASED in reason
     return error is not None and error is not errors.CorruptTransfer and issubclass(error, _PERMANENT_ERRORS)
+
+
+def is_policy_refusal(code: str, reason: str) -> bool:
+    """Return whether a site's policy, privacy budget or ``max_rounds`` keeps it out of the run for now."""
+    error = errors.error_classes().get(code)
+    return error is not None and issubclass(error, errors.PolicyRefused) and is_permanent(code, reason)
 
 
 def diagnose(
@@ -75,6 +83,7 @@ def diagnose(
         indispensable: A site whose response is required.
     """
     temporary, permanent = describe_silence(fed, silent), dict[str, str]()
+    refusing = set()
     for part in parts:
         if part.verdict is Verdict.ABSENT and part.site not in temporary:
             temporary[part.site] = part.reason
@@ -82,9 +91,10 @@ def diagnose(
         elif part.verdict in (Verdict.REFUSED, Verdict.REJECTED, Verdict.LATE) and part.code != "SecureSumFailed":
             lasts = part.code in fed.permanent_codes or is_permanent(part.code, part.reason)
             (permanent if lasts else temporary)[part.site] = f"{part.code}: {part.reason}"
-    return Shortfall(
-        temporary, permanent, bool(temporary) and len(permanent) <= spare and indispensable not in permanent
-    )
+            if part.verdict is Verdict.REFUSED and is_policy_refusal(part.code, part.reason):
+                refusing.add(part.site)
+    recoverable = bool(temporary) and len(permanent) <= spare and indispensable not in permanent
+    return Shortfall(temporary, permanent, recoverable, frozenset(refusing))
 
 
 def list_training_parts(fed: Federation, round: Round) -> list[Participation]:

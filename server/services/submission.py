@@ -26,6 +26,7 @@ from ..coordinators.repeated_starts import warn_of_repeated_start
 from ..federation import Federation
 from ..flow_control.transfers import UploadSource
 from ..notices import record_notice
+from ..rounds.membership import require_named_sites
 from ..storage.bases import scratch_files, split_model
 from ..storage.blobs import WrittenFile
 from ..storage.records import Run
@@ -52,6 +53,7 @@ async def receive_submission(
     if len(header.plan_json) > MAX_PLAN_BYTES:
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
     submitted = validate_json(Plan, header.plan_json, "the plan")
+    require_named_sites(fed, submitted.cohort)
     num_sites = len(fed.registry.active_sites() - fed.registry.hosts())
     plan = await asyncio.to_thread(accept_plan, submitted, num_sites)
     if plan.protection == "none" and plan.evaluation.protection != "none" and fed.rosters.latest() is None:
@@ -65,7 +67,7 @@ async def receive_submission(
         with fed.blobs.pin() as pins:
             run = fed.runs.create(plan, split.model.sha256, base_blobs=await split.add(pins))
     blocked = check_federation(plan, num_sites, fed.layout(run.initial_sha256))
-    sessions = filter(None, map(fed.sessions.get, fed.available(plan.task)))
+    sessions = filter(None, map(fed.sessions.get, fed.available_to(run)))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
     for notice in (*describe_submission(submitted, plan, num_sites), *blocked, *lacking):
         record_notice(fed, run.id, notice)

@@ -115,13 +115,15 @@ class QueryRecords:
         )
         return [_query_from(row) for row in rows]
 
-    def open_attempt(self, id: str, cohort: Iterable[str]) -> StoredQuery:
-        """Record a new attempt and its cohort. Call this before sending the query to any site."""
+    def open_attempt(self, id: str, cohort: Iterable[str], absent: Iterable[tuple[str, str]] = ()) -> StoredQuery:
+        """Record a new attempt, its cohort, and (site, reason) for the other sites. Call it before sending anything."""
         sites = sorted(cohort)
         with self.store.transaction(f"asking query {id}") as db:
             self._move(db, id, "state = 'running', attempt = attempt + 1", ())
             db.execute("DELETE FROM asked_sites WHERE query = ? AND verdict <> 'refused'", (id,))
             db.executemany("INSERT INTO asked_sites VALUES (?, ?, 'asked', '', '')", [(id, site) for site in sites])
+            sql = "INSERT INTO asked_sites VALUES (?, ?, 'absent', '', ?) ON CONFLICT DO NOTHING"
+            db.executemany(sql, [(id, site, reason) for site, reason in absent])
             self._event(db, "query_asked", query=id, sites=sites)
         return self.find(id)
 

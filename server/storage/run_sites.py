@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import astuple, dataclass
 from enum import StrEnum
 
+from ...core.notice import Notice
 from ..database import Connection, Row, Store
 
 
@@ -29,8 +30,8 @@ class RunSite:
         last_missed: The latest of those rounds, or 0.
         reason: Why it missed that round.
         warned: Whether the run has a warning about the missed rounds.
-        num_failures: Number of consecutive failures as an optional site.
-        last_failed: The round of the latest of those failures, or 0.
+        num_failures: Number of consecutive failures as an optional site, after which it backs off.
+        last_failed: The latest round that it has failed or held up, or 0.
     """
 
     site: str
@@ -68,12 +69,11 @@ class RunSiteRecords:
         """Return the sites that an operator has removed from a run."""
         return {site for site, record in self.all(run).items() if record.status is SiteStatus.REMOVED}
 
-    def save(self, run: str, records: Collection[RunSite]) -> None:
-        """Store the records that have changed. A removed site stays removed."""
-        known = self.all(run)
-        rows = [(run, *_row_from(record)) for record in records if known.get(record.site) != record]
-        if not rows:
-            return
+    def save(self, run: str, records: Collection[RunSite], warning: Notice) -> None:
+        """Store records, and replace the run's ``warning`` about them, or delete it if it has no text.
+
+        A removed site stays removed.
+        """
         with self.store.transaction(f"recording the sites of run {run}") as db:
             db.executemany(
                 "INSERT INTO run_sites VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run, site) DO UPDATE SET "
@@ -81,8 +81,12 @@ class RunSiteRecords:
                 "num_missed = excluded.num_missed, last_missed = excluded.last_missed, reason = excluded.reason, "
                 "warned = excluded.warned, num_failures = excluded.num_failures, last_failed = excluded.last_failed "
                 "WHERE run_sites.status <> 'removed'",
-                rows,
+                [(run, *_row_from(record)) for record in records],
             )
+            db.execute("DELETE FROM notices WHERE run = ? AND code = ?", (run, warning.code))
+            if warning.text:
+                sql = "INSERT INTO notices VALUES (?, ?, 0, ?, ?)"
+                db.execute(sql, (run, warning.code, warning.level, warning.text))
 
 
 def add_site(db: Connection, run: str, site: str, round: int) -> None:

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
 from foedus.client_sdk.policy import Policy
-from foedus.errors import ConfigError, PolicyRefused
+from foedus.errors import ConfigError, FoedusError, PolicyRefused
 from foedus.privacy import epsilon
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.events import event_from_dict
@@ -157,3 +157,12 @@ async def test_a_default_query_on_three_sites_names_the_keys_to_set(tmp_path):
     async with federation(tmp_path) as trial:
         query = Query.model_validate({"name": "q", "question": {"kind": "count", "column": "cost"}})
         assert "set min_sites = 3 and colluders = 0" in (await run_query(trial.local.operator(), query)).reason
+
+
+async def test_excluded_site_gives_no_statistics_and_a_misspelt_name_spends_nothing(tmp_path):
+    async with federation(tmp_path) as trial:
+        with pytest.raises(ConfigError, match=r"cohort\.exclude names 'site2'"):
+            await trial.submit(make_plan(epsilon=6, rounds=2) | {"cohort": {"exclude": ["site2"]}})
+        with pytest.raises(FoedusError, match="2 connected sites have a table"):
+            await trial.submit(make_plan(epsilon=6, rounds=2) | {"cohort": {"exclude": ["site-2"]}})
+        assert [list_uses(home) for home in trial.homes] == [[], [], []]

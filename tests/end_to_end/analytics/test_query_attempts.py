@@ -9,18 +9,18 @@ import numpy as np
 import pytest
 from foedus.client_sdk.secagg.store import SecAggStore
 from foedus.core.clock import ManualClock
-from foedus.errors import DiskFull
+from foedus.errors import ConfigError, DiskFull
 from foedus.layout import infer_layout
 from foedus.modelfile import Model
 from foedus.privacy.analytics.answer import Answers
 from foedus.privacy.secagg.client.state import Stage
 from foedus.protos.v1 import operations_pb2
-from foedus.server.operator import ask_query, show_query
+from foedus.server.operator import ask_query, run_query, show_query
 from foedus.server.services.access import caller
 from foedus.server.services.transfer import TransferService
 from foedus.server.storage.queries import QueryRecords
 from foedus.server.storage.secagg import SecAggRecords
-from loopback import plan
+from loopback import plan, typed
 from query_federation import POLICY, ages_of, asked, query_trial
 from real_sites import serving
 
@@ -219,3 +219,13 @@ async def test_a_query_does_not_wait_for_what_another_sum_fetches(tmp_path, monk
         let_go.set()
         ended = await trial.local.ended(run)
         assert (ended.state, ended.reason) == ("finished", "")
+
+
+async def test_result_names_an_offline_site_and_a_misspelt_one_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr("foedus.server.analytics.coordinator.GATHER_SECONDS", 0.0)
+    async with query_trial(tmp_path, 6) as trial, serving(trial.local, *trial.homes[:5]):
+        with pytest.raises(ConfigError, match="sites names 'site5'"):
+            await typed(run_query(trial.local.operator(), asked(MEAN, sites=("site-0", "site5"))))
+        shown = await run_query(trial.local.operator(), asked(MEAN))
+    assert value(shown) == mean_of(0, 1, 2, 3, 4)
+    assert [(one.site, one.reason) for one in shown.sites if one.verdict != "accepted"] == [("site-5", "not connected")]
