@@ -263,7 +263,7 @@ def run_untimed(
     initial = initial or next(iter(tasks.values())).initial(plan.seed)
     validate_algorithm_model(plan, initial.layout)
     executor = (GossipExecutor if plan.gossip else SynchronousExecutor)(plan, tasks, initial, vectorised=vectorised)
-    rounds = run_rounds(executor, plan.rounds, plan.evaluation)
+    rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target)
 
     def complete(round: Round) -> Round:
         (up, down), site_metrics = executor.traffic.get(round.number, (0, 0)), executor.site_metrics

@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 
 from ...core.logs import log_event
+from ...errors import FoedusError, TaskFailed
 from ...modelfile import Model
 from ..home import SiteHome
 from ..rounds.download import fetch_model
@@ -19,6 +20,8 @@ from ..task import LocalResult, Measurement
 from ..transport.transfer import Connect, ProgressCallback
 
 log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 1.0  # before a failed evaluation is repeated
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,16 +57,23 @@ class SiteTrainer:
         self._require_permitted(0, trains=True)
 
     async def evaluate(self, model: Model) -> Measurement:
-        """Evaluate the model. On a refusal or error, log it and return no metrics, so that mixing continues."""
-        try:
-            async with self.turn():
-                self._require_permitted(0, trains=False)
-                return await self.executor.evaluate(await self.executor.plan_use(), model)
-        except Interrupted:
-            raise
-        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-            log_event(log, "model_not_measured", logging.WARNING, error, work=str(self.executor.job.work))
-            return Measurement(num_examples=0, metrics={})
+        """Evaluate the model. On a refusal or a second error, return no metrics, so that mixing continues.
+
+        The server cannot ask again, because the result is stored with the mixed model.
+        """
+        for is_retry in (False, True):
+            try:
+                async with self.turn():
+                    self._require_permitted(0, trains=False)
+                    return await self.executor.evaluate(await self.executor.plan_use(), model)
+            except Interrupted:
+                raise
+            except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+                log_event(log, "model_not_measured", logging.WARNING, error, work=str(self.executor.job.work))
+                if is_retry or (isinstance(error, FoedusError) and not isinstance(error, TaskFailed)):
+                    break
+            await asyncio.sleep(RETRY_SECONDS)
+        return Measurement(num_examples=0, metrics={})
 
     def _require_permitted(self, rounds_done: int, *, trains: bool) -> None:
         refusal = check_assignment(

@@ -335,4 +335,7 @@ MIGRATIONS: tuple[str, ...] = (
         AND number = (SELECT max(number) FROM rounds AS later WHERE later.run = run_sites.run)
         AND replace(available, '"' || site || '"', '') = available);
     """,
+    """
+    ALTER TABLE runs ADD COLUMN selection TEXT NOT NULL DEFAULT '';
+    """,
 )

@@ -8,7 +8,7 @@ In a global merge (``Phase.UNITE``), an elected leader site combines all models 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 
 from ...aggregators.gossip.topology import build_graph
@@ -16,11 +16,15 @@ from ...protos.messages import Delivery, Outcome, Phase, Release, Work
 from ..collection import LENIENCE, CollectionState, count_half, limit_stragglers
 from ..federation import Federation
 from ..notice_sources.metrics import Report
+from ..notices import record_notice
 from ..rounds.assignments import build_assignment
+from ..rounds.comparison import score_reports
 from ..rounds.metrics import combine_evaluation, combine_training
+from ..rounds.model_selection import SelectionStep, has_reached_target
 from ..rounds.peers import list_assigned, list_departed, list_leader_candidates
 from ..rounds.responses import collect_responses, find_start
 from ..rounds.retries import fail_attempt, pause_run, retry_attempt, wait_to_retry
+from ..rounds.selection_state import judge_evaluation, load_selection
 from ..rounds.shortfall import diagnose, list_training_parts
 from ..rounds.summaries import describe_absent, describe_timeout, format_list
 from ..storage.records import Round, Run, Verdict
@@ -92,10 +96,15 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
         for part in fed.participations.in_phase(run.id, round.number, Phase.MIX)
         if part.verdict is Verdict.ACCEPTED
     ]
-    metrics = _aggregate_reports(fed, run, round, [(part.site, part.num_examples, part.metrics) for part in mixed])
-    value = metrics.get(run.plan.evaluation.metric)
-    reached = value is not None and run.plan.evaluation.reached(value)
-    gossip = run.plan.gossip
+    answers = [(part.site, part.num_examples, part.metrics) for part in mixed]
+    metrics, gossip = _aggregate_reports(fed, run, round, answers), run.plan.gossip
+    if gossip is not None and gossip.topology == "cyclic":
+        # One site evaluates in each round. It can only call a global merge, after which all sites evaluate.
+        value = metrics.get(run.plan.evaluation.metric)
+        step, reached = None, value is not None and run.plan.evaluation.reached(value)
+    else:
+        step = _judge(fed, run, round, Phase.MIX, metrics, answers)
+        reached = step is not None and has_reached_target(run.plan, step.selection)
     # With masked mixing, sites reveal only averaged models, so a merge needs at least one completed mix.
     merges = gossip is not None and gossip.unites and (gossip.mixing != "masked" or fed.gossip.has_mixed(run.id))
     if merges and (reached or round.number >= run.plan.rounds):
@@ -106,7 +115,8 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
         return fed.gossip.open_merge(
             run.id, round.number, list_assigned(fed, run, round, Phase.MIX) - collection.open_sites
         )
-    round = fed.gossip.finish(run.id, round.number, Phase.MIX, metrics)  # unanswered assignments stay open
+    selection = _record_selection(fed, run, round, step)
+    round = fed.gossip.finish(run.id, round.number, Phase.MIX, metrics, selection=selection)  # unanswered work stays
     summary = f"{len(mixed)} sites have {len({part.sha256 for part in mixed} - {None})} different models"
     _finish_round(
         fed,
@@ -164,7 +174,8 @@ async def merge_models(fed: Federation, run: Run, round: Round) -> Round:
         merge.adopted.keys() - agreed.keys(), "the site reported a different model after the global merge"
     )
     metrics = _aggregate_reports(fed, run, round, answers)
-    round = fed.gossip.finish(run.id, round.number, Phase.UNITE, metrics, absent, agreed)
+    selection = _record_selection(fed, run, round, _judge(fed, run, round, Phase.UNITE, metrics, answers))
+    round = fed.gossip.finish(run.id, round.number, Phase.UNITE, metrics, absent, agreed, selection)
     (sha256,) = {report.model_sha256 for report in agreed.values()}
     _finish_round(fed, run, round, f"{len(agreed)} sites have the same model {sha256[:12]}, merged by {merge.leader}")
     return round
@@ -192,6 +203,25 @@ def _request_resends(fed: Federation, run: Run, work: Work, merge: MergeCollecti
 def _aggregate_reports(fed: Federation, run: Run, round: Round, answers: Iterable[Report]) -> dict[str, float]:
     """Aggregate metrics, including sites that did not evaluate: they still report how far mixing moved their model."""
     return combine_evaluation(fed, run, round.number, answers, least_weight=1)
+
+
+def _judge(
+    fed: Federation, run: Run, round: Round, phase: Phase, metrics: Mapping[str, float], answers: list[Report]
+) -> SelectionStep | None:
+    """Return what the metrics of a phase mean for the target, or None if the sites did not evaluate."""
+    plan = run.plan
+    if plan.evaluation.metric not in metrics and not plan.evaluation.due(round.number, plan.rounds):
+        return None
+    score = score_reports(plan, round.number, metrics, [(site, count or 1, values) for site, count, values in answers])
+    parts = fed.participations.in_phase(run.id, round.number, phase)
+    return judge_evaluation(fed, run, round, score, parts, answered={site for site, _, _ in answers})
+
+
+def _record_selection(fed: Federation, run: Run, round: Round, step: SelectionStep | None) -> str:
+    """Record a step's notices, and return the state to store with the round."""
+    for notice in step.notices if step else ():
+        record_notice(fed, run.id, notice, round.number)
+    return (step.selection if step else load_selection(fed, run)).to_json()
 
 
 def _finish_round(fed: Federation, run: Run, round: Round, detail: str) -> None:

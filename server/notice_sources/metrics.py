@@ -45,7 +45,7 @@ def check_evaluation_complete(
     if metric in missing:
         text = (
             f"The plan's metric {_describe_missing({metric: missing.pop(metric)})}. The best model and the target are "
-            "decided by the sites that report it, so rounds may not be comparable."
+            "decided by the sites that report it."
         )
         yield Notice("metric_incomplete", f"{text} {_CAUSE}")
     if missing:
@@ -58,7 +58,7 @@ def check_pooled_complete(plan: Plan, counts: Mapping[str, int]) -> Iterator[Not
     total, metric = max(counts.values(), default=0), plan.evaluation.metric
     partial = {name: f"{name!r} covers {count} of {total} examples" for name, count in counts.items() if count < total}
     if metric in partial and counts[metric]:
-        text = f"The plan's metric {partial.pop(metric)}, because some sites lack it, so rounds may not be comparable."
+        text = f"The plan's metric {partial.pop(metric)}, because some sites lack it."
         yield Notice("metric_incomplete", f"{text} {_CAUSE}")
     if partial:
         text = f"Evaluation metrics cover only the sites that report them: {_abridge(list(partial.values()))}."

@@ -15,10 +15,13 @@ from ..federation import Federation
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
 from .buffer import list_aggregated, list_busy
+from .comparison import score_pooled, score_reports
 from .contributions import is_outdated
+from .evaluation_retries import retry_failures
 from .metrics import combine_evaluation
 from .responses import send_assignments
-from .secure_evaluation import close_session, pool_metrics
+from .secure_evaluation import Pooled, close_session, pool_metrics
+from .selection_state import drop_departed, judge_evaluation
 from .stopping import is_last_round
 
 
@@ -89,6 +92,8 @@ async def _collect_metrics(
     work = Work(run.id, round.number, Phase.EVALUATE)
     if fed.secagg.find(work.pooling) is None:  # once secure aggregation of the metrics begins, no more sites can join
         await fed.collector.collect(work, collection)
+        if by_all:
+            await retry_failures(fed, run, round, work)
     pooled = await pool_metrics(fed, run, round) if run.plan.evaluation.protection != "none" else None
     return _finish(fed, run, round, by_all=by_all, pooled=pooled)
 
@@ -100,7 +105,7 @@ def _finish(
     late: str = "no answer in time",
     *,
     by_all: bool = True,
-    pooled: dict[str, float] | None = None,
+    pooled: Pooled | None = None,
 ) -> Round:
     """Finish an evaluation with the results so far. ``late`` is the reason recorded for missing sites.
 
@@ -110,14 +115,27 @@ def _finish(
     plan, work = run.plan.evaluation, Work(run.id, round.number, Phase.EVALUATE)
     parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
     answers = [(p.site, p.num_examples, p.metrics) for p in parts if p.verdict is Verdict.ACCEPTED]
-    metrics = clamp_metrics(combine_evaluation(fed, run, round.number, answers) if pooled is None else pooled, plan)
+    means, counts = pooled or (combine_evaluation(fed, run, round.number, answers), {})
+    metrics = clamp_metrics(means, plan)
     for notice in check_bounds(run.plan, metrics):
         record_notice(fed, run.id, notice, round.number)
-    value = metrics.get(plan.metric) if by_all else None
-    improved = value is not None and plan.improves(value, fed.runs.find(run.id).best_value)
-    best = (round.model_sha256, value) if improved and round.model_sha256 and value is not None else None
+    best, selection = None, ""
+    if by_all:
+        answered = {site for site, _, _ in answers}
+        if pooled is None:
+            score = score_reports(run.plan, round.number, metrics, answers)
+        else:
+            score = score_pooled(run.plan, round.number, metrics, answered, counts)
+        step = judge_evaluation(fed, run, round, score, parts, answered)
+        for notice in step.notices:
+            record_notice(fed, run.id, notice, round.number)
+        selection = step.selection.to_json()
+        if step.is_best and round.model_sha256 and score.value is not None:
+            best = round.model_sha256, score.value
     absent = {p.site: late for p in parts if p.verdict is Verdict.ASKED}
-    round = fed.rounds.finish_evaluation(run.id, round.number, metrics=metrics, absent=absent, best=best)
+    round = fed.rounds.finish_evaluation(
+        run.id, round.number, metrics=metrics, absent=absent, best=best, selection=selection
+    )
     close_session(fed, work)
     for site in absent:
         fed.sessions.send(site, Release(work, Outcome.LATE, late))
@@ -130,7 +148,7 @@ def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
     asked = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     contributed = {p.site for p in asked if p.verdict is Verdict.ACCEPTED}
     contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # including those assigned in earlier rounds
-    sites = {*fed.available(run.plan.task), *contributed & fed.registry.active_sites()}
+    sites = {*fed.available_to(run), *drop_departed(fed, run, contributed)}
     return {site for site in sites if round.protection != "committee" or not is_outdated(fed, site)}
 
 

@@ -13,9 +13,13 @@ def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, floa
 
     Metrics can stop a run, so Byzantine-robust plans use the median. Other plans use the weighted mean.
     """
+    return median_metrics(metrics) if uses_median(plan) else weighted_mean(metrics, plan.aggregator.max_examples)
+
+
+def uses_median(plan: Plan) -> bool:
+    """Return whether the plan tolerates Byzantine sites, and therefore takes the median of the sites' metrics."""
     clipped = plan.gossip is not None and plan.gossip.mixing == "clipped"
-    robust = clipped or aggregator_for(plan.aggregator).rule.f != 0  # f: Byzantine sites tolerated
-    return median_metrics(metrics) if robust else weighted_mean(metrics, plan.aggregator.max_examples)
+    return clipped or aggregator_for(plan.aggregator).rule.f != 0  # f: Byzantine sites tolerated
 
 
 def weighted_mean(metrics: Iterable[tuple[int, Mapping[str, float]]], max_examples: int) -> dict[str, float]:

@@ -31,15 +31,17 @@ from .secagg_phases import collect_phase, run_phases
 
 MAX_ATTEMPTS = 2
 
+Pooled = tuple[dict[str, float], dict[str, int]]  # each metric's mean, and the number of examples that it covers
 
-async def pool_metrics(fed: Federation, run: Run, round: Round) -> dict[str, float]:
+
+async def pool_metrics(fed: Federation, run: Run, round: Round) -> Pooled:
     """Return the means over the ready sites. If aggregation fails, record a warning and return no metrics."""
     try:
         return await _aggregate(fed, run, round)
     except (SecureSumFailed, ConfigError) as error:
         text = f"No evaluation metrics, because their secure aggregation failed: {error}"
         record_notice(fed, run.id, Notice("evaluation_not_pooled", text), round.number)
-        return {}
+        return {}, {}
 
 
 def close_session(fed: Federation, evaluation: Work) -> None:
@@ -60,7 +62,7 @@ def list_open_requests(fed: Federation, site: str) -> Iterator[Question]:
                 yield _build_request(work, session)
 
 
-async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float]:
+async def _aggregate(fed: Federation, run: Run, round: Round) -> Pooled:
     evaluation = Work(run.id, round.number, Phase.EVALUATE)
     work = evaluation.pooling
     session = fed.secagg.find(work) or _open_session(fed, run, round, work, attempt=1)
@@ -80,9 +82,10 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> dict[str, float
     total = await asyncio.to_thread(lambda: unmask_sum(state.descriptor, recover_masks(state), rows))
     _exclude(fed, evaluation, _find_ready(fed, round) - session.masked)
     names = run.plan.evaluation.pooled_metrics
-    for notice in check_pooled_complete(run.plan, decode_counts(total.sum_D, names)):
+    counts = decode_counts(total.sum_D, names)  # sum_D: the unmasked integer vector
+    for notice in check_pooled_complete(run.plan, counts):
         record_notice(fed, run.id, notice, round.number)
-    return decode_metrics(total.sum_D, names)  # sum_D: the unmasked integer vector
+    return decode_metrics(total.sum_D, names), counts
 
 
 async def _run_phases(

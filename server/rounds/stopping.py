@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ...privacy.accounting.run_account import read_account
 from ..storage.records import Round, Run
+from .model_selection import Selection
 
 
 def is_last_round(run: Run, round: Round) -> bool:
@@ -11,10 +12,17 @@ def is_last_round(run: Run, round: Round) -> bool:
     if round.number <= run.extended_after:
         return False
     evaluation = run.plan.evaluation
-    # Check both values: the best model may be from an earlier round, and gossip runs record no best model.
-    known = (run.best_value, round.evaluation_metrics.get(evaluation.metric))
-    reached = any(value is not None and evaluation.reached(value) for value in known)
+    reached = evaluation.target is not None and any(map(evaluation.reached, list_attained(run, round)))
     return round.number >= run.plan.rounds or reached or bool(check_privacy_budget(round))
+
+
+def list_attained(run: Run, last: Round) -> list[float]:
+    """Return the values of the plan's metric that count towards a target, up to the run's ``last`` round."""
+    if run.selection:
+        known = [Selection.from_json(run.selection).attained]
+    else:  # stored by release 0.2.0 or earlier, whose gossip runs have no best value
+        known = [run.best_value, last.evaluation_metrics.get(run.plan.evaluation.metric) if run.plan.gossip else None]
+    return [value for value in known if value is not None]
 
 
 def check_privacy_budget(round: Round) -> str:

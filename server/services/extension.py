@@ -24,6 +24,7 @@ from ..coordinators.asynchronous import cancel_training
 from ..coordinators.repeated_starts import warn_of_repeated_start
 from ..federation import Federation
 from ..rounds.buffer import list_buffered, list_training
+from ..rounds.stopping import list_attained
 from ..run_files import fetch_models
 from ..storage.blobs import BlobPins
 from ..storage.noise import load_accounts
@@ -130,7 +131,7 @@ def _require_finished(run: Run) -> None:
 def _replace_target(plan: Plan, run: Run, last: Round, target: float | None) -> tuple[Plan, list[str]]:
     """Set a new evaluation target, or remove one that is already reached and would end the run again."""
     before = plan.evaluation
-    known = [value for value in (run.best_value, last.evaluation_metrics.get(before.metric)) if value is not None]
+    known = list_attained(run, last)
     if target is None and not any(map(before.reached, known)):
         return plan, []
     evaluation = before.model_copy(update={"target": target})

@@ -63,7 +63,7 @@ def delete_run(runs: RunRecords, blobs: Blobs, inbox: Inbox, id: str) -> None:
     """
     with runs.store.transaction(f"deleting run {id}") as db:
         changed = db.execute(
-            "UPDATE runs SET deletion = 'pending', best_sha256 = NULL, best_value = NULL "
+            "UPDATE runs SET deletion = 'pending', best_sha256 = NULL, best_value = NULL, selection = '' "
             "WHERE id = ? AND deletion = '' AND state IN ('finished', 'stopped')",
             (id,),
         ).rowcount

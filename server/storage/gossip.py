@@ -145,8 +145,12 @@ class GossipRecords:
         metrics: Mapping[str, float],
         absent: Mapping[str, str] = MappingProxyType({}),
         reports: Mapping[str, Evaluation] = MappingProxyType({}),
+        selection: str = "",
     ) -> Round:
-        """End a round, recording the reports of its last phase and the reason for each absent site."""
+        """End a round, recording the reports of its last phase and the reason for each absent site.
+
+        ``selection``, unless empty, replaces ``Run.selection``.
+        """
         with self.store.transaction(f"ending round {number} of run {run}") as db:
             _accept(db, Work(run, number, phase), reports)
             mark_absent(db, Work(run, number, phase), absent)
@@ -155,6 +159,8 @@ class GossipRecords:
                 "WHERE run = ? AND number = ? AND state IN ('closed', 'committed')",
                 (json.dumps(dict(metrics)), self.clock.now(), run, number),
             )
+            if selection:
+                db.execute("UPDATE runs SET selection = ? WHERE id = ?", (selection, run))
             append_event(db, self.clock.now(), "round_evaluated", {"run": run, "round": number, "metrics": {**metrics}})
         return self._round(run, number)
 

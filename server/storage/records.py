@@ -69,6 +69,7 @@ class Run:
         extended_after: Last round before the run's latest extension, or 0 if it was never extended.
         calibrated_rounds: In an extended run, the number of rounds for which the sites calibrated their noise to a
             target ε. Otherwise 0.
+        selection: State of best-model selection and early stopping as JSON, or empty before the first evaluation.
     """
 
     id: str
@@ -82,6 +83,7 @@ class Run:
     best_value: float | None
     extended_after: int = 0
     calibrated_rounds: int = 0
+    selection: str = field(default="", repr=False)
 
     @property
     def announced_rounds(self) -> int:
@@ -223,6 +225,7 @@ def run_from(row: Row) -> Run:
         best_value=row["best_value"],
         extended_after=row["extended_after"],
         calibrated_rounds=row["calibrated_rounds"],
+        selection=row["selection"],
     )
 
 

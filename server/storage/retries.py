@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 
@@ -67,11 +68,21 @@ def list_culprits(store: Store, run: str, number: int) -> list[tuple[str, ...]]:
 
 def list_past_uploaders(store: Store, work: Work) -> set[str]:
     """Return the sites whose response to ``work`` was accepted in any attempt."""
+    return set(_list_sites(store, "work_accepted", work))
+
+
+def count_refusals(store: Store, work: Work) -> Counter[str]:
+    """Return how often each site has refused or failed ``work``."""
+    return Counter(_list_sites(store, "work_refused", work))
+
+
+def _list_sites(store: Store, event: str, work: Work) -> list[str]:
     rows = store.query(
-        "SELECT fields FROM events WHERE name = 'work_accepted' AND json_extract(fields, '$.run') = ? "
+        "SELECT fields FROM events WHERE name = ? AND json_extract(fields, '$.run') = ? "
         "AND CAST(json_extract(fields, '$.round') AS BIGINT) = ? AND json_extract(fields, '$.phase') = ?",
+        event,
         work.run,
         work.round,
         work.phase,
     )
-    return {json.loads(row["fields"])["site"] for row in rows}
+    return [json.loads(row["fields"])["site"] for row in rows]

@@ -310,8 +310,13 @@ class RoundRecords:
         metrics: Mapping[str, float],
         absent: Mapping[str, str],
         best: tuple[str, float] | None,
+        selection: str = "",
     ) -> Round:
-        """Close a round's evaluation. ``best`` is (model digest, metric value) if the model is the best so far."""
+        """Close a round's evaluation.
+
+        ``best`` is (model digest, metric value) if the model is the best so far. ``selection``, unless empty, replaces
+        ``Run.selection``.
+        """
         with self.store.transaction(f"evaluating round {number} of run {run}") as db:
             mark_absent(db, Work(run, number, Phase.EVALUATE), absent)
             db.execute(
@@ -321,6 +326,8 @@ class RoundRecords:
             )
             if best is not None:
                 db.execute("UPDATE runs SET best_sha256 = ?, best_value = ? WHERE id = ?", (*best, run))
+            if selection:
+                db.execute("UPDATE runs SET selection = ? WHERE id = ?", (selection, run))
             append_event(
                 db, self.clock.now(), "round_evaluated", {"run": run, "round": number, "metrics": dict(metrics)}
             )

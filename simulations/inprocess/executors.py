@@ -18,6 +18,8 @@ from ...plan import Plan
 from ...privacy.evaluation import clamp_metrics, decode_counts, decode_metrics, encode_metrics
 from ...server.notice_sources.metrics import check_evaluation_complete, check_pooled_complete
 from ...server.optimizers import build_optimizer
+from ...server.rounds.comparison import Score, score_pooled, score_reports
+from ...server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
 from ...server.rounds.sampling import aggregate_metrics
 from ...server.storage.records import Notice
 from ...site_state import NoSiteState, SiteState
@@ -30,7 +32,7 @@ class TaskExecutor:
     """Base executor that trains and evaluates one task per site. Subclasses add ``aggregate``.
 
     Attributes:
-        notices: The warnings about missing evaluation metrics and those of the algorithm, by code.
+        notices: The notices about evaluation metrics and those of the algorithm, by code.
         states: Each site's state as of its last counted update.
         traffic: The cumulative bytes uploaded and downloaded after each round. Gossip is not counted.
         site_metrics: Each site's evaluation metrics by round, unless they are masked.
@@ -42,6 +44,7 @@ class TaskExecutor:
         self.states = {site: NoSiteState() if plan.gossip else SiteState() for site in tasks}
         self.site_metrics: dict[int, dict[str, Mapping[str, float]]] = {}
         self.traffic: dict[int, tuple[int, int]] = {}
+        self._selection = Selection()
         self._staged: dict[str, SiteState] = {}
         self._broadcast: Tensors = {}
         self._vectorised = vectorised and any(hasattr(task, "train_data") for task in tasks.values())
@@ -55,7 +58,22 @@ class TaskExecutor:
         return self._train_sites(self.get_site_models(), number)
 
     def evaluate(self, number: int) -> dict[str, float]:
-        """Evaluate each site's model on its own data, and combine the metrics as the server does."""
+        """Evaluate each site's model on its own data, and combine and judge the metrics as the server does."""
+        metrics, score = self._evaluate_sites(number)
+        self._judge(score)
+        return metrics
+
+    def has_reached_target(self) -> bool:
+        """Return whether a comparable evaluation has met the plan's target."""
+        return has_reached_target(self.plan, self._selection)
+
+    def _judge(self, score: Score) -> None:
+        attendance = Attendance(frozenset(self.tasks), frozenset(self.get_site_models()))
+        step = update_selection(self.plan, self._selection, score, attendance, is_last=score.round == self.plan.rounds)
+        self._selection = step.selection
+        self._record(step.notices, score.round)
+
+    def _evaluate_sites(self, number: int) -> tuple[dict[str, float], Score]:
         plan, models = self.plan, self.get_site_models()
         reports = []
         for site, model in models.items():
@@ -71,13 +89,15 @@ class TaskExecutor:
             reports.append((site, result.num_examples, result.metrics))
         if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated
             sum_K = np.sum([encode_metrics(count, values, names) for _, count, values in reports], axis=0)
-            metrics, notices = decode_metrics(sum_K, names), check_pooled_complete(plan, decode_counts(sum_K, names))
+            metrics, counts = clamp_metrics(decode_metrics(sum_K, names), plan.evaluation), decode_counts(sum_K, names)
+            score, notices = score_pooled(plan, number, metrics, models, counts), check_pooled_complete(plan, counts)
         else:
             metrics = aggregate_metrics(plan, [(count, values) for _, count, values in reports])
-            notices = check_evaluation_complete(plan, reports)
+            metrics = clamp_metrics(metrics, plan.evaluation)
+            score, notices = score_reports(plan, number, metrics, reports), check_evaluation_complete(plan, reports)
             self.site_metrics[number] = {site: values for site, _, values in reports if values}
         self._record(notices, number)
-        return clamp_metrics(metrics, plan.evaluation)
+        return metrics, score
 
     def _record(self, notices: Iterable[Notice], number: int) -> None:
         for notice in notices:

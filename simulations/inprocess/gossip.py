@@ -42,6 +42,21 @@ class GossipExecutor(TaskExecutor):
         ready = [site for site, state in self._states.items() if state.ready]
         return {site: unflatten_model(self.model, self._states[site], self._counters[site]) for site in ready}
 
+    def evaluate(self, number: int) -> dict[str, float]:
+        """Evaluate the sites' models. Under "cyclic", only an evaluation by all sites counts towards the target."""
+        if self._settings.topology != "cyclic" or self._merged:
+            return super().evaluate(number)
+        metrics, score = self._evaluate_sites(number)  # at the one site that holds the model
+        if score.value is not None and self.plan.evaluation.reached(score.value):
+            self._merged = True
+            return super().evaluate(number)
+        return metrics
+
+    def train(self, number: int) -> dict[str, LocalResult]:
+        """Train each site's own model."""
+        self._merged = False
+        return super().train(number)
+
     def aggregate(self, number: int, results: Mapping[str, LocalResult]) -> None:
         """Exchange and mix the trained models along this round's graph."""
         for site, result in results.items():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol, TypeVar
 
 from ...plan import Evaluation
@@ -27,14 +27,22 @@ class RoundExecutor(Protocol[Updates]):
 
 
 def run_rounds(
-    executor: RoundExecutor[Updates], num_rounds: int, evaluation: Evaluation = NO_EVALUATION
+    executor: RoundExecutor[Updates],
+    num_rounds: int,
+    evaluation: Evaluation = NO_EVALUATION,
+    has_reached_target: Callable[[], bool] | None = None,
 ) -> tuple[Round, ...]:
-    """Run ``num_rounds`` rounds, evaluating on schedule and stopping early at the evaluation target."""
+    """Run ``num_rounds`` rounds, evaluating on schedule and stopping early at the evaluation target.
+
+    An executor that knows each site's metrics supplies ``has_reached_target``, so that only comparable evaluations end
+    the run. Otherwise every evaluation counts.
+    """
     rounds = []
     for number in range(1, num_rounds + 1):
         executor.aggregate(number, executor.train(number))
         metrics = executor.evaluate(number) if evaluation.due(number, num_rounds) else {}
         rounds.append(Round(number=number, metrics=metrics))
-        if evaluation.metric in metrics and evaluation.reached(metrics[evaluation.metric]):
+        value = metrics.get(evaluation.metric)
+        if has_reached_target() if has_reached_target else value is not None and evaluation.reached(value):
             break
     return tuple(rounds)
