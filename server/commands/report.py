@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ... import __version__
-from ...core.metric_direction import infer_goal
 from ...core.output import format_metrics, format_parameters, rank_metrics
 from ..monitoring.refusals import group_sites
 from ..pages.axes import fit_axis
@@ -60,7 +59,7 @@ def render(run: Mapping[str, Any]) -> str:
     finished = [round["finished"] for round in rounds if round["finished"]]
     return environment.get_template("report.html").render(
         run=run,
-        outcome=_describe_outcome(plan["evaluation"], evaluation.get(metric, ())),
+        outcome=_describe_outcome(run, evaluation.get(metric, ())),
         seconds=max(finished) - rounds[0]["started"] if finished else None,
         account=next((round["account"] for round in reversed(rounds) if round.get("account")), None),
         spending=spending,
@@ -79,11 +78,13 @@ def render(run: Mapping[str, Any]) -> str:
     )
 
 
-def _describe_outcome(evaluation: Mapping[str, Any], points: Points) -> dict[str, Any] | None:
+def _describe_outcome(run: Mapping[str, Any], points: Points) -> dict[str, Any] | None:
     if not points:
         return None
-    choose = min if (evaluation.get("goal") or infer_goal(evaluation["metric"])) == "min" else max
-    return {"metric": evaluation["metric"], "latest": points[-1][1], "best": choose(points, key=lambda point: point[1])}
+    # The best point of the curve may come from an evaluation that lacked some sites.
+    digests = {round["number"]: round["model_sha256"] for round in run["rounds"]}
+    best = next((point for point in points if run["best_sha256"] and digests[point[0]] == run["best_sha256"]), None)
+    return {"metric": run["plan"]["evaluation"]["metric"], "latest": points[-1][1], "best": best}
 
 
 def _collect_series(rounds: Sequence[Mapping[str, Any]], key: str, main: str) -> dict[str, list[tuple[int, float]]]:

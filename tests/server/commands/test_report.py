@@ -96,6 +96,11 @@ def test_report_summarises_run():
     assert text.endswith("best none")
 
 
+def test_report_shows_the_selected_model_and_not_the_best_point_of_the_curve():
+    assert "Best 0.6 (round 1)" in render(run(best_sha256="1" * 64))
+    assert "No best model" in render(run())
+
+
 @pytest.mark.parametrize("values", [(1e308, -1e308), (5e-324, 0.0), (0.0, 0.0), (1.0, 1.0 + 1e-15), (1e308, 1e308)])
 def test_any_finite_metric_has_an_axis(values):
     rounds = [{**one, "evaluation_metrics": {"auc": value}} for one, value in zip(run()["rounds"], values, strict=True)]
