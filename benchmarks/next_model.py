@@ -18,7 +18,8 @@ from foedus.aggregators.compute.rows import FileRows, Window
 from foedus.aggregators.decision import Combination, Coordinatewise, Middle, WeightedSum
 from foedus.layout import Layout, Role, TensorSpec
 from foedus.modelfile import Model, write_model
-from foedus.server.model_update.combine import step_model
+from foedus.server.model_update.aggregate import Aggregate, StepContext
+from foedus.server.model_update.step import advance_model
 from foedus.server.model_update.update_file import UpdateFile
 from foedus.server.optimizers import FedAdam, FedAvg, ServerOptimizer
 from support.report import make_parser, make_row, print_json
@@ -55,14 +56,33 @@ def measure(n: int, size: int, repeats: int, folder: Path) -> list[dict[str, Any
         updates.append(UpdateFile.open(folder / str(index), layout))
     stored, columns = FileRows(tuple(Window(update.path) for update in updates), size), block_columns(n)
     buffer_NC = np.empty((n, min(columns, size)), np.float32)
+    context = StepContext(
+        number=1,
+        model=model,
+        optimizer_state=None,
+        aggregator_state=None,
+        central_dp=None,
+        scratch=lambda name: folder / f"next-{name}",
+        workers=None,
+    )
 
     def read_once() -> None:
         for start in range(0, size, columns):
             stored.read(start, min(start + columns, size), buffer_NC)
 
     def row(name: str, optimizer: ServerOptimizer, combination: Combination) -> dict[str, Any]:
+        aggregate = Aggregate(
+            rows=updates,
+            combination=combination,
+            buffers=combination,
+            scores={},
+            sites=(),
+            total_weight=n,
+            norm_bound=None,
+        )
+
         def step() -> None:
-            step_model(model, updates, combination, optimizer, None, out=folder / "next", state_out=folder / "state")
+            advance_model(optimizer, context, aggregate)
 
         timings = time_interleaved({"ours": step, "limit": read_once}, repeats)
         return make_row(name, timings["ours"].cpu, timings["limit"].cpu, peak_mb=peak_mb(step))

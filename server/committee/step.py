@@ -1,11 +1,8 @@
-"""The aggregation step of a committee round: the committee's result goes through the server optimizer."""
+"""The aggregate of a committee round: the result of the rule, which the members computed on secret shares."""
 
 from __future__ import annotations
 
-import asyncio
-import secrets
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import BinaryIO
 
 import numpy as np
@@ -14,57 +11,45 @@ from ...aggregators.decision import WeightedSum
 from ...committee.protocol.job import CommitteeJob
 from ...committee.protocol.output import CommitteeAggregate, combine_update
 from ...committee.protocol.report import MemberReport
-from ...modelfile import ModelFile
 from ...update_compression.uploads import shrink_layout
-from ..compression.updates import locate_decoded, open_update
+from ..compression.updates import open_update
 from ..federation import Federation
-from ..model_update.combine import StepFiles, step_model
+from ..model_update.aggregate import Aggregate
 from ..model_update.selection import explain_exclusion, get_score
-from ..optimizers import build_optimizer
-from ..storage.committee import CommitteeStage
-from ..storage.records import Round, Run, UpdateScore
+from ..rounds.closed_round import ClosedRound
+from ..storage.records import Round, UpdateScore
 from .substitution import compute_stage
 
 DROPPED = "the committee could not open the contribution's encrypted seeds"
 
 
-async def compute_next_model(
-    fed: Federation, run: Run, round: Round, stage: CommitteeStage
-) -> tuple[dict[str, UpdateScore], StepFiles]:
-    """Return each contributor's score and the files of the next model. Raises like ``compute_stage``."""
-    model, attempt = ModelFile.open(fed.blobs.path(round.base_sha256)), secrets.token_hex(4)
-
-    def scratch(name: str) -> Path:
-        return fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-{name}")
+async def aggregate_by_committee(fed: Federation, round: ClosedRound) -> Aggregate:
+    """Have the committee evaluate the rule, and decode its result. Raises like ``compute_stage``."""
+    plan, number, layout = round.run.plan, round.record.number, round.context.model.layout
+    stage, path = fed.committee.current(round.run.id, number), round.temporary.add("aggregate")
+    sent = shrink_layout(layout, plan.upload_compression)
 
     def combine(
         job: CommitteeJob, reports: Mapping[int, MemberReport], open_output: Callable[[int], BinaryIO]
     ) -> CommitteeAggregate:
-        with scratch("aggregate").open("wb") as out:
-            return combine_update(
-                job, reports, open_output, model.layout, out, shrink_layout(model.layout, run.plan.upload_compression)
-            )
+        with path.open("wb") as out:
+            return combine_update(job, reports, open_output, layout, out, sent)
 
-    try:
-        aggregate = await compute_stage(fed, run, round, stage, combine)
-        update = await asyncio.to_thread(open_update, run.plan, round.number, model.layout, scratch("aggregate"))
-        step = await asyncio.to_thread(
-            step_model,
-            model,
-            [update],
-            WeightedSum(np.ones(1)),
-            build_optimizer(run.plan.server_optimizer),
-            fed.blobs.path(round.base_optimizer_sha256) if round.base_optimizer_sha256 else None,
-            out=scratch("model"),
-            state_out=scratch("state"),
-            buffers=run.plan.aggregator.buffers,
-            workers=fed.workers,
-        )
-    finally:
-        scratch("aggregate").unlink(missing_ok=True)
-        locate_decoded(scratch("aggregate")).unlink(missing_ok=True)
+    result = await compute_stage(fed, round.run, round.record, stage, combine)
+    update = await round.temporary.write_in_thread(lambda: open_update(plan, number, layout, path))
     sites = enumerate(stage.uploads or ())
-    return {site: _score(run.plan.aggregator.name, round, aggregate, index) for index, site in sites}, step
+    scores = {site: _score(plan.aggregator.name, round.record, result, index) for index, site in sites}
+    counted = tuple(site for site, score in scores.items() if score.counted)
+    whole = WeightedSum(np.ones(1))
+    return Aggregate(
+        rows=[update],
+        combination=whole,
+        buffers=whole,
+        scores=scores,
+        sites=counted,
+        total_weight=len(counted),
+        norm_bound=None,
+    )
 
 
 def _score(rule: str, round: Round, aggregate: CommitteeAggregate, index: int) -> UpdateScore:

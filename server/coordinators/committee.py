@@ -20,7 +20,7 @@ from ..collection import CollectionDecision, CollectionState
 from ..committee.candidates import describe_missing_committee, describe_outdated
 from ..committee.jobs import release_uploads
 from ..committee.stages import build_update_descriptor, open_stage, select_uploads
-from ..committee.step import DROPPED, compute_next_model
+from ..committee.step import DROPPED, aggregate_by_committee
 from ..committee.substitution import compute_stage, describe_unavailable
 from ..federation import Federation
 from ..notice_sources.ranges import check_missing, check_ranged, check_ranges
@@ -31,6 +31,7 @@ from ..rounds.shortfall import Shortfall, diagnose, format_reasons, list_trainin
 from ..rounds.summaries import describe_shortfall
 from ..storage.committee import CommitteeStage
 from ..storage.records import Notice, Round, Run, Verdict
+from .model_step import run_model_step
 from .repeated_starts import (
     find_strict_newcomers,
     require_no_repeat_refused,
@@ -85,16 +86,16 @@ async def collect_contributions(
 
 async def commit_aggregate(fed: Federation, run: Run, round: Round) -> Round:
     """Have the committee evaluate the rule, and store the next model. Raises like ``collect_contributions``."""
-    stage = fed.committee.current(run.id, round.number)
+    stage, parts = fed.committee.current(run.id, round.number), list_contributors(fed, run, round)
     try:
-        scores, step = await compute_next_model(fed, run, round, stage)
+        scores, step = await run_model_step(fed, run, round, parts, aggregate_by_committee)
     except TooFewUpdates as error:
         return await _discard_uploads(fed, run, round, stage, error)
     uploads = stage.uploads or {}
     num_missing = stage.descriptor.min_updates - len(uploads) - stage.num_rejected
     for notice in (*check_ranged(uploads, stage.ranged), *check_missing(run.plan, uploads, num_missing)):
         record_notice(fed, run.id, notice, round.number)
-    round = await store_model(fed, run, round, list_contributors(fed, run, round), scores, step)
+    round = await store_model(fed, run, round, parts, scores, step)
     forget_stages(fed, run, round.number)
     return round
 

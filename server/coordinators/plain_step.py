@@ -1,10 +1,10 @@
-"""The aggregation step without secure aggregation or central DP: the rule sees every update."""
+"""The aggregate of a round without secure aggregation, in which the server reads every update."""
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+import asyncio
+from collections.abc import Mapping
+from dataclasses import replace
 
 from ...aggregators.registry import aggregator_for
 from ...algorithms.extras import build_update_layout
@@ -12,71 +12,52 @@ from ...modelfile import ModelFile
 from ...planning.staleness import discount
 from ..compression.updates import open_update
 from ..federation import Federation
-from ..model_update.algorithm_step import AlgorithmStep
-from ..model_update.combine import StepFiles
+from ..model_update.aggregate import Aggregate
 from ..model_update.fedasync import write_fedasync_update
-from ..model_update.selection import build_update_scores, draw_seed
-from ..model_update.step import PreviousStates, run_aggregation_step
-from ..model_update.update_file import UpdateFile
-from ..optimizers import build_optimizer
-from ..storage.records import Participation, Round, Run, UpdateScore
+from ..model_update.plain import SiteUpdate, aggregate_by_rule, aggregate_clipped
+from ..model_update.selection import draw_seed
+from ..notice_sources.precision import check_plain_weights
+from ..rounds.closed_round import ClosedRound
 
 
-def run_plain_step(
-    fed: Federation,
-    run: Run,
-    round: Round,
-    parts: Sequence[tuple[int, Participation]],
-    num_invalid: int,
-    bases: Mapping[int, str],
-) -> tuple[dict[str, UpdateScore], StepFiles]:
-    """Aggregate the updates, and return each site's score and the files of the next model. Call it in a thread.
+async def aggregate_plain(fed: Federation, round: ClosedRound) -> Aggregate:
+    """Apply the plan's rule to the updates or, under central DP, clip and average them."""
+    run, context = round.run, round.context
+    if (dp := context.central_dp) is not None:
+        return await asyncio.to_thread(lambda: aggregate_clipped(dp, context, _open_updates(fed, round)))
+    # Each invalid update lowers f, the rule's bound on Byzantine sites, unless its site later sent a valid one.
+    invalid = {*fed.participations.list_invalid(run.id, context.number)} - {part.site for _, part in round.parts}
+    bases = fed.rounds.bases(run.id, {number for number, _ in round.parts})
 
-    Args:
-        parts: The updates, each with the round in which it was assigned, sorted by site name.
-        num_invalid: The number of further updates that were rejected on arrival.
-        bases: The digest of the base model of each of those rounds, by round number.
-    """
-    plan, buffer = run.plan.aggregator, run.plan.buffer
-    aggregator = aggregator_for(plan)
-    model = ModelFile.open(fed.blobs.path(round.base_sha256))
-    attempt = secrets.token_hex(4)  # an interrupted attempt's thread may still be writing
-
-    def blob(sha256: str | None) -> Path | None:
-        return fed.blobs.path(sha256) if sha256 else None
-
-    def scratch(name: str) -> Path:
-        return fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-{name}")
-
-    layout, state = build_update_layout(run.plan.algorithm, model.layout), blob(round.base_aggregator_sha256)
-    updates = {
-        p.site: open_update(run.plan, number, layout, fed.inbox.update(run.id, number, p.site)) for number, p in parts
-    }
-    discounts = {p.site: discount(buffer, round.number - number) for number, p in parts}
-    mixed: dict[str, UpdateFile] = {}
-    try:
-        for number, p in parts if buffer is not None and buffer.algorithm == "fedasync" else ():
-            base = ModelFile.open(fed.blobs.path(bases[number]))
-            mixed[p.site] = write_fedasync_update(
-                updates[p.site], base, model, discounts[p.site], scratch(f"from-{p.site}")
-            )
-        result = run_aggregation_step(
-            model,
-            mixed or updates,
-            {p.site: p.num_examples for _, p in parts},
-            aggregator,
-            build_optimizer(run.plan.server_optimizer),
-            PreviousStates(blob(round.base_optimizer_sha256), state),
-            scratch,
-            seed=draw_seed(run.id, round.number, [p.sha256 or "" for _, p in parts]),
-            num_invalid=num_invalid,
-            reference_site=plan.reference,
-            buffers=plan.buffers,
-            discounts=discounts,
-            algorithm=AlgorithmStep.of(run.plan, round.number, model, state, scratch("algorithm")),
-            workers=fed.workers,
+    def apply_rule() -> Aggregate:
+        updates = _open_updates(fed, round)
+        if run.plan.buffer is not None and run.plan.buffer.algorithm == "fedasync":
+            updates = {site: _rebase(fed, round, site, update, bases) for site, update in updates.items()}
+        return aggregate_by_rule(
+            aggregator_for(run.plan.aggregator),
+            context,
+            updates,
+            seed=draw_seed(run.id, context.number, [part.sha256 or "" for _, part in round.parts]),
+            num_invalid=len(invalid),
+            reference_site=run.plan.aggregator.reference,
         )
-    finally:
-        for update in mixed.values():
-            update.path.unlink(missing_ok=True)
-    return build_update_scores(aggregator, parts, result.inputs, result.decision), result.step
+
+    aggregate = await round.temporary.write_in_thread(apply_rule)
+    return replace(aggregate, notices=tuple(check_plain_weights(run.plan, (part for _, part in round.parts))))
+
+
+def _open_updates(fed: Federation, round: ClosedRound) -> dict[str, SiteUpdate]:
+    run, context = round.run, round.context
+    layout = build_update_layout(run.plan.algorithm, context.model.layout)
+    updates = {}
+    for number, part in round.parts:
+        file = open_update(run.plan, number, layout, fed.inbox.update(run.id, number, part.site))
+        staleness = discount(run.plan.buffer, context.number - number)
+        updates[part.site] = SiteUpdate(file, part.num_examples, number, staleness)
+    return updates
+
+
+def _rebase(fed: Federation, round: ClosedRound, site: str, update: SiteUpdate, bases: Mapping[int, str]) -> SiteUpdate:
+    """Express a FedAsync update relative to the newest model. ``bases`` has each round's model digest."""
+    base, out = ModelFile.open(fed.blobs.path(bases[update.round])), round.temporary.add(f"from-{site}")
+    return replace(update, file=write_fedasync_update(update.file, base, round.context.model, update.discount, out))

@@ -9,29 +9,18 @@ revealed shares, a retry is unsafe: if the sum is corrupt, the round is aborted 
 from __future__ import annotations
 
 import asyncio
-import secrets
-from collections.abc import Callable, Collection, Mapping
-from pathlib import Path
+from collections.abc import Callable, Collection
 
-from ...algorithms.extras import build_update_layout
 from ...errors import ConfigError, InvalidUpdate, SecureSumFailed, TooFewUpdates
-from ...modelfile import ModelFile
 from ...privacy.secagg.abort import AbortCode, abort
-from ...privacy.secagg.client.dp_events import max_update_norm
 from ...privacy.secagg.crypto.signing import site_id
-from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, FRESH_WEIGHT
+from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION
 from ...privacy.secagg.protocol.share_sizes import is_out_of_band
 from ...privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from ...privacy.secagg.server.state_machine import MaskingServer
 from ...protos.messages import Outcome, Phase, Release, Work
-from ...update_compression.uploads import shrink_layout
 from ..collection import CollectionDecision, CollectionState, limit_stragglers
-from ..compression.updates import locate_decoded, open_update
 from ..federation import Federation
-from ..model_update.algorithm_step import AlgorithmStep
-from ..model_update.combine import StepFiles, step_model
-from ..notice_sources.precision import STALENESS_CAPPED
-from ..optimizers import build_optimizer
 from ..rounds.assignments import build_assignment
 from ..rounds.buffer import weigh_by_staleness
 from ..rounds.contributions import is_outdated
@@ -43,11 +32,11 @@ from ..rounds.summaries import describe_absent
 from ..rounds.suspension import suspend_distrusted
 from ..secagg.descriptor import build_descriptor
 from ..secagg.sessions import SecAggSession
-from ..secagg.state import SecAggState, get_contributors, snapshot_state
-from ..secagg.unmasking import require_unmaskable, unmask_means
-from ..storage.records import NoisedRelease, Notice, Round, Run, UpdateScore, Verdict
+from ..secagg.state import get_contributors, snapshot_state
+from ..secagg.unmasking import require_unmaskable
+from ..storage.records import Round, Run, Verdict
 from ..storage.retries import list_culprits
-from .dp_step import CentralDpRound, account_secagg_release, new_noise_secret
+from .dp_step import account_secagg_release, new_noise_secret
 from .repeated_starts import require_no_repeat_refused, require_no_strict_site_exposed, warn_of_changed_cohort
 from .secure_dropouts import count_required_sites, is_past_upload, is_upload_phase, wait_for_dropouts
 from .secure_recovery import Exclusions, find_exclusions, reduce_plan
@@ -154,84 +143,6 @@ def abort_after_unmasking(
     fed.feed.publish("round_failed", run=run.id, round=round.number, detail=reason)
     suspend_distrusted(fed)
     return round
-
-
-def run_secagg_step(
-    fed: Federation,
-    run: Run,
-    round: Round,
-    state: SecAggState,
-    names: Mapping[bytes, str],
-    weights: Mapping[str, int],
-    noise: CentralDpRound | None = None,
-) -> tuple[dict[str, UpdateScore], StepFiles, NoisedRelease | None, tuple[Notice, ...]]:
-    """Unmask the aggregate and write the next model. Call it in a thread.
-
-    Args:
-        state: A snapshot of the session, which must not change during the call.
-        names: The participants' names, by id.
-        weights: The staleness weights from ``weigh_by_staleness``, by site.
-        noise: The central DP parameters, if the server adds noise.
-
-    Returns:
-        The score of each site that uploaded, the new files, the central DP record if any, and notices about clipping,
-            capped weights and rounding.
-    """
-    model, attempt = ModelFile.open(fed.blobs.path(round.base_sha256)), secrets.token_hex(4)
-    written: list[Path] = []
-
-    def scratch(name: str) -> Path:
-        return fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-{name}")
-
-    def mean(name: str) -> Path:
-        written.append(scratch(name))
-        return written[-1]
-
-    def row(id: bytes) -> Path:
-        return fed.inbox.update(run.id, round.number, names[id])
-
-    try:
-        scale = _compute_step_scale(weights, state, names)
-        layout = build_update_layout(run.plan.algorithm, model.layout)
-        sent = shrink_layout(layout, run.plan.upload_compression)
-        unmasked = unmask_means(state, run.plan, round.number, row, sent, mean, scale)
-        before = fed.blobs.path(round.base_aggregator_sha256) if round.base_aggregator_sha256 else None
-        algorithm = AlgorithmStep.of(run.plan, round.number, model, before, scratch("algorithm"))
-        summed = [names[id] for id, score in unmasked.scores.items() if score.counted]
-        step = step_model(
-            model,
-            [open_update(run.plan, round.number, layout, each.path) for each in unmasked.means],
-            unmasked.combination,
-            build_optimizer(run.plan.server_optimizer),
-            fed.blobs.path(round.base_optimizer_sha256) if round.base_optimizer_sha256 else None,
-            out=scratch("model"),
-            state_out=scratch("state"),
-            beside=unmasked.buffers,
-            buffers="average" if state.descriptor.num_buffers > layout.num_extras else "local",
-            noise=noise.noise(max_update_norm(state.descriptor), model.layout.num_trainable) if noise else None,
-            server_half=algorithm.for_sum(summed, unmasked.total_weight, clipped=unmasked.clipped)
-            if algorithm
-            else None,
-            workers=fed.workers,
-        )
-    finally:
-        for path in (*written, *map(locate_decoded, written)):
-            path.unlink(missing_ok=True)
-    scores = {names[id]: score for id, score in unmasked.scores.items()}
-    reweighted = (
-        len({state.descriptor.discount(id) / weights[names[id]] for id in get_contributors(state) if weights}) > 1
-    )
-    notices = (*unmasked.notices, STALENESS_CAPPED) if reweighted else unmasked.notices
-    return scores, step, noise.release(noise.clip_norm) if noise else None, notices
-
-
-def _compute_step_scale(weights: Mapping[str, int], state: SecAggState, names: Mapping[bytes, str]) -> float:
-    """Return the factor that restores the step size after staleness weights were capped so that none dominates."""
-    session = state.descriptor
-    if not session.staleness:
-        return 1.0
-    summed = get_contributors(state)
-    return sum(weights[names[site]] for site in summed) / (sum(map(session.discount, summed)) * FRESH_WEIGHT)
 
 
 def list_available(fed: Federation, run: Run, number: int) -> list[str]:

@@ -15,20 +15,19 @@ from ..collection import Collection, CollectionDecision, CollectionState
 from ..compression.patches import compress_step
 from ..federation import Federation
 from ..model_update.combine import StepFiles
-from ..notice_sources.precision import check_plain_weights
-from ..notices import record_notice
-from ..rounds.buffer import delete_aggregated, list_aggregated, weigh_by_staleness
+from ..rounds.buffer import delete_aggregated, list_aggregated
 from ..rounds.metrics import combine_training
 from ..rounds.responses import collect_responses
 from ..rounds.retries import fail_attempt, retry_attempt
 from ..rounds.shortfall import diagnose, list_training_parts
 from ..rounds.summaries import describe_commit, describe_shortfall, describe_timeout, format_list
 from ..rounds.suspension import suspend_distrusted
-from ..secagg.state import snapshot_state
-from ..storage.records import NoisedRelease, Notice, Participation, Round, Run, UpdateScore, Verdict
-from .dp_step import account_secagg_release, load_central_dp_round, new_noise_secret, step_with_noise
-from .plain_step import run_plain_step
-from .secure import ABORTS_AFTER_UNMASKING, abort_after_unmasking, run_secagg_step
+from ..storage.records import Participation, Round, Run, UpdateScore, Verdict
+from .dp_step import new_noise_secret
+from .model_step import run_model_step
+from .plain_step import aggregate_plain
+from .secure import ABORTS_AFTER_UNMASKING, abort_after_unmasking
+from .secure_step import aggregate_session
 
 TRIM_HEAP_ABOVE_BYTES = 1 << 20  # the heap is trimmed only after aggregating a model larger than this
 
@@ -84,39 +83,15 @@ async def commit_model(fed: Federation, run: Run, round: Round) -> Round:
     Secure and asynchronous rounds also use this step. A round whose unmasked sum fails verification is aborted instead.
     """
     parts = list_contributors(fed, run, round)
-    # Each invalid update lowers f, the rule's bound on Byzantine sites, unless its site later sent a valid one.
-    num_invalid = len({*fed.participations.list_invalid(run.id, round.number)} - {part.site for _, part in parts})
-    notices: tuple[Notice, ...] = ()
-    noised, noise = None, load_central_dp_round(fed, run, round)
-    if noise is not None and run.plan.protection == "none":
-        scores, step, noised = await asyncio.to_thread(step_with_noise, fed, run, round, parts, noise)
-    elif run.plan.protection == "none":
-        bases = fed.rounds.bases(run.id, {number for number, _ in parts})
-        scores, step = await asyncio.to_thread(run_plain_step, fed, run, round, parts, num_invalid, bases)
-        notices = tuple(check_plain_weights(run.plan, (part for _, part in parts)))
-    else:
+    aggregate = aggregate_plain if run.plan.protection == "none" else aggregate_session
+    try:
+        scores, step = await run_model_step(fed, run, round, parts, aggregate)
+    except SecureSumFailed as error:
+        if error.reason not in ABORTS_AFTER_UNMASKING:
+            raise
         session = fed.secagg.current(Work(run.id, round.number, Phase.TRAIN))
-        try:
-            found, step, noised, notices = await asyncio.to_thread(
-                run_secagg_step,
-                fed,
-                run,
-                round,
-                snapshot_state(session.state),
-                session.names,
-                weigh_by_staleness(fed, run, round),
-                noise,
-            )
-        except SecureSumFailed as error:
-            if error.reason not in ABORTS_AFTER_UNMASKING:
-                raise
-            return abort_after_unmasking(fed, run, round, session, error)
-        noised = noised or account_secagg_release(fed, session.descriptor)
-        # A site whose group was dropped has uploaded an update that is in no sum.
-        scores = {part.site: found.get(part.site, UpdateScore(number, 0.0, None)) for number, part in parts}
-    for notice in (*notices, *step.notices):
-        record_notice(fed, run.id, notice, round.number)
-    return await store_model(fed, run, round, parts, scores, step, noised)
+        return abort_after_unmasking(fed, run, round, session, error)
+    return await store_model(fed, run, round, parts, scores, step)
 
 
 async def store_model(
@@ -126,10 +101,9 @@ async def store_model(
     parts: Sequence[tuple[int, Participation]],
     scores: Mapping[str, UpdateScore],
     step: StepFiles,
-    noised: NoisedRelease | None = None,
 ) -> Round:
     """Commit the files of the next model with the contributors' scores, and release the contributors."""
-    rounds = round.number if noised and noised.last else run.plan.rounds
+    rounds = round.number if step.noised and step.noised.last else run.plan.rounds
     with fed.blobs.pin() as pins:
         step = await compress_step(fed, run, round, step, pins, last=round.number >= rounds)
         await pins.add((step.model, step.state, step.aggregator_state))
@@ -148,7 +122,7 @@ async def store_model(
             scores=scores,
             memory=fed.config.reputation.memory,
             evaluates=run.plan.evaluation.due(round.number, rounds),
-            noised=noised,
+            noised=step.noised,
         )
     excluded = {site: score for site, score in sorted(scores.items()) if score.reason}
     for number, part in parts:

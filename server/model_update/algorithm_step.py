@@ -1,14 +1,11 @@
 """Run an algorithm's server half between the aggregation rule and the server optimizer.
 
-The durable loop, secure aggregation and the in-process simulator all call it through ``combine.step_model``.
 Shape suffixes: D trainable values, E extras.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 
@@ -18,36 +15,32 @@ from ...algorithms.interface import Algorithm, ServerRound, Vector
 from ...algorithms.registry import algorithm_for
 from ...errors import FoedusError, RoundFailed
 from ...layout import Role, first_not_finite
-from ...modelfile import ModelFile
 from ...plan import Plan
+from ...update_compression.stream import read_file
+from ..storage.blobs import hashed_file
 from ..storage.records import Notice
+from .aggregate import Aggregate, StepContext
 from .algorithm_state import AlgorithmState, write_algorithm_state
 from .combine import AlgorithmResult, ServerHalf
 
 
+def build_server_half(plan: Plan, context: StepContext, aggregate: Aggregate) -> ServerHalf | None:
+    """Return the server half of the plan's algorithm for one round, or None if it has none."""
+    algorithm = algorithm_for(plan.algorithm)
+    if algorithm is None or not algorithm.has_server_half():
+        return None
+    step = AlgorithmStep(algorithm, plan, context, aggregate)
+    return step.run if aggregate.combination.used else step.skip
+
+
 @dataclass(frozen=True, slots=True)
 class AlgorithmStep:
-    """The server half of a run's algorithm in one round.
-
-    Attributes:
-        before: The state file of the previous round, or None.
-        out: The path for the next state.
-    """
+    """The server half of a run's algorithm in one round."""
 
     algorithm: Algorithm
     plan: Plan
-    number: int
-    model: ModelFile
-    before: Path | None
-    out: Path
-
-    @staticmethod
-    def of(plan: Plan, number: int, model: ModelFile, before: Path | None, out: Path) -> AlgorithmStep | None:
-        """Return the step, or None if the plan's algorithm has no server half."""
-        algorithm = algorithm_for(plan.algorithm)
-        if algorithm is None or not algorithm.has_server_half():
-            return None
-        return AlgorithmStep(algorithm, plan, number, model, before, out)
+    context: StepContext
+    aggregate: Aggregate
 
     @property
     def max_weight(self) -> int:
@@ -55,36 +48,37 @@ class AlgorithmStep:
         by_examples = aggregator_for(self.plan.aggregator).weighting == "examples" and self.plan.protection != "groups"
         return self.plan.aggregator.max_examples if by_examples else 1
 
-    def for_updates(self, num_examples: Mapping[str, int]) -> ServerHalf:
-        """Return the callback for a plain round, given the example count of each aggregated site."""
-        weights = {site: min(count, self.max_weight) for site, count in num_examples.items() if count}
-        return self.for_sum(weights, sum(weights.values()), clipped=False)
+    def run(self, update_D: Vector, extras_E: Vector) -> AlgorithmResult:
+        """Call the algorithm with the combined update and extras, and write its next state."""
+        notices: list[Notice] = []
+        name, model = self.algorithm.name, self.context.model
+        round = ServerRound(
+            number=self.context.number,
+            received_D=model.mapped(Role.TRAINABLE),
+            update_D=update_D,
+            extras=split_extras(self.algorithm.uploads(model.layout), extras_E),
+            sites=tuple(sorted(self.aggregate.sites)),
+            total_weight=self.aggregate.total_weight,
+            max_weight=self.max_weight,
+            clipped=self.aggregate.clipped,
+            training=self.plan.training,
+            notify=lambda text: notices.append(Notice("algorithm_warning", f"algorithm {name!r}: {text}")),
+        )
+        return self._run(round, notices)
 
-    def for_sum(self, sites: Collection[str], total_weight: int, *, clipped: bool) -> ServerHalf:
-        """Return the callback for a sum over ``sites``."""
-
-        def run(update_D: Vector, extras_E: Vector) -> AlgorithmResult:
-            notices: list[Notice] = []
-            name = self.algorithm.name
-            round = ServerRound(
-                number=self.number,
-                received_D=self.model.mapped(Role.TRAINABLE),
-                update_D=update_D,
-                extras=split_extras(self.algorithm.uploads(self.model.layout), extras_E),
-                sites=tuple(sorted(sites)),
-                total_weight=total_weight,
-                max_weight=self.max_weight,
-                clipped=clipped,
-                training=self.plan.training,
-                notify=lambda text: notices.append(Notice("algorithm_warning", f"algorithm {name!r}: {text}")),
-            )
-            return self._run(round, notices)
-
-        return run
+    def skip(self, update_D: Vector, _extras_E: Vector) -> AlgorithmResult:
+        """Carry the state over a round in which the rule selected no update."""
+        if (before := self.context.aggregator_state) is None:
+            return AlgorithmResult(update_D, None, ())
+        with hashed_file(self.context.scratch("algorithm")) as file:
+            for chunk in read_file(before):
+                file.write(chunk)
+        return AlgorithmResult(update_D, file.written, ())
 
     def _run(self, round: ServerRound, notices: list[Notice]) -> AlgorithmResult:
         algorithm, what = self.algorithm, f"the server half of algorithm {self.algorithm.name!r}"
-        before = AlgorithmState.open(self.before).read() if self.before else {}
+        context = self.context
+        before = AlgorithmState.open(context.aggregator_state).read() if context.aggregator_state else {}
         try:
             with np.errstate(over="ignore", invalid="ignore"):
                 update_D, state = algorithm.update(before, round)
@@ -102,6 +96,6 @@ class AlgorithmStep:
                     f"{what} computed a value that is not finite in {name!r}; the model is unchanged",
                     hint="lower the learning rate of the sites",
                 )
-        sent = validate_extras(algorithm.name, algorithm.downloads(self.model.layout), sent)
-        written = write_algorithm_state(self.out, state, sent) if state or sent else None
+        sent = validate_extras(algorithm.name, algorithm.downloads(context.model.layout), sent)
+        written = write_algorithm_state(context.scratch("algorithm"), state, sent) if state or sent else None
         return AlgorithmResult(update_D, written, tuple(notices))

@@ -29,7 +29,7 @@ from ..config import Aggregation
 from ..objects.files import StateFiles
 from ..optimizers import Block, ServerOptimizer, States
 from ..storage.blobs import WrittenFile, hashed_file
-from ..storage.records import Notice
+from ..storage.records import NoisedRelease, Notice
 from .aggregator_state import LAST_AGGREGATE, rows_header
 from .optimizer_state import FreshState, StoredState, interleave_states, state_header
 from .update_file import UpdateFile, float_tensor_at
@@ -45,13 +45,15 @@ class StepFiles:
         model: The next model.
         state: The server optimizer's state.
         aggregator_state: The state of the aggregation rule or of the algorithm. No valid plan has both.
-        notices: The algorithm's statements about the round.
+        notices: The warnings of the mode and of the algorithm about the round.
+        noised: The privacy record to commit with the model, under central or distributed DP.
     """
 
     model: WrittenFile
     state: WrittenFile | None
     aggregator_state: WrittenFile | None = None
     notices: tuple[Notice, ...] = ()
+    noised: NoisedRelease | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -97,7 +99,7 @@ def step_model(
     block: int | None = None,
     workers: Workers | None = None,
 ) -> StepFiles:
-    """Write the next model to a new file.
+    """Write the next model to a new file. Call ``advance_model``, which derives these arguments from the plan.
 
     Only trainable values go through the optimizer. Floating buffers are averaged by ``beside`` with normalised weights;
     they are unchanged if ``buffers`` is "local" or all weights are zero. A counter becomes the maximum over the model

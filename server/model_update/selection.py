@@ -16,7 +16,7 @@ from ...aggregators.compute.rows import Rows
 from ...aggregators.compute.workers import Workers
 from ...aggregators.decision import Decision
 from ..storage.blobs import WrittenFile
-from ..storage.records import Participation, UpdateScore
+from ..storage.records import UpdateScore
 from .aggregator_state import LAST_AGGREGATE, StoredRows, add_to_histories
 from .combine import map_trainable_rows
 from .update_file import UpdateFile
@@ -102,33 +102,18 @@ def draw_seed(run: str, round: int, update_digests: Iterable[str]) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
 
-def build_update_scores(
-    aggregator: Aggregator, parts: Sequence[tuple[int, Participation]], inputs: RoundInput, decision: Decision
-) -> dict[str, UpdateScore]:
-    """Return the weight, score and exclusion reason of each site's update.
+def score_update(aggregator: Aggregator, decision: Decision, index: int, round: int, num_examples: int) -> UpdateScore:
+    """Return the weight, score and exclusion reason of the update at ``index``, which was assigned in ``round``.
 
     Under a weighted rule, an update with zero examples has zero weight and is not reported as excluded. Other rules
     score it like any update, so a site cannot avoid scrutiny by reporting zero examples.
     """
-    indices = {site: index for index, site in enumerate(inputs.updates)}
-    scores = {}
-    for number, part in parts:
-        index = indices.get(part.site)
-        if index is None:
-            scores[part.site] = UpdateScore(number, weight=None, score=None)
-            continue
-        reason = ""
-        scored = part.num_examples or not aggregator.rule.weighable or index in decision.refused
-        if scored and index not in decision.selected:
-            reason = explain_exclusion(aggregator.name, decision, index)
-        weights_N = decision.weights_N
-        scores[part.site] = UpdateScore(
-            number,
-            weight=None if weights_N is None else float(weights_N[index]),
-            score=get_score(decision, index),
-            reason=reason,
-        )
-    return scores
+    reason = ""
+    scored = num_examples or not aggregator.rule.weighable or index in decision.refused
+    if scored and index not in decision.selected:
+        reason = explain_exclusion(aggregator.name, decision, index)
+    weight = None if decision.weights_N is None else float(decision.weights_N[index])
+    return UpdateScore(round, weight, get_score(decision, index), reason)
 
 
 def explain_exclusion(rule: str, decision: Decision, index: int) -> str:

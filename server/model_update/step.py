@@ -1,95 +1,86 @@
-"""One aggregation step: apply the rule to a round's updates and write the next model."""
+"""The model step, which every mode and simulator shares: from a round's aggregate to the next model."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Literal
+from dataclasses import replace
 
-from ...aggregators.aggregator import Aggregator
-from ...aggregators.buffers import choose_buffer_combination
-from ...aggregators.compute.workers import Workers
-from ...aggregators.decision import Decision
-from ...modelfile import ModelFile
-from ..optimizers import ServerOptimizer
-from .algorithm_step import AlgorithmStep
+import numpy as np
+
+from ...aggregators.decision import WeightedSum
+from ...errors import RoundFailed
+from ...plan import Plan
+from ...privacy.mechanisms.clipped_mean import MeanNoise
+from ..optimizers import ServerOptimizer, build_optimizer
+from ..storage.records import NoisedRelease
+from .aggregate import Aggregate, StepContext
+from .algorithm_step import build_server_half
 from .combine import StepFiles, step_model
-from .selection import RoundInput, apply_rule, gather_rule_input
-from .update_file import UpdateFile
 
 
-@dataclass(frozen=True, slots=True)
-class PreviousStates:
-    """The state files of the server optimizer and of the rule or algorithm from the previous round, if any."""
+def advance_model(plan: Plan | ServerOptimizer, context: StepContext, aggregate: Aggregate) -> StepFiles:
+    """Combine the aggregate's rows, apply central DP or the algorithm's server half, and take an optimizer step.
 
-    optimizer: Path | None = None
-    aggregator: Path | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class AggregationResult:
-    """The rule's input, its decision and the files written."""
-
-    inputs: RoundInput
-    decision: Decision
-    step: StepFiles
-
-
-def run_aggregation_step(
-    model: ModelFile,
-    updates: Mapping[str, UpdateFile],
-    num_examples: Mapping[str, int],
-    aggregator: Aggregator,
-    optimizer: ServerOptimizer,
-    before: PreviousStates,
-    scratch: Callable[[str], Path],
-    *,
-    seed: int,
-    num_invalid: int = 0,
-    reference_site: str | None = None,
-    buffers: Literal["average", "local"] = "average",
-    discounts: Mapping[str, float] | None = None,
-    algorithm: AlgorithmStep | None = None,
-    workers: Workers | None = None,
-) -> AggregationResult:
-    """Score and aggregate the updates, then write the next model.
+    The plan decides which of these apply, and whether buffers are averaged. The step works in blocks, except that a
+    server half holds whole vectors in memory. Equal arguments give byte-identical files.
 
     Args:
-        model: The model that the updates started from.
-        updates, num_examples: Each site's update and number of training examples.
-        scratch: Maps a name to an output path, which must differ from the paths in ``before``.
-        seed: The seed for randomised rules.
-        num_invalid: The number of further updates that were rejected on arrival.
-        reference_site: The trusted site, for rules such as FLTrust.
-        buffers: Whether floating buffers are averaged or stay local.
-        discounts: The staleness factor of each site's update.
-        algorithm: The server half of the plan's algorithm. The updates must then have the layout with its extras.
-        workers: The executor for blocks. Defaults to threads in this process.
+        plan: The run's plan. A Flower strategy, which has none, passes its server optimizer.
 
     Raises:
-        FoedusError: See ``Aggregator.decide`` and ``step_model``. No file is left behind.
+        RoundFailed: The plan has central DP but the aggregate has no norm bound, or the result is not finite.
+        FoedusError: A file cannot be read or written; see ``step_model``.
     """
-    inputs = gather_rule_input(aggregator, updates, reference_site, before.aggregator, scratch("aggregator"))
-    candidates = inputs.updates
-    counts = [num_examples[site] for site in candidates]
-    decision = apply_rule(aggregator, inputs, counts, num_invalid, seed, workers, discounts=discounts)
-    selected = {site: num_examples[site] for index, site in enumerate(candidates) if index in decision.selected}
-    step = step_model(
-        model,
-        list(candidates.values()),
-        decision.combination,
+    buffers, noise, noised, server_half = aggregate.buffers, None, aggregate.noised, None
+    if isinstance(plan, Plan):
+        optimizer, buffer_mode = build_optimizer(plan.server_optimizer), plan.aggregator.buffers
+        server_half = build_server_half(plan, context, aggregate)
+        if plan.site_privacy is not None:
+            if server_half is not None:
+                raise _refuse_central_dp("the noise would not cover what the algorithm's server half receives")
+            noise, noised = _prepare_central_dp(context, aggregate)
+            buffers = WeightedSum(np.zeros(len(aggregate.rows)))  # buffers and counters get no noise, so they stay
+    else:
+        optimizer, buffer_mode = plan, "average"
+    rule = aggregate.rule_state
+    files = step_model(
+        context.model,
+        aggregate.rows,
+        aggregate.combination,
         optimizer,
-        before.optimizer,
-        out=scratch("model"),
-        state_out=scratch("state"),
-        reference=inputs.reference,
-        aggregate_out=scratch("aggregator") if aggregator.rule.reference == "optional" else None,
-        beside=choose_buffer_combination(aggregator, decision, len(candidates)),  # for non-trainable values
-        buffers=buffers,
-        server_half=algorithm.for_updates(selected) if algorithm and selected else None,
-        workers=workers,
+        context.optimizer_state,
+        out=context.scratch("model"),
+        state_out=context.scratch("state"),
+        reference=rule.reference,
+        aggregate_out=context.scratch("aggregator") if rule.keeps_update else None,
+        beside=buffers,
+        buffers=buffer_mode,
+        noise=noise,
+        server_half=server_half,
+        workers=context.workers,
     )
-    if inputs.state is not None:
-        step = replace(step, aggregator_state=inputs.state)
-    return AggregationResult(inputs, decision, step)
+    return replace(
+        files,
+        aggregator_state=rule.histories or files.aggregator_state,
+        notices=(*aggregate.notices, *files.notices),
+        noised=noised,
+    )
+
+
+def _prepare_central_dp(context: StepContext, aggregate: Aggregate) -> tuple[MeanNoise, NoisedRelease]:
+    """Return the round's noise together with its privacy record."""
+    dp = context.central_dp
+    if aggregate.norm_bound is None:
+        raise _refuse_central_dp("the updates have no norm bound, so no noise would hide a site")
+    if dp is None:
+        raise _refuse_central_dp("the round has no noise key")
+    if dp.privacy.clipping == "adaptive" and aggregate.norms_N is None:
+        raise _refuse_central_dp("adaptive clipping needs the norm of each update")
+    noise = dp.noise(aggregate.norm_bound, context.model.layout.num_trainable)
+    return noise, dp.release(dp.choose_next_clip_norm(aggregate.norms_N))
+
+
+def _refuse_central_dp(reason: str) -> RoundFailed:
+    return RoundFailed(
+        f"central DP cannot be applied: {reason}; the model is unchanged",
+        hint="run 'foedus plan check' to find the setting that conflicts with [privacy]",
+    )

@@ -46,7 +46,7 @@ class UnmaskedAggregate:
         scores: The weight and score of each site that uploaded, by id.
         buffers: The combination for floating buffers. Defaults to ``combination``.
         notices: Warnings that the result may differ from plain aggregation.
-        total_weight: The weight of all sites in the sums.
+        total_weight: The weight of the sites in the means that the combination uses.
         clipped: Whether a site scaled its update down or clamped a value.
     """
 
@@ -108,7 +108,8 @@ def unmask_means(
         return mean
 
     aggregate = _unmask(state, apply_session_f(state.descriptor, plan), round, row, write, scale)
-    return replace(aggregate, notices=tuple(notices), total_weight=sum(weights), clipped=bool(limits - {Limit.WEIGHT}))
+    total_weight = sum(weights[index] for index in aggregate.combination.used)
+    return replace(aggregate, notices=tuple(notices), total_weight=total_weight, clipped=bool(limits - {Limit.WEIGHT}))
 
 
 def _unmask(

@@ -13,6 +13,7 @@ from tempfile import mkdtemp
 from ...aggregators.aggregator import Aggregator
 from ...algorithms.extras import build_update_layout
 from ...algorithms.interface import Tensors
+from ...algorithms.registry import algorithm_for
 from ...client_sdk.rounds.encoding import encode_result
 from ...client_sdk.task import LocalResult
 from ...core.files import disable_fsync, storage_errors
@@ -20,10 +21,11 @@ from ...errors import ProtocolError, TooFewUpdates
 from ...layout import Layout, drop_frozen
 from ...modelfile import Model, ModelFile, write_model
 from ...plan import Plan
+from ...server.model_update.aggregate import StepContext
 from ...server.model_update.algorithm_state import AlgorithmState
-from ...server.model_update.algorithm_step import AlgorithmStep
-from ...server.model_update.selection import draw_seed, explain_exclusion
-from ...server.model_update.step import PreviousStates, run_aggregation_step
+from ...server.model_update.plain import SiteUpdate, aggregate_by_rule
+from ...server.model_update.selection import draw_seed
+from ...server.model_update.step import advance_model
 from ...server.model_update.update_file import UpdateFile, scan
 from ...server.optimizers import ServerOptimizer
 from ...server.storage.blobs import WrittenFile
@@ -51,7 +53,7 @@ class ModelUpdater:
         aggregator: The aggregation rule.
         optimizer: The server optimizer.
         reference_site: The trusted site, for a rule that scores updates against a reference.
-        plan: The plan, if the server half of its algorithm is to run.
+        plan: The plan, if there is one. The model step then takes its optimizer and algorithm from it.
         links: The links that compress and count the traffic, if any.
 
     Attributes:
@@ -73,7 +75,8 @@ class ModelUpdater:
         self.optimizer = optimizer
         self.reference_site = reference_site
         self._folder = Path(mkdtemp(prefix="foedus-rounds-"))
-        self._states = PreviousStates()
+        self._optimizer_state: Path | None = None
+        self._aggregator_state: Path | None = None
         self._number = 0
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
 
@@ -99,10 +102,9 @@ class ModelUpdater:
         self._number += 1
         layout = drop_frozen(received.layout)  # the base stays in memory
         model = write_model(self._scratch("received"), replace(received, layout=layout, frozen={}))
-        plan, before = self._plan, self._states.aggregator
-        algorithm = AlgorithmStep.of(plan, self._number, model, before, self._scratch("algorithm")) if plan else None
+        plan = self._plan
         sent = build_update_layout(plan.algorithm if plan else None, received.layout)
-        updates: dict[str, UpdateFile] = {}
+        updates: dict[str, SiteUpdate] = {}
         digests: list[str] = []
         excluded: dict[str, str] = {}
         for index, (site, result) in enumerate(sorted(results.items())):
@@ -110,7 +112,8 @@ class ModelUpdater:
                 blocks: Iterable[Chunk] = encode_result(received, result)
                 if self._links is not None and states is not None:
                     blocks = self._links.upload(self._number, site, sent, blocks, states[site])
-                updates[site], sha256 = _write_update(self._scratch(f"update-{index}"), blocks, sent)
+                file, sha256 = _write_update(self._scratch(f"update-{index}"), blocks, sent)
+                updates[site] = SiteUpdate(file, result.num_examples, self._number)
                 digests.append(sha256)
             except ProtocolError as error:
                 excluded[site] = str(error)
@@ -118,35 +121,41 @@ class ModelUpdater:
             raise TooFewUpdates(f"{'only the reference' if updates else 'no'} site has sent a valid update")
         if self.reference_site is not None and self.reference_site not in updates:
             raise TooFewUpdates(f"reference site {self.reference_site} has sent no valid update")
-        outcome = run_aggregation_step(
-            model,
-            updates,
-            {site: result.num_examples for site, result in results.items()},
+        context = StepContext(
+            number=self._number,
+            model=model,
+            optimizer_state=self._optimizer_state,
+            aggregator_state=self._aggregator_state,
+            central_dp=None,
+            scratch=self._scratch,
+            workers=None,
+        )
+        aggregate = aggregate_by_rule(
             self.aggregator,
-            self.optimizer,
-            self._states,
-            self._scratch,
+            context,
+            updates,
             seed=draw_seed("", self._number, digests),
             num_invalid=num_invalid + len(excluded),
             reference_site=self.reference_site,
-            algorithm=algorithm,
         )
-        decision = outcome.decision
-        self._states = PreviousStates(_path(outcome.step.state), _path(outcome.step.aggregator_state))
-        excluded |= {
-            site: explain_exclusion(self.aggregator.name, decision, index)
-            for index, site in enumerate(outcome.inputs.updates)
-            if index not in decision.selected
-        }
-        path, links = outcome.step.model.path, self._links
+        step = advance_model(plan or self.optimizer, context, aggregate)
+        self._optimizer_state, self._aggregator_state = _path(step.state), _path(step.aggregator_state)
+        for site, score in aggregate.scores.items():
+            if not score.counted:
+                excluded[site] = score.reason or "it was trained on no examples"
+        path, links = step.model.path, self._links
         if links is not None:
-            path = links.publish(self._number, model.path, outcome.step.model, self._scratch("download"))
+            path = links.publish(self._number, model.path, step.model, self._scratch("download"))
         next_model = replace(ModelFile.open(path).read(), layout=received.layout, frozen=received.frozen)
-        self._keep_only({self._states.optimizer, self._states.aggregator, links.residual if links else None})
-        if algorithm is not None:
-            state = self._states.aggregator
-            self.broadcast = AlgorithmState.open(state).read_broadcast() if state else {}
-        return NextModel(next_model, excluded, outcome.step.notices)
+        self._keep_only({self._optimizer_state, self._aggregator_state, links.residual if links else None})
+        self.broadcast = self._read_broadcast()
+        return NextModel(next_model, excluded, step.notices)
+
+    def _read_broadcast(self) -> Tensors:
+        algorithm = algorithm_for(self._plan.algorithm if self._plan else None)
+        if algorithm is None or not algorithm.has_server_half() or self._aggregator_state is None:
+            return {}
+        return AlgorithmState.open(self._aggregator_state).read_broadcast()
 
     def _scratch(self, name: str) -> Path:
         return self._folder / f"{self._number}-{name}"

@@ -347,7 +347,7 @@ async def test_what_comes_after_the_buffer_has_closed_is_for_the_next_model(tmp_
         monkeypatch.undo()
         raise DiskFull("no room for the model")
 
-    monkeypatch.setattr(synchronous, "run_plain_step", full)
+    monkeypatch.setattr(synchronous, "aggregate_plain", full)
     async with loopback(tmp_path) as local:
         a, b = await connected(local, "a", "b")
         run = await local.submit(buffered(rounds=2, size=1))

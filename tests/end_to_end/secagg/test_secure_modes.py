@@ -5,8 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from foedus.algorithms import registry
+from foedus.algorithms.interface import Algorithm
 from foedus.layout import infer_layout
 from foedus.modelfile import Model
+from foedus.plan import AlgorithmPlan
 from loopback import loopback, plan
 from real_sites import serving
 from secure_federation import enrolled, sign_roster
@@ -75,3 +78,27 @@ async def test_the_trimmed_mean_of_groups_withstands_a_liar(tmp_path, operator, 
             assert {part.verdict for part in round.participations} == {"accepted"}
         model = local.model(shown.last_sha256)
         assert 2 * min(HONEST) < model.trainable_D[0] < 2 * max(HONEST)
+
+
+@pytest.mark.slow
+async def test_server_half_counts_only_the_groups_that_the_rule_selects(tmp_path, operator, monkeypatch):
+    seen = []
+
+    class Recording(Algorithm):
+        name = "recording"
+
+        def update(self, state, round):
+            seen.append((len(round.sites), round.total_weight))
+            return round.update_D, state
+
+    monkeypatch.setitem(registry.BUILT_IN, "recording", Recording)
+    policy = "secure = { colluding_percent_in_groups = 13 }\n"
+    async with loopback(tmp_path) as local:
+        homes = [await enrolled(local, operator, f"site-{n:02}", n / 10, policy=policy) for n in range(15)]
+        sign_roster(local, operator)
+        wanted = secure_plan(15, "groups", {"name": "krum", "f": 0}, colluders=2)
+        wanted = wanted.model_copy(update={"algorithm": AlgorithmPlan(name="recording"), "rounds": 1})
+        async with serving(local, *homes):
+            shown = await local.ended(await local.submit(wanted, initial()))
+    assert shown.state == "finished", shown.reason
+    assert seen == [(5, 5)]

@@ -1,0 +1,59 @@
+"""The server's side of the model step: a mode aggregates a closed round, and ``advance_model`` writes the model."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TypeAlias
+
+from ...modelfile import ModelFile
+from ..federation import Federation
+from ..model_update.aggregate import Aggregate, StepContext
+from ..model_update.combine import StepFiles
+from ..model_update.step import advance_model
+from ..notices import record_notice
+from ..rounds.closed_round import ClosedRound, TemporaryRows
+from ..storage.records import Participation, Round, Run, UpdateScore
+from .dp_step import load_central_dp_round
+
+ModeAggregation: TypeAlias = Callable[[Federation, ClosedRound], Awaitable[Aggregate]]
+
+
+async def run_model_step(
+    fed: Federation, run: Run, round: Round, parts: Sequence[tuple[int, Participation]], aggregate: ModeAggregation
+) -> tuple[Mapping[str, UpdateScore], StepFiles]:
+    """Write the next model and record the step's notices. Return each site's score and the uncommitted files.
+
+    Args:
+        parts: The updates, each with the round in which it was assigned, sorted by site name.
+        aggregate: The aggregation of the round's mode. Its errors pass through.
+    """
+    context = _load_context(fed, run, round)
+    temporary = TemporaryRows(context.scratch)
+    try:
+        result = await aggregate(fed, ClosedRound(run, round, parts, context, temporary))
+        step = await asyncio.to_thread(advance_model, run.plan, context, result)
+    finally:
+        temporary.close()
+    for notice in step.notices:
+        record_notice(fed, run.id, notice, round.number)
+    return result.scores, step
+
+
+def _load_context(fed: Federation, run: Run, round: Round) -> StepContext:
+    attempt = secrets.token_hex(4)  # an interrupted attempt's thread may still be writing
+
+    def locate(sha256: str | None) -> Path | None:
+        return fed.blobs.path(sha256) if sha256 else None
+
+    return StepContext(
+        number=round.number,
+        model=ModelFile.open(fed.blobs.path(round.base_sha256)),
+        optimizer_state=locate(round.base_optimizer_sha256),
+        aggregator_state=locate(round.base_aggregator_sha256),
+        central_dp=load_central_dp_round(fed, run, round),
+        scratch=lambda name: fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-{name}"),
+        workers=fed.workers,
+    )
