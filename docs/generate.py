@@ -51,8 +51,8 @@ API = {
     "foedus": "",
     "foedus.server.api.client": "Client",
     "foedus.server.api.results": (
-        "RunSummary Run Round Participation SiteShare Notice Event FetchedModel Deletion Member QuerySummary "
-        "QueryResult QuerySite"
+        "RunSummary Run AmendedRun Round Participation SiteShare Notice Event FetchedModel Deletion Member "
+        "QuerySummary QueryResult QuerySite"
     ),
     "foedus.server.trackers.points": "Tracker",
     "foedus.privacy.analytics.answer": "Answers Answer Estimate",

@@ -7,7 +7,7 @@ import hashlib
 import logging
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +19,7 @@ from ..core.blocking import run_blocking
 from ..core.configuration import read_toml, validate
 from ..core.files import atomic_write, write
 from ..errors import (
+    AccessDenied,
     ConfigError,
     ConnectionFailed,
     Corrupt,
@@ -27,6 +28,7 @@ from ..errors import (
     PolicyRefused,
     RoundFailed,
     ServerUnreachable,
+    VersionMismatch,
     error_classes,
 )
 from ..modelfile import ModelFile
@@ -216,6 +218,49 @@ async def extend(
     request = operations_pb2.ExtendRunRequest(run=run, rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
     extended: operations_pb2.Run = await stub.ExtendRun(request)
     return extended
+
+
+async def amend(
+    stub: operations_pb2_grpc.OperationsStub,
+    run: str,
+    *,
+    add_sites: Collection[str] = (),
+    remove_sites: Collection[str] = (),
+    quorum: int | None = None,
+    limits: Mapping[str, float] | None = None,
+) -> operations_pb2.AmendRunReply:
+    """Change a run's sites, quorum or time limits, and return the run with a notice of the changes.
+
+    Args:
+        stub: A connection from ``operations``.
+        run: The run's id, or a unique prefix of it.
+        add_sites: Names of the sites to add.
+        remove_sites: Names of the sites to remove.
+        quorum: New ``cohort.quorum``.
+        limits: New time limits, by their key in ``[cohort]``.
+
+    Raises:
+        RunStateError: The run has finished or was stopped.
+        ConfigError: The amendment is invalid or cannot run. The run is unchanged.
+        VersionMismatch: The server is too old to amend runs.
+    """
+    if quorum is not None and not 0 < quorum < 1 << 32:
+        raise ConfigError(f"the quorum is {quorum}, expected a number of sites of at least 1")
+    added, removed = ([names] if isinstance(names, str) else names for names in (add_sites, remove_sites))
+    request = operations_pb2.AmendRunRequest(
+        run=run, add_sites=added, remove_sites=removed, quorum=quorum, limits=limits
+    )
+    try:
+        reply: operations_pb2.AmendRunReply = await stub.AmendRun(request)
+    except grpc.aio.AioRpcError as error:
+        if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
+            raise
+        # A server denies the methods that it does not know. A caller without access fails here too.
+        await stub.Status(operations_pb2.StatusRequest())
+        raise VersionMismatch(
+            "this server is too old to amend a run", hint="upgrade it to foedus 0.3.0 or newer; its runs continue"
+        ) from None
+    return reply
 
 
 async def delete(stub: operations_pb2_grpc.OperationsStub, run: str) -> operations_pb2.DeleteRunReply:

@@ -53,6 +53,12 @@ class RunManager:
         """Start a newly created run."""
         self._drive(run.id)
 
+    def restart(self, id: str) -> None:
+        """Replace a run's task, if it has one, so that it continues from the database as after a server restart."""
+        if (previous := self._tasks.get(id)) is not None and not previous.done():
+            previous.cancel()
+            self._drive(id, after=previous)
+
     async def pause(self, id: str, reason: str = "paused by an operator") -> Run:
         """Pause a running run, or raise RunStateError. Work in progress at the sites is still accepted."""
         run = self._fed.runs.move(id, RunState.PAUSED, allowed=(RunState.RUNNING,), reason=reason)
@@ -122,8 +128,8 @@ class RunManager:
         """Number of runs with an active task."""
         return len(self._tasks)
 
-    def _drive(self, id: str) -> None:
-        task = asyncio.create_task(self._run(id), name=f"run {id}")
+    def _drive(self, id: str, after: asyncio.Task[None] | None = None) -> None:
+        task = asyncio.create_task(self._run(id, after), name=f"run {id}")
         self._tasks[id] = task
 
         def forget(done: asyncio.Task[None]) -> None:
@@ -138,7 +144,12 @@ class RunManager:
             task.cancel()
             await asyncio.wait([task])
 
-    async def _run(self, id: str) -> None:
+    async def _run(self, id: str, after: asyncio.Task[None] | None = None) -> None:
+        if after is not None:
+            try:
+                await asyncio.wait([after])
+            finally:  # whoever waits for this task to be cancelled must not overlap with the earlier one
+                await asyncio.wait([after])
         try:
             run = self._fed.runs.find(id)
             if run.state is RunState.QUEUED:

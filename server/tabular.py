@@ -18,6 +18,7 @@ from ..core.site_names import require_known_sites
 from ..errors import ConfigError, TooFewSites
 from ..modelfile import write_model
 from ..plan import MIN_MASKED_SITES, Cohort, Plan
+from ..planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
 from ..planning.check.verdict import accept_plan
 from ..privacy.analytics.query import Query
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
@@ -157,7 +158,12 @@ async def _find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
     for run in reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs):
         if run.state not in ("finished", "stopped") and run.name == plan.name:
             shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run.id))
-            stored, wanted = Plan.model_validate_json(shown.plan_json).model_dump(), plan.model_dump()
+            # An amended run is still the same run, and starting another would spend the privacy budget twice.
+            amended = any(notice.code.startswith(NOTICE_PREFIX) for notice in shown.notices)
+            ignored = set(AMENDED_TABLES) if amended else None
+            stored, wanted = (
+                one.model_dump(exclude=ignored) for one in (Plan.model_validate_json(shown.plan_json), plan)
+            )
             asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
             if stored == wanted and asked >= needed:  # the run may also list a budget check
                 return shown

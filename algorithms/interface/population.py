@@ -125,11 +125,14 @@ def take_census(state: Tensors, round: ServerRound, patience: float) -> Census:
     after = before + joined * round.total_weight
     longest = patience * len({*seen, *round.sites}) / len(round.sites)
     left = sorted(site for site in seen.keys() - set(round.sites) if round.number - seen[site] > longest)
+    removed = sorted(site for site in seen.keys() - set(round.sites) if not round.admits(site))
     reason = ""
     if seen and new * round.total_weight > len(set(round.sites) - seen.keys()) + 0.5:
         reason = "a site has lost its state, or the server was restored from a backup"
     elif round.clipped:
         reason = "a site clipped its update under secure aggregation"
+    elif removed:
+        reason = f"{removed[0]} was removed from the run"
     elif left:
         reason = f"{left[0]} has not contributed since round {seen[left[0]]}"
     if reason:

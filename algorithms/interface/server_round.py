@@ -53,6 +53,7 @@ class ServerRound:
         clipped: Some site scaled its update down to fit secure aggregation or its own policy.
         training: The plan's local training settings.
         notify: Shows the operator a warning about the run.
+        admits: Returns whether a site may still take part. It is false once an operator has removed the site.
     """
 
     number: int
@@ -65,3 +66,4 @@ class ServerRound:
     clipped: bool
     training: LocalTraining
     notify: Callable[[str], None]
+    admits: Callable[[str], bool] = lambda _site: True

@@ -454,6 +454,35 @@ class ExtendRunRequest(_message.Message):
     exceed_epsilon: bool
     def __init__(self, run: _Optional[str] = ..., rounds: _Optional[int] = ..., target: _Optional[float] = ..., exceed_epsilon: bool = ...) -> None: ...
 
+class AmendRunRequest(_message.Message):
+    __slots__ = ("run", "add_sites", "remove_sites", "quorum", "limits")
+    class LimitsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    ADD_SITES_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_SITES_FIELD_NUMBER: _ClassVar[int]
+    QUORUM_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    add_sites: _containers.RepeatedScalarFieldContainer[str]
+    remove_sites: _containers.RepeatedScalarFieldContainer[str]
+    quorum: int
+    limits: _containers.ScalarMap[str, float]
+    def __init__(self, run: _Optional[str] = ..., add_sites: _Optional[_Iterable[str]] = ..., remove_sites: _Optional[_Iterable[str]] = ..., quorum: _Optional[int] = ..., limits: _Optional[_Mapping[str, float]] = ...) -> None: ...
+
+class AmendRunReply(_message.Message):
+    __slots__ = ("run", "notice")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    NOTICE_FIELD_NUMBER: _ClassVar[int]
+    run: Run
+    notice: Notice
+    def __init__(self, run: _Optional[_Union[Run, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ...) -> None: ...
+
 class DeleteRunReply(_message.Message):
     __slots__ = ("id", "freed_bytes", "shared_bytes")
     ID_FIELD_NUMBER: _ClassVar[int]

@@ -56,6 +56,11 @@ class OperationsStub(object):
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ExtendRunRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
                 )
+        self.AmendRun = channel.unary_unary(
+                '/foedus.v1.Operations/AmendRun',
+                request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunRequest.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunReply.FromString,
+                )
         self.DeleteRun = channel.unary_unary(
                 '/foedus.v1.Operations/DeleteRun',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunRequest.SerializeToString,
@@ -196,6 +201,13 @@ class OperationsServicer(object):
 
     def ExtendRun(self, request, context):
         """Continues a finished run for more rounds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AmendRun(self, request, context):
+        """Changes the sites, the quorum or the deadlines of a run that has not finished.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -354,6 +366,11 @@ def add_OperationsServicer_to_server(servicer, server):
                     servicer.ExtendRun,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ExtendRunRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
+            ),
+            'AmendRun': grpc.unary_unary_rpc_method_handler(
+                    servicer.AmendRun,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunRequest.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunReply.SerializeToString,
             ),
             'DeleteRun': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteRun,
@@ -584,6 +601,23 @@ class Operations(object):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ExtendRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ExtendRunRequest.SerializeToString,
             foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def AmendRun(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/AmendRun',
+            foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunRequest.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.AmendRunReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

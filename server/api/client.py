@@ -27,8 +27,8 @@ from ..initial_model import CONNECT_SECONDS
 from ..trackers import Tracker
 from ..trackers.following import export, feed_trackers
 from .inputs import PlanSource, QuerySource, load_plan, load_query, load_tabular_plan
-from .messages import read_event, read_member, read_query, read_query_summary, read_run, read_summary
-from .results import Deletion, Event, FetchedModel, Member, QueryResult, QuerySummary, Run, RunSummary
+from .messages import read_amended, read_event, read_member, read_query, read_query_summary, read_run, read_summary
+from .results import AmendedRun, Deletion, Event, FetchedModel, Member, QueryResult, QuerySummary, Run, RunSummary
 
 log = logging.getLogger(__name__)
 
@@ -278,6 +278,60 @@ class Client:
         return read_summary(
             self.call(lambda stub: operator.extend(stub, id, rounds, target=target, exceed_epsilon=exceed_epsilon))
         )
+
+    def amend(
+        self,
+        run: RunSummary | str,
+        *,
+        add_sites: Collection[str] = (),
+        remove_sites: Collection[str] = (),
+        quorum: int | None = None,
+        deadline_seconds: float | None = None,
+        round_seconds: float | None = None,
+        straggler_factor: float | None = None,
+        reconnect_seconds: float | None = None,
+        patience_seconds: float | None = None,
+        warn: Callable[[str], None] = log.warning,
+    ) -> AmendedRun:
+        """Change the sites, the quorum or the time limits of a run, and keep its state and privacy account.
+
+        Sizes such as ``cohort.minimum`` are lowered to fit the sites that remain. A paused or failed run still needs
+        ``resume``.
+
+        Args:
+            run: The run.
+            add_sites: Names of the sites to add.
+            remove_sites: Names of the sites to remove.
+            quorum: A new ``cohort.quorum``. A larger ``cohort.minimum`` or ``secure.min_sites`` is lowered to it.
+            deadline_seconds: A new ``cohort.deadline_seconds``.
+            round_seconds: A new ``cohort.round_seconds``. ``math.inf`` unsets it.
+            straggler_factor: A new ``cohort.straggler_factor``.
+            reconnect_seconds: A new ``cohort.reconnect_seconds``.
+            patience_seconds: A new ``cohort.patience_seconds``. ``math.inf`` unsets it.
+            warn: Receives the description of an amendment that weakens privacy or may stall the run.
+
+        Raises:
+            ConfigError: The amendment is invalid or cannot run. The run is unchanged.
+            RunStateError: The run has finished or was stopped.
+            VersionMismatch: The server is older than 0.3.0.
+        """
+        given = {
+            "deadline_seconds": deadline_seconds,
+            "round_seconds": round_seconds,
+            "straggler_factor": straggler_factor,
+            "reconnect_seconds": reconnect_seconds,
+            "patience_seconds": patience_seconds,
+        }
+        limits = {key: value for key, value in given.items() if value is not None}
+        reply = self.call(
+            lambda stub: operator.amend(
+                stub, _get_id(run), add_sites=add_sites, remove_sites=remove_sites, quorum=quorum, limits=limits
+            )
+        )
+        amended = read_amended(reply)
+        if amended.amendment.level == "warning":
+            warn(amended.amendment.text)
+        return amended
 
     def delete(self, run: RunSummary | str) -> Deletion:
         """Permanently delete the models, state and history of a run that has ended."""

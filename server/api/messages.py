@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from .privacy import describe_privacy, read_guarantees
 from .results import (
+    AmendedRun,
     Event,
     Member,
     Notice,
@@ -63,6 +64,12 @@ def read_run(message: operations_pb2.Run) -> Run:
         rounds=rounds,
         sites=_count_shares(rounds, message.site_statuses),
     )
+
+
+def read_amended(message: operations_pb2.AmendRunReply) -> AmendedRun:
+    """Convert the reply to an amendment."""
+    (notice,) = describe_notices([message.notice])
+    return AmendedRun(**vars(read_summary(message.run)), amendment=Notice(**notice))
 
 
 def read_event(message: operations_pb2.RunEvent) -> Event:

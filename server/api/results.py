@@ -262,6 +262,17 @@ class Run(RunSummary):
 
 
 @dataclass(frozen=True, kw_only=True)
+class AmendedRun(RunSummary):
+    """The state of a run just after an amendment.
+
+    Attributes:
+        amendment: The changes, including those that followed from the request, and their consequences.
+    """
+
+    amendment: Notice
+
+
+@dataclass(frozen=True, kw_only=True)
 class Event:
     """An event of a run or of the server.
 

@@ -31,6 +31,7 @@ def run() -> None:
     foedus run show 3fa9
     foedus run fetch 3fa9 best model.safetensors
     foedus run export 3fa9 --csv metrics.csv
+    foedus run amend 3fa9 --remove-site dora
     foedus run extend 3fa9 --rounds 10 --watch
     """
 
@@ -177,6 +178,49 @@ def stop(id: str, yes: bool, operator: Path, as_json: bool) -> None:
     if not yes:
         click.confirm(f"run {id} will end permanently, keeping its last model. Stop it?", abort=True, err=True)
     _emit_state(open_client(operator).stop(id), as_json)
+
+
+@run.command()
+@click.argument("id")
+@click.option("--add-site", "added", multiple=True, metavar="NAME", help="Add a site. Can be repeated.")
+@click.option("--remove-site", "removed", multiple=True, metavar="NAME", help="Remove a site. Can be repeated.")
+@click.option("--quorum", type=click.IntRange(min=1), help="Fewest updates with which a round may finish.")
+@click.option("--deadline-seconds", type=float, help="Time without progress after which a site counts as absent.")
+@click.option("--round-seconds", type=float, help="Time limit of a round; inf unsets it.")
+@click.option("--straggler-factor", type=float, help="Time for stragglers, as a multiple of the quorum's time.")
+@click.option("--reconnect-seconds", type=float, help="Wait for an offline site that the run could do without.")
+@click.option("--patience-seconds", type=float, help="Longest wait for enough sites to connect; inf unsets it.")
+@_watch_option
+@operator_option
+@json_option
+def amend(
+    id: str,
+    added: tuple[str, ...],
+    removed: tuple[str, ...],
+    quorum: int | None,
+    watching: bool,
+    operator: Path,
+    as_json: bool,
+    **limits: Any,
+) -> None:
+    """Change the sites, the quorum or the time limits of a run.
+
+    The run keeps its model, optimizer state and privacy account. The options set the keys of the plan's [cohort] table.
+    Sizes such as cohort.minimum are lowered to fit the sites that remain. A paused or failed run still needs 'resume'.
+    """
+    if not (added or removed or quorum) and all(value is None for value in limits.values()):
+        raise click.UsageError("pass at least one change, such as --remove-site NAME or --quorum N")
+    amended = open_client(operator).amend(
+        id, add_sites=added, remove_sites=removed, quorum=quorum, warn=lambda _: None, **limits
+    )
+    stands = amended.state in ("paused", "failed")
+    if watching and not stands:
+        follow(operator, amended.id, as_json)
+        return
+    text = f"run {amended.id} is amended and {amended.state}"
+    if stands:
+        text += f"; continue it with 'foedus run resume {amended.id}'"
+    _emit_with_notices(amended.summarise() | {"cohort": amended.plan["cohort"]}, text, [amended.amendment], as_json)
 
 
 @run.command()

@@ -15,7 +15,7 @@ from typing import TypeAlias
 from ..federation import Federation
 from ..gossip.coordinator import exchange_models, merge_models, mix_models
 from ..rounds.evaluation import evaluate_model, evaluates_in_background
-from ..storage.records import Round, RoundState, Run, with_protection
+from ..storage.records import Round, RoundState, Run, with_opening_count, with_protection
 from .asynchronous import evaluate_last, fill_buffer
 from .committee import collect_contributions, commit_aggregate
 from .opening import open_round, reopen_round
@@ -94,7 +94,7 @@ async def run_round(fed: Federation, run: Run) -> Round:
         if round.state is state:
             await fed.runs.store.flush()
             started = fed.clock.monotonic()
-            round = await step(fed, run, round)
+            round = await step(fed, with_opening_count(run, round) if state is RoundState.CLOSED else run, round)
             if round.state is state and state is not RoundState.COMMITTED:  # the step must be retried
                 break
             fed.metrics.record_phase(phase, fed.clock.monotonic() - started)

@@ -162,7 +162,7 @@ def list_available(fed: Federation, run: Run, number: int) -> list[str]:
 def filter_eligible(fed: Federation, run: Run, available: Collection[str], out: Exclusions) -> list[str]:
     """Return the available sites that are in the roster and not excluded."""
     known = set(list_roster_sites(fed))
-    if members := _find_fixed_members(fed, run):
+    if members := find_fixed_members(fed, run):
         known &= {fed.registry.find_signer(id) for id in members}
     if run.plan.protection == "committee":
         known = {site for site in known if not is_outdated(fed, site)}
@@ -176,7 +176,7 @@ def list_roster_sites(fed: Federation) -> list[str]:
     return [site for site, key in fed.registry.signing_keys().items() if site_id(key) in known]
 
 
-def _find_fixed_members(fed: Federation, run: Run) -> tuple[bytes, ...]:
+def find_fixed_members(fed: Federation, run: Run) -> tuple[bytes, ...]:
     """Return the first session's participants if groups are fixed for the run, otherwise an empty tuple."""
     fixed = run.plan.protection == "groups" and run.plan.secure.regroup == "run"
     return fed.secagg.first_participants(run.id) if fixed else ()
@@ -199,7 +199,7 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work) -> SecAgg
     if gone := sorted(set(cohort) - keys.keys()):
         raise ConfigError(f"{', '.join(gone)} left the federation before secure aggregation began")
     assert roster is not None  # noqa: S101  (the cohort was sampled from the roster)
-    ids = _find_fixed_members(fed, run) or tuple(site_id(keys[site]) for site in cohort)
+    ids = find_fixed_members(fed, run) or tuple(site_id(keys[site]) for site in cohort)
     assignment, plan = build_assignment(fed, run, round, Phase.TRAIN), run.plan
     if len(cohort) < plan.cohort.sites_needed and plan.buffer is None:
         plan = reduce_plan(fed, run, round.base_sha256, find_exclusions(fed, run, round.number))

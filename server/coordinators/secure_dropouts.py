@@ -44,6 +44,18 @@ def count_required_sites(session: SecAggSession) -> int:
     return required
 
 
+def allows_new_attempt(round: Round, session: SecAggSession) -> bool:
+    """Return whether the sites would join another attempt in place of this session."""
+    state = session.state
+    if state.revealing:
+        return False
+    if session.masked and session.descriptor.degree:  # a sparse graph allows no attempt after masking
+        return False
+    return not (
+        isinstance(state, SharingServer) and (is_past_upload(session) or (session.masked and round.attempt > 1))
+    )
+
+
 async def wait_for_dropouts(
     fed: Federation, run: Run, round: Round, session: SecAggSession, silent: Collection[str], eligible: Collection[str]
 ) -> bool:
@@ -95,16 +107,11 @@ def _can_replace(
     fed: Federation, run: Run, round: Round, session: SecAggSession, shortfall: Shortfall, eligible: Collection[str]
 ) -> bool:
     """Return whether a new attempt is allowed and can start at once without the missing sites."""
-    state = session.state
-    if state.revealing:
+    if not allows_new_attempt(round, session) or run.plan.aggregator.reference in shortfall.sites:
         return False
-    if session.masked and session.descriptor.degree:  # a sparse graph allows no attempt after masking
-        return False
-    if isinstance(state, SharingServer) and (is_past_upload(session) or (session.masked and round.attempt > 1)):
-        return False
-    if run.plan.aggregator.reference in shortfall.sites:
-        return False
-    others = {*eligible} - shortfall.sites.keys()
+    others, cohort = {*eligible} - shortfall.sites.keys(), run.plan.cohort
+    if round.opened_with is not None and round.opened_with.quorum != cohort.quorum:  # the quorum was amended
+        return len(others) >= run.plan.fewest_updates and len(eligible) >= cohort.sites_needed
     if run.plan.buffer is not None:
         return len(others) >= round.quorum
     are_left_out = len(others) == len(eligible) or are_dispensable(fed, run, shortfall)

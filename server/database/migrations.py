@@ -306,6 +306,7 @@ MIGRATIONS: tuple[str, ...] = (
     ) STRICT;
     """,
     """
+    ALTER TABLE rounds ADD COLUMN opened_with TEXT NOT NULL DEFAULT '';
     CREATE TABLE run_sites (
         run TEXT NOT NULL REFERENCES runs,
         site TEXT NOT NULL,

@@ -63,6 +63,7 @@ class AlgorithmStep:
             clipped=self.aggregate.clipped,
             training=self.plan.training,
             notify=lambda text: notices.append(Notice("algorithm_warning", f"algorithm {name!r}: {text}")),
+            admits=self.plan.cohort.admits,
         )
         return self._run(round, notices)
 

@@ -45,6 +45,8 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
     assert model_sha256 is not None  # noqa: S101  (a committed round has a model)
     asked = make_training_work(run, round.number).phase
     state = find_algorithm_state(fed, run, round) if phase is Phase.TRAIN else None
+    # A secure aggregation session is bound to the digest of its assignment, which an amendment must not change.
+    cohort = round.opened_with if round.opened_with is not None and phase is Phase.TRAIN else run.plan.cohort
     return Assignment(
         work=Work(run.id, round.number, phase),
         run_name=run.name,
@@ -55,7 +57,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         training=run.plan.training,
         cohort_size=_cohort_size(fed, run, round, phase),
         rounds=run.announced_rounds,
-        deadline_seconds=run.plan.cohort.deadline_seconds,
+        deadline_seconds=cohort.deadline_seconds,
         seed=run.plan.seed,
         local_buffers=run.plan.aggregator.buffers == "local",
         protection=round.protection,

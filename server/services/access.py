@@ -54,6 +54,7 @@ _SERVICES: dict[str, dict[str, frozenset[Role]]] = {
             "WatchRun",
             "ChangeRun",
             "ExtendRun",
+            "AmendRun",
             "DeleteRun",
             "FetchModel",
             "ShowProgress",

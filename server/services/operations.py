@@ -9,6 +9,7 @@ from contextlib import aclosing
 from ... import __version__
 from ...aggregators.compute.kernel_compiled import best_kernel
 from ...errors import ConfigError, Draining, NotFound, RunStateError
+from ...planning.amendment import Amendment
 from ...privacy.pki.identity import Identity
 from ...protos.invitation import Invitation
 from ...protos.messages import PublishedRoster
@@ -28,6 +29,7 @@ from ..storage.privacy_reports import load_reports
 from ..storage.records import Run, RunState
 from . import views
 from .access import Context, caller
+from .amendment import amend_run
 from .authority import Authority
 from .extension import Extension, extend_run
 from .history import HistoryMethods
@@ -172,6 +174,20 @@ class OperationsService(HistoryMethods):
         if not self.draining:  # otherwise it starts after the restart
             self._runs.start(run)
         return views.run_to_pb(self._fed, run)
+
+    async def AmendRun(self, request: operations_pb2.AmendRunRequest, context: Context) -> operations_pb2.AmendRunReply:
+        """Change the sites, the quorum or the time limits of a run."""
+        if self.draining:
+            raise Draining("the server is draining (shutting down) and cannot amend runs")
+        amendment = Amendment(
+            add_sites=tuple(sorted({*request.add_sites})),
+            remove_sites=tuple(sorted({*request.remove_sites})),
+            quorum=request.quorum if request.HasField("quorum") else None,
+            limits=dict(request.limits),
+        )
+        run = self._fed.runs.find_listed(request.run)
+        run, notice = await amend_run(self._fed, self._runs, run, amendment, caller.get().name)
+        return operations_pb2.AmendRunReply(run=views.run_to_pb(self._fed, run), notice=views.notice_to_pb(notice))
 
     async def DeleteRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.DeleteRunReply:
         """Delete the files and history of a run that has ended."""

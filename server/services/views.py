@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict
 
 from ...committee.roster import CommitteeRoster
+from ...core.notice import Notice
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
 from ...protos.messages import Phase
@@ -45,8 +46,12 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         last_sha256=last,
         best_sha256=record.best_sha256 or "",
         calibrated_rounds=record.calibrated_rounds,
-        notices=[operations_pb2.Notice(**asdict(notice)) for notice in list_notices(fed, record)],
+        notices=map(notice_to_pb, list_notices(fed, record)),
     )
+
+
+def notice_to_pb(notice: Notice) -> operations_pb2.Notice:
+    return operations_pb2.Notice(**asdict(notice))
 
 
 def map_site_statuses(fed: Federation, record: Run) -> dict[str, str]:

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from ...core.notice import Notice as Notice
-from ...plan import Plan, Protection
+from ...plan import Cohort, Plan, Protection
 from ...privacy.secagg.planning.fallback import replace_mode
 from ...protos.messages import Phase
 from ..database import Row
@@ -102,6 +102,7 @@ class Round:
         available: Sites from which the cohort was sampled.
         account: Cumulative privacy loss of the run as JSON, or empty if the model has no noise.
         next_clip_norm: Clipping norm for the next round's updates, if the model has noise.
+        opened_with: The plan's cohort settings when the attempt opened, if it had to outlast an amendment.
     """
 
     run: str
@@ -125,6 +126,7 @@ class Round:
     evaluation_metrics: Mapping[str, float]
     account: str
     next_clip_norm: float | None
+    opened_with: Cohort | None = None
 
     @property
     def latest(self) -> tuple[str, str | None, str | None]:
@@ -168,6 +170,7 @@ class Participation:
 # Participation codes that are not error classes. They are stored, so their values must not change.
 EXCLUDED = "LeftOut"  # the aggregation rule excluded a valid update
 HANDED_ON = "HandedOn"  # the site left a gossip run after passing its model to its neighbours
+REMOVED = "Removed"  # an operator removed the site from the run
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +209,14 @@ def with_protection(run: Run, protection: Protection) -> Run:
     return replace(run, plan=replace_mode(run.plan, protection))
 
 
+def with_opening_count(run: Run, round: Round) -> Run:
+    """Return the run with the ``cohort.count`` for which a round was sampled. Central DP divides its sum by that."""
+    if round.opened_with is None:
+        return run
+    cohort = run.plan.cohort.model_copy(update={"count": round.opened_with.count})
+    return replace(run, plan=run.plan.model_copy(update={"cohort": cohort}))
+
+
 @lru_cache(maxsize=64)
 def _parse_plan(text: str) -> Plan:
     return Plan.model_validate_json(text)
@@ -233,6 +244,7 @@ def round_from(row: Row) -> Round:
     """Convert a row of the ``rounds`` table."""
     values: dict[str, Any] = dict(zip(row.keys(), row, strict=True))
     values["state"] = RoundState(values["state"])
+    values["opened_with"] = Cohort.model_validate_json(values["opened_with"]) if values["opened_with"] else None
     for name in ("available", "training_metrics", "evaluation_metrics"):
         values[name] = json.loads(values[name])
     return Round(**values | {"available": frozenset(values["available"])})

@@ -109,7 +109,7 @@ class RoundRecords:
                 "base_sha256, base_optimizer_sha256, base_aggregator_sha256, started, training_metrics, "
                 "evaluation_metrics) VALUES (?, ?, 'collecting', '', 1, ?, ?, ?, ?, ?, ?, ?, ?, '{}', '{}') "
                 "ON CONFLICT (run, number) DO UPDATE SET attempt = rounds.attempt + 1, target = excluded.target, "
-                "quorum = excluded.quorum, available = excluded.available, reason = ''",
+                "quorum = excluded.quorum, available = excluded.available, reason = '', opened_with = ''",
                 (
                     run,
                     number,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ...core.clock import Clock
 from ...errors import RunStateError
 from ...plan import Plan
-from ..database import Store
+from ..database import Connection, Store
 from .audit_log import append_event
 from .noise import forget_secrets
 from .records import ALIVE, Notice, Run, RunState, run_from
@@ -99,7 +99,7 @@ class RunRecords:
             ).rowcount
             if not changed:
                 raise RunStateError(f"run {id} was extended or deleted by another request")
-            db.execute("INSERT INTO notices VALUES (?, ?, 0, ?, ?)", (id, notice.code, notice.level, notice.text))
+            insert_notice(db, id, notice)
             fields = {"after": extended.extended_after, "rounds": extended.plan.rounds, "changes": notice.text}
             append_event(db, self.clock.now(), "run_extended", {"run": id, **fields})
         return self.find(id)
@@ -199,3 +199,8 @@ class RunRecords:
     def _select(self, sql: str, *values: object) -> list[Run]:
         store = self.store
         return list(store.cache.get("runs", (sql, values), lambda: tuple(map(run_from, store.query(sql, *values)))))
+
+
+def insert_notice(db: Connection, id: str, notice: Notice) -> None:
+    """Record the notice of an extension or an amendment in its transaction."""
+    db.execute("INSERT INTO notices VALUES (?, ?, 0, ?, ?)", (id, notice.code, notice.level, notice.text))

@@ -154,7 +154,7 @@ def test_the_table_names_exactly_the_methods_there_are():
     ours = {path for path in METHODS if path.startswith("/foedus.")}
     assert ours == {path for path in ALLOWED if path.startswith("/foedus.")}
     assert set(ALLOWED) <= set(METHODS)
-    assert len(ours) == 39
+    assert len(ours) == 40
 
 
 @pytest.mark.parametrize(

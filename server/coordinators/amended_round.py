@@ -1,0 +1,134 @@
+"""The effect of an amendment on the work under way. The functions only read, and the caller stores their result.
+
+An amendment never changes a set of updates that is fixed: that of a closed round, of a committee stage, or of a secure
+aggregation session that has collected its uploads. A second sum over another set could reveal the difference. In an
+earlier phase of a session, a removed site becomes a dropout. Any new attempt passes the same checks as a retry, at the
+server and at the sites.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from ...plan import Plan
+from ...protos.messages import Phase, Work
+from ..federation import Federation
+from ..rounds.buffer import list_buffered, list_training, make_training_work
+from ..secagg.sessions import SecAggSession
+from ..storage.amendments import RoundChange
+from ..storage.records import Round, RoundState, Run, Verdict
+from .secure_dropouts import allows_new_attempt, count_required_sites, is_past_upload
+
+_PENDING = (Verdict.ASKED, Verdict.ACCEPTED, Verdict.REFUSED)
+
+
+@dataclass(frozen=True, slots=True)
+class RoundEffect:
+    """What an amendment does to the work under way.
+
+    Attributes:
+        change: The change to the open round, if any.
+        cancelled: The work to discard, as (work, site).
+        kept: The removed sites that the open round finishes with.
+    """
+
+    change: RoundChange | None = None
+    cancelled: tuple[tuple[Work, str], ...] = ()
+    kept: frozenset[str] = frozenset()
+
+
+def find_effect(fed: Federation, run: Run, amended: Plan, removed: Collection[str]) -> RoundEffect:
+    """Return the effect of replacing a run's plan with ``amended``. Store it before the next ``await``."""
+    round = fed.rounds.last(run.id)
+    if round is None:
+        return RoundEffect()
+    work = Work(run.id, round.number, Phase.TRAIN)
+    parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
+    change, dropped, kept = None, set[str](), set[str]()
+    if round.state in (RoundState.COLLECTING, RoundState.CLOSED):
+        involved = {part.site for part in parts if part.site in removed and part.verdict in _PENDING}
+        if run.plan.buffer is not None and round.protection == "none":
+            involved = set()  # its updates belong to the buffer, whichever round assigned them
+        change, dropped = _amend_open_round(fed, run, round, amended, involved)
+        kept = {part.site for part in parts if part.site in involved - dropped and part.verdict is not Verdict.REFUSED}
+    cancelled = [(work, site) for site in sorted(dropped)]
+    for number, part in (*list_training(fed, run), *list_buffered(fed, run)):
+        if part.site in removed and round.state is RoundState.CLOSED and part.combined_in == round.number:
+            kept |= {part.site} if round.protection == "none" else set()
+        elif part.site in removed and part.site not in kept:
+            cancelled.append((make_training_work(run, number), part.site))
+    cancelled += [*_list_late_work(fed, run, round, removed), *_list_evaluations(fed, run, removed)]
+    return RoundEffect(change, tuple(cancelled), frozenset(kept))
+
+
+def _amend_open_round(
+    fed: Federation, run: Run, round: Round, amended: Plan, involved: set[str]
+) -> tuple[RoundChange | None, set[str]]:
+    """Return the change to the round, and which of the removed sites that are ``involved`` in it are dropped."""
+    work = Work(run.id, round.number, Phase.TRAIN)
+    unchanged = RoundChange(round.number, opened_with=round.opened_with or run.plan.cohort)
+    stage = fed.committee.find(run.id, round.number) if round.protection == "committee" else None
+    if round.state is RoundState.CLOSED or (stage is not None and stage.uploads is not None):
+        return unchanged, set()
+    if round.reason:  # the next attempt follows the amended plan
+        return None, involved
+    if run.plan.gossip is not None:  # the members' mixing weights depend on each other, so they all stay
+        quorum = min(amended.fewest_updates, fed.participations.num_asked(work))
+        return RoundChange(round.number, (round.target, quorum)), set()
+    if amended.buffer is not None and (round.protection == "none" or not fed.participations.num_asked(work)):
+        return RoundChange(round.number, (amended.buffer.size, amended.fewest_updates)), involved
+    if round.protection == "none":
+        return _resize_round(fed, run, round, amended, involved), involved
+    session = fed.secagg.find(work)
+    if session is not None and session.attempt == round.attempt:
+        dropped, ends_attempt = _leave_session(run, round, session, involved)
+        return RoundChange(round.number, ends_attempt=True) if ends_attempt else unchanged, dropped
+    # No session is open, or the committee has yet to fix its uploads. A new attempt reuses the sites' training.
+    resized = amended.cohort.quorum != run.plan.cohort.quorum or amended.secure != run.plan.secure
+    return RoundChange(round.number, ends_attempt=bool(involved) or resized), involved
+
+
+def _resize_round(fed: Federation, run: Run, round: Round, amended: Plan, dropped: set[str]) -> RoundChange | None:
+    """Fit a synchronous round without secure aggregation to the sites that remain."""
+    if not round.quorum:  # a Poisson sample must not be drawn twice
+        return None
+    parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
+    num_left = sum(part.site not in dropped and part.verdict is not Verdict.ABSENT for part in parts)
+    target = min(round.target, num_left)
+    quorum = amended.cohort.quorum or max(min(round.quorum, target), amended.cohort.fewest_updates)
+    if quorum > num_left:
+        return RoundChange(round.number, ends_attempt=True)
+    return RoundChange(round.number, (max(target, quorum), quorum))
+
+
+def _leave_session(run: Run, round: Round, session: SecAggSession, involved: set[str]) -> tuple[set[str], bool]:
+    """Return the removed sites that drop out of a session, and whether a new attempt replaces it."""
+    if is_past_upload(session):
+        return set(), False
+    leaving = involved - session.masked
+    remaining = {session.names[id] for id in session.outgoing} - leaving
+    if not leaving or len(remaining) >= count_required_sites(session):
+        return leaving, False
+    if not allows_new_attempt(round, session):  # the round can finish only with these sites
+        return set(), False
+    if session.masked and run.plan.secure.noise != "none":  # the session fails by itself, and reports the extra charge
+        return leaving, False
+    return involved, True
+
+
+def _list_late_work(fed: Federation, run: Run, round: Round, removed: Collection[str]) -> Iterator[tuple[Work, str]]:
+    """Yield the removed sites' work that ``cohort.late = "keep"`` would let into a round that has not closed."""
+    if run.plan.cohort.late != "keep":
+        return
+    work = Work(run.id, round.number - (round.state is RoundState.COLLECTING), Phase.TRAIN)
+    for part in fed.participations.in_phase(run.id, work.round, work.phase):
+        if part.site in removed and part.verdict in (Verdict.ABSENT, Verdict.LATE):
+            yield work, part.site
+
+
+def _list_evaluations(fed: Federation, run: Run, removed: Collection[str]) -> Iterator[tuple[Work, str]]:
+    for round in fed.rounds.list_committed(run.id):
+        for part in fed.participations.in_phase(run.id, round.number, Phase.EVALUATE):
+            if part.site in removed and part.verdict is Verdict.ASKED:
+                yield Work(run.id, round.number, Phase.EVALUATE), part.site

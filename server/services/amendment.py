@@ -1,0 +1,184 @@
+"""Amendment of a run's sites, quorum or time limits, with its optimizer state, algorithm state and privacy account."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from ...core.notice import Notice
+from ...errors import ConfigError, RunStateError
+from ...planning.amendment import NOTICE_PREFIX, AmendedPlan, Amendment, amend_plan
+from ...protos.messages import Outcome, Phase, Release, Work
+from ..coordinators.amended_round import RoundEffect, find_effect
+from ..coordinators.secure import find_fixed_members, list_roster_sites
+from ..federation import Federation
+from ..notice_sources.metrics import format_choices
+from ..rounds.membership import announce_amendment, is_starting, list_sites
+from ..rounds.peers import find_cyclic_holder
+from ..run_files import fetch_models
+from ..runs import RunManager
+from ..storage.amendments import REMOVED_REASON, AmendmentRecord, save_amendment
+from ..storage.members import MemberState
+from ..storage.records import RoundState, Run, RunState, Verdict
+from ..storage.retries import list_past_uploaders
+from ..storage.run_sites import SiteStatus
+
+
+async def amend_run(
+    fed: Federation, runs: RunManager, run: Run, amendment: Amendment, operator: str
+) -> tuple[Run, Notice]:
+    """Amend a run, and return it with a notice of every change. A paused or failed run keeps its state.
+
+    Raises:
+        RunStateError: The run has finished or was stopped.
+        ConfigError: The amendment is invalid, changes nothing or cannot run. The run is unchanged.
+    """
+    _require_amendable(run)
+    _check_names(fed, run, amendment)
+    with fed.blobs.pin() as pins:
+        await fetch_models(fed, pins, run)
+        layout = fed.layout(run.initial_sha256)
+    num_sites, num_grouped = _count_sites(fed, run, amendment), len(find_fixed_members(fed, run))
+    amended = await asyncio.to_thread(amend_plan, run.plan, amendment, num_sites, layout, num_grouped)
+    if not (amended.changes or amendment.add_sites or amendment.remove_sites):
+        raise ConfigError(f"the amendment changes nothing in run {run.id}", hint="see 'foedus run amend --help'")
+    # No await from here on, so that the round cannot advance before the run's task is replaced.
+    checked, run = run, fed.runs.find_listed(run.id)
+    _require_amendable(run)
+    if run.plan != checked.plan:
+        raise RunStateError(f"another request has changed run {run.id}", hint="repeat the amendment")
+    _require_model_stays(fed, run, amendment)
+    effect = find_effect(fed, run, amended.plan, amendment.remove_sites)
+    working = [(work, site) for work, site in effect.cancelled if _is_working(fed, work, site)]
+    last, notice = fed.rounds.last(run.id), _describe_amendment(fed, run, amendment, amended, effect, operator)
+    record = AmendmentRecord(
+        plan=amended.plan,
+        added=amendment.add_sites,
+        removed=amendment.remove_sites,
+        first_round=last.number + (not last.reason) if last else 1,
+        cancelled=effect.cancelled,
+        round=effect.change,
+        changes=amended.changes,
+        operator=operator,
+        notice=notice,
+    )
+    run = save_amendment(fed.runs, run.id, record)
+    runs.restart(run.id)
+    for work, site in working:
+        fed.sessions.send(site, Release(work, Outcome.CANCELLED, REMOVED_REASON))
+    announce_amendment(fed, run.id)
+    return run, notice
+
+
+def _require_amendable(run: Run) -> None:
+    hints = {
+        RunState.FINISHED: f"add rounds with 'foedus run extend {run.id} --rounds N', then amend it",
+        RunState.STOPPED: f"stopping is permanent: submit a new run with the model from 'foedus run fetch {run.id}'",
+    }
+    if run.state in hints:
+        raise RunStateError(f"run {run.id} is {run.state} and cannot be amended", hint=hints[run.state])
+
+
+def _check_names(fed: Federation, run: Run, amendment: Amendment) -> None:
+    states = {member.name: member.state for member in fed.registry.members() if member.role == "site"}
+    statuses = {site: record.status for site, record in fed.run_sites.all(run.id).items()}
+    for site in (*amendment.add_sites, *amendment.remove_sites):
+        if site not in states and site not in run.plan.cohort.sites:
+            raise ConfigError(f"there is no site {site!r:.70}", hint=f"the sites are {format_choices(site, states)}")
+        if site in amendment.add_sites and site in amendment.remove_sites:
+            raise ConfigError(f"{site} is both added and removed", hint="name it only once")
+    for site in amendment.remove_sites:
+        if not run.plan.cohort.admits(site):
+            raise ConfigError(f"{site} is already left out of run {run.id}", hint="omit it")
+        if site == run.plan.aggregator.reference or (run.plan.split and site == run.plan.split.worker):
+            role = "aggregator.reference" if site == run.plan.aggregator.reference else "split.worker"
+            raise ConfigError(
+                f"every round of run {run.id} needs {site}, which is its {role}",
+                hint=f"submit a new plan with the model from 'foedus run fetch {run.id}'",
+            )
+    for site in amendment.add_sites:
+        if statuses.get(site) is SiteStatus.MEMBER and run.plan.cohort.admits(site):
+            raise ConfigError(f"{site} already takes part in run {run.id}", hint="omit it")
+        _require_eligible(fed, run, site, states)
+
+
+def _require_eligible(fed: Federation, run: Run, site: str, states: Mapping[str, MemberState]) -> None:
+    """Raise ConfigError if the server knows that a site cannot take part. The site checks its own policy later."""
+    plan = run.plan
+    if states.get(site) is not MemberState.ACTIVE:
+        state = states.get(site, "not enrolled")
+        raise ConfigError(f"site {site} is {state}", hint="only an active site can be added; see 'foedus server sites'")
+    if site in fed.registry.hosts() or (fed.sessions.get(site) and site not in fed.available(plan.task)):
+        raise ConfigError(f"site {site} does not offer task {plan.task!r}", hint="install and approve it at the site")
+    if plan.gossip is not None and fed.sessions.get(site) and site not in fed.available(plan.task, peers=True):
+        raise ConfigError(f"gossip is disabled at {site}", hint="the site enables it with [peers] in its policy.toml")
+    needs_roster = plan.protection != "none" or plan.evaluation.protection != "none"
+    if needs_roster and site not in list_roster_sites(fed):
+        raise ConfigError(f"site {site} is not in the roster", hint="run 'foedus roster sign' first")
+    if (fixed := find_fixed_members(fed, run)) and site not in map(fed.registry.find_signer, fixed):
+        raise ConfigError(
+            f"{site} is in no group of run {run.id}, whose groups are fixed because regrouping can reveal updates",
+            hint=f"submit a new plan with the model from 'foedus run fetch {run.id}'",
+        )
+
+
+def _count_sites(fed: Federation, run: Run, amendment: Amendment) -> int:
+    """Return the number of sites that the amended run can rely on, or raise ConfigError if it has none."""
+    records, connected = list_sites(fed, run), set(fed.available_to(run))
+    sites = records.keys() | connected
+    if len(amendment.remove_sites) > len(amendment.add_sites) and not is_starting(fed, run):
+        # The sizes must fit without the sites that refuse, fail or have never appeared.
+        troubled = {site for site, record in records.items() if record.num_failures or record.num_missed}
+        sites = fed.run_sites.list_members(run.id) | (connected - troubled)
+    sites = (sites | {*amendment.add_sites}) - {*amendment.remove_sites}
+    if amendment.remove_sites and not sites:
+        raise ConfigError(f"run {run.id} would have no site left", hint=f"end it with 'foedus run stop {run.id}'")
+    return len(sites)
+
+
+def _require_model_stays(fed: Federation, run: Run, amendment: Amendment) -> None:
+    """Refuse to remove a site that holds, or may be about to receive, the only model of the cyclic topology."""
+    last = fed.rounds.last(run.id)
+    if run.plan.gossip is None or run.plan.gossip.topology != "cyclic" or last is None:
+        return
+    holder = find_cyclic_holder(fed, run, last.number + 1)
+    for site in amendment.remove_sites:
+        assigned = last.state is not RoundState.EVALUATED and site in last.available and fed.sessions.get(site)
+        if site == holder or assigned:
+            raise ConfigError(
+                f"{site} holds the only model of run {run.id}, or may receive it in this round",
+                hint="have the site connect and then stop normally, which passes the model on; remove it afterwards",
+            )
+
+
+def _is_working(fed: Federation, work: Work, site: str) -> bool:
+    """Return whether a site should be told to stop. One that has delivered would then refuse the round for good."""
+    part = fed.participations.find(work, site)
+    if part is None or part.verdict is not Verdict.ASKED:
+        return False
+    return work.phase is not Phase.TRAIN or site not in list_past_uploaders(fed.runs.store, work)
+
+
+def _describe_amendment(
+    fed: Federation, run: Run, amendment: Amendment, amended: AmendedPlan, effect: RoundEffect, operator: str
+) -> Notice:
+    last = fed.rounds.last(run.id)
+    actions = [f"added {', '.join(amendment.add_sites)}"] if amendment.add_sites else []
+    actions += [f"removed {', '.join(amendment.remove_sites)}"] if amendment.remove_sites else []
+    actions += [f"changed {key} from {_format(old)} to {_format(new)}" for key, (old, new) in amended.changes.items()]
+    when = f"in round {last.number}" if last else "before its first round"
+    sentences = [f"Operator {operator!r} amended the run {when}: {'; '.join(actions)}."]
+    if last is not None and effect.kept:
+        names = ", ".join(sorted(effect.kept))
+        sentences.append(f"Round {last.number} is already under way with {names}, whose update may still count in it.")
+    committee = fed.rosters.latest_committee() if run.plan.protection == "committee" else None
+    if committee is not None and (serving := [site for site in amendment.remove_sites if site in committee.names]):
+        sentences.append(f"The roster still names {', '.join(serving)} for the committee; see 'foedus roster sign'.")
+    sentences += [*amended.notes, *amended.warnings]
+    number = 1 + sum(notice.code.startswith(NOTICE_PREFIX) for notice in fed.runs.list_notices(run.id))
+    # Notices are listed in the order of their codes.
+    return Notice(f"{NOTICE_PREFIX}{number:03}", " ".join(sentences), "warning" if amended.warnings else "info")
+
+
+def _format(value: float | None) -> str:
+    return "unset" if value is None else f"{value:g}"

@@ -1,0 +1,102 @@
+"""Storage of an amendment. One transaction changes the plan, the run's sites and the work under way."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from ...core.notice import Notice
+from ...errors import RunStateError
+from ...plan import Cohort, Plan
+from ...protos.messages import Work
+from ..database import Connection
+from .audit_log import append_event
+from .records import REMOVED, Run
+from .run_sites import add_site, remove_site
+from .runs import RunRecords, insert_notice
+
+REMOVED_REASON = "an operator removed the site from the run"
+ATTEMPT_ENDED = "the run was amended"
+
+
+@dataclass(frozen=True, slots=True)
+class RoundChange:
+    """The effect of an amendment on the open round.
+
+    Attributes:
+        number: The round.
+        sizes: Its new target and quorum, if they change at once.
+        ends_attempt: Whether a new attempt replaces the current one.
+        opened_with: The cohort settings that the current attempt keeps, if it cannot follow the amended plan.
+    """
+
+    number: int
+    sizes: tuple[int, int] | None = None
+    ends_attempt: bool = False
+    opened_with: Cohort | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AmendmentRecord:
+    """Everything that an amendment stores.
+
+    Attributes:
+        plan: The amended plan.
+        added: The added sites.
+        removed: The removed sites.
+        first_round: The first round in which the added sites can take part.
+        cancelled: The work of the removed sites that is discarded, as (work, site).
+        round: The effect on the open round, if any.
+        changes: The old and new value of each changed key, for the audit log.
+        operator: The name of the operator who acted.
+        notice: The description of the amendment.
+    """
+
+    plan: Plan
+    added: tuple[str, ...]
+    removed: tuple[str, ...]
+    first_round: int
+    cancelled: tuple[tuple[Work, str], ...]
+    round: RoundChange | None
+    changes: Mapping[str, object]
+    operator: str
+    notice: Notice
+
+
+def save_amendment(runs: RunRecords, id: str, record: AmendmentRecord) -> Run:
+    """Store and audit an amendment, and return the run. Raise RunStateError if the run has finished or was stopped."""
+    with runs.store.transaction(f"amending run {id}") as db:
+        changed = db.execute(
+            "UPDATE runs SET plan_json = ?, reason = CASE WHEN state = 'running' THEN '' ELSE reason END "
+            "WHERE id = ? AND state NOT IN ('finished', 'stopped') AND deletion = ''",
+            (record.plan.model_dump_json(), id),
+        ).rowcount
+        if not changed:
+            raise RunStateError(f"run {id} has ended")
+        for site in record.added:
+            add_site(db, id, site, record.first_round)
+        for site in record.removed:
+            remove_site(db, id, site)
+        # With a code, "absent" also refuses an upload that is already under way.
+        db.executemany(
+            "UPDATE participations SET verdict = 'absent', code = ?, reason = ?, sha256 = NULL, contribution = NULL "
+            "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
+            [(REMOVED, REMOVED_REASON, id, work.round, work.phase, site) for work, site in record.cancelled],
+        )
+        if record.round is not None:
+            _change_round(db, id, record.round)
+        insert_notice(db, id, record.notice)
+        fields = {"operator": record.operator, "added": record.added, "removed": record.removed}
+        append_event(db, runs.clock.now(), "run_amended", {"run": id, **fields, "changes": dict(record.changes)})
+    return runs.find(id)
+
+
+def _change_round(db: Connection, run: str, change: RoundChange) -> None:
+    key = (run, change.number)
+    if change.sizes is not None:
+        db.execute("UPDATE rounds SET target = ?, quorum = ? WHERE run = ? AND number = ?", (*change.sizes, *key))
+    if change.ends_attempt:
+        db.execute("UPDATE rounds SET reason = ? WHERE run = ? AND number = ?", (ATTEMPT_ENDED, *key))
+    if change.opened_with is not None:
+        sql = "UPDATE rounds SET opened_with = ? WHERE run = ? AND number = ?"
+        db.execute(sql, (change.opened_with.model_dump_json(), *key))
