@@ -29,7 +29,7 @@ async def test_the_dashboard_outlives_the_run_and_stops_with_the_demo(tmp_path):
         views = {tab: await dashboard.read(f"runs/{run}/{tab}") for tab in TABS}
         assert re.search("finished .* Secure aggregation On .* Timeline of round 2", views["overview"])
         assert "Hidden by secure aggregation: training metrics and each site's evaluation" in views["learning"]
-        assert "cleveland 2 2 0 0 0 Hidden by secure aggregation" in views["updates"]
+        assert "cleveland 100% 2 2 0 0 0 Hidden by secure aggregation" in views["updates"]
         assert "va-long-beach connected" in await dashboard.read("sites")
         children = psutil.Process(process.pid).children()
     finally:

@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 from dashboards import open_dashboard
 from foedus.cli import root
+from foedus.core.notice import Notice
 from foedus.core.output import format_share
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.api.messages import read_run
@@ -30,7 +31,7 @@ async def test_all_views_include_a_site_that_was_never_asked(tmp_path):
     async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
         run = store_run(local, 3, ["a", "b", "eve"])
         records = [RunSite(name, SiteStatus.MEMBER, 1) for name in ("a", "b", "eve")]
-        local.fed.run_sites.save(run, [*records, RunSite("zoe", SiteStatus.EXPECTED, 1)])
+        local.fed.run_sites.save(run, [*records, RunSite("zoe", SiteStatus.EXPECTED, 1)], Notice("none", ""))
         assert await count(local, run) == {"a": 2, "b": 3, "eve": 0, "zoe": 0}
         message, page = await local.show(run), await dashboard.read(f"runs/{run}/updates")
     shown = read_run(message)
@@ -47,7 +48,7 @@ async def test_all_views_include_a_site_that_was_never_asked(tmp_path):
     report = " ".join(re.sub("<[^>]*>", " ", render(shown.to_json())).split())
     assert "a 3 2 7 67% b 3 3 7 100% eve 3 0 7 0% zoe expected 0 0 Not reported 0%" in report
     assert "Sites 2 of 4" in report
-    assert "eve 3 0 3 0 0 7 0% zoe expected 0 0 0 0 0 Not reported 0%" in page
+    assert "eve 0% 3 0 3 0 0 7 zoe expected 0% 0 0 0 0 0 Not reported" in page
 
     message.ClearField("site_statuses")  # as from an older server
     for part in (part for round in message.rounds for part in round.participations):

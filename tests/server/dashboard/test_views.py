@@ -39,7 +39,7 @@ async def test_views_of_a_stored_run(tmp_path):
             "Highest site": [0.03, 0.04, 0.05],
         }
         updates = await dashboard.read(f"runs/{run}/updates")
-        assert "a 3 2 0 0 1 7 67% b 3 3 0 0 0 7 100% eve 3 0 3 0 0 7 0%" in updates
+        assert "a 67% 3 2 0 0 1 7 b 100% 3 3 0 0 0 7 eve 0% 3 0 3 0 0 7" in updates
         assert updates.endswith("a train refused 1 2 not today SiteVeto")  # and not eve's exclusions
         assert "Downloaded by sites 18 kB Uploaded by sites 9 kB" in await dashboard.read(f"runs/{run}/traffic")
         other = store_run(local, 2, ["a"], timed=False)
