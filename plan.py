@@ -566,7 +566,7 @@ class SitePrivacy(Settings):
 
     Attributes:
         unit: "site" protects all contributions of one site.
-        clip_norm: L2 bound on each whole update.
+        clip_norm: L2 bound on each whole update. If unset, ``aggregator.clip_norm`` or ``secure.clip_norm`` gives it.
         noise_multiplier: Standard deviation of the Gaussian noise on the sum, divided by ``clip_norm``.
         target_epsilon: ε of the whole run, to which the noise is calibrated. If ``noise_multiplier`` is also set, the
             run instead ends before it would exceed this ε.
@@ -888,6 +888,16 @@ class Plan(_AdaptiveSettings):
     def _require_step_limit(self) -> Plan:
         if self.example_privacy is not None and self.training.steps == UNLIMITED_STEPS:
             raise ValueError("DP-SGD is charged in advance, so training.max_seconds needs epochs or steps as a limit")
+        return self
+
+    @model_validator(mode="after")
+    def _default_central_clip_norm(self) -> Plan:
+        """Give central DP the bound that another key states, before serialisation writes out its default."""
+        privacy, bound = self.site_privacy, self.aggregator.clip_norm or self.secure.explicit_clip_norm
+        if privacy is None or bound is None or "clip_norm" in privacy.model_fields_set:
+            return self
+        if MIN_CLIP_NORM <= bound <= MAX_CLIP_NORM:
+            object.__setattr__(self, "privacy", privacy.model_copy(update={"clip_norm": bound}))
         return self
 
     @model_validator(mode="after")

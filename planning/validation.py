@@ -44,7 +44,7 @@ def validate_plan(plan: Plan) -> None:
 
 def find_conflicts(plan: Plan) -> list[Conflict]:
     """Return the conflicts between a plan's settings or, if there are none, the limits that its numbers miss."""
-    combinations = {
+    combinations: dict[str, Check] = {
         "aggregator/options": list_unsupported,
         "algorithm/options": list_algorithm_conflicts,
         "aggregator/reference": _check_reference,

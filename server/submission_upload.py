@@ -14,6 +14,7 @@ from ..core.files import sha256_file
 from ..errors import ConfigError, ConnectionFailed, CorruptTransfer
 from ..modelfile import ModelFile
 from ..plan import Plan
+from ..planning.effects import list_stated_keys
 from ..protos.chunks import serialise_upload
 from ..protos.link import find_estimate
 from ..protos.status import from_rpc_error
@@ -39,10 +40,11 @@ async def upload_submission(stub: operations_pb2_grpc.OperationsStub, plan: Plan
     """Submit a plan with the model file ``model``, and return the new run."""
     size = await asyncio.to_thread(lambda: ModelFile.open(model).path.stat().st_size)
     sha256 = await asyncio.to_thread(sha256_file, model)
+    stated = sorted(list_stated_keys(plan))
     plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
     header = operations_pb2.SubmitMessage(
         header=operations_pb2.SubmitHeader(
-            plan_json=plan.model_dump_json(exclude={"model"}), model_bytes=size, model_sha256=sha256
+            plan_json=plan.model_dump_json(exclude={"model"}), model_bytes=size, model_sha256=sha256, stated_keys=stated
         )
     )
     try:

@@ -19,7 +19,7 @@ from ..errors import ConfigError, TooFewSites
 from ..modelfile import write_model
 from ..plan import MIN_MASKED_SITES, Cohort, Plan
 from ..planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
-from ..planning.check.verdict import accept_plan
+from ..planning.check.verdict import resolve_or_suggest
 from ..privacy.analytics.query import Query
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
 from ..tabular import TASK_NAME
@@ -42,7 +42,8 @@ def check_tabular_plan(plan: TabularPlan, num_sites: int) -> None:
             f"a tabular plan needs {MIN_MASKED_SITES} or more sites for its securely aggregated statistics, "
             f"but has {num_sites}"
         )
-    trial = accept_plan(validate(Plan, draft_plan(plan, num_sites), f"the plan {plan.name!r}"), num_sites)
+    draft = validate(Plan, draft_plan(plan, num_sites), f"the plan {plan.name!r}")
+    trial = resolve_or_suggest(draft, num_sites).plan
     if trial.cohort.sites_needed > num_sites:
         raise ConfigError(f"the plan needs {trial.cohort.sites_needed} sites, but {num_sites} have a table")
 
@@ -79,7 +80,7 @@ async def submit_tabular(
     training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids)
     if plan.privacy is not None:
         note(describe_privacy(training, statistics))
-        if earlier := await _find_unfinished(stub, accept_plan(training, len(sites))):
+        if earlier := await _find_unfinished(stub, resolve_or_suggest(training, len(sites)).plan):
             warn(f"run {earlier.id} has the same plan and is {earlier.state}, so it continues in place of a new run")
             if earlier.state in ("failed", "paused"):
                 earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))

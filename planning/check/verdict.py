@@ -116,11 +116,6 @@ def resolve_or_suggest(
         raise
 
 
-def accept_plan(submitted: Plan, num_sites: int) -> Plan:
-    """Return the plan of ``resolve_or_suggest``."""
-    return resolve_or_suggest(submitted, num_sites).plan
-
-
 def _list_stated(plan: Plan) -> dict[str, Any]:
     """Return TOML values for a plan that arrived in serialised form, which lists every default."""
     values = plan.model_dump(mode="json", exclude_defaults=True)
@@ -129,10 +124,3 @@ def _list_stated(plan: Plan) -> dict[str, Any]:
     if "server_optimizer" in values:
         values["server_optimizer"]["name"] = plan.server_optimizer.name
     return values
-
-
-def check_federation(plan: Plan, num_sites: int, layout: Layout) -> list[Notice]:
-    """Warn if an accepted plan cannot run among the enrolled sites."""
-    return [
-        one for one in resolve(plan, num_sites, layout, running=True).recorded_notices if one.code == "plan_blocked"
-    ]

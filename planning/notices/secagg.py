@@ -102,11 +102,3 @@ def check_plan_precision(plan: Plan) -> Iterator[Notice]:
             "report whether they clipped, because the guarantee would not cover that",
             "info",
         )
-
-
-def describe_submission(submitted: Plan, _accepted: Plan, num_sites: int) -> tuple[Notice, ...]:
-    """Return the notices that a run records."""
-    from importlib import import_module
-
-    resolver = import_module("foedus.planning.resolver")
-    return tuple(resolver.resolve(submitted, num_sites, calibrate=False).recorded_notices)

@@ -15,14 +15,16 @@ class SubmitMessage(_message.Message):
     def __init__(self, header: _Optional[_Union[SubmitHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ...) -> None: ...
 
 class SubmitHeader(_message.Message):
-    __slots__ = ("plan_json", "model_bytes", "model_sha256")
+    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
+    STATED_KEYS_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     model_bytes: int
     model_sha256: str
-    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ...) -> None: ...
+    stated_keys: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeTaskRequest(_message.Message):
     __slots__ = ("task", "split_worker")

@@ -13,10 +13,11 @@ from pathlib import Path
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
+from ...modelfile import ModelFile
 from ...plan import Plan
-from ...planning.check.verdict import accept_plan, check_federation
+from ...planning.check.verdict import resolve_or_suggest
 from ...planning.notices.algorithm import check_site_features
-from ...planning.notices.secagg import describe_submission
+from ...planning.resolver import resolve
 from ...planning.validation import validate_initial_model
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
@@ -54,8 +55,10 @@ async def receive_submission(
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
     submitted = validate_json(Plan, header.plan_json, "the plan")
     require_named_sites(fed, submitted.cohort)
-    num_sites = len(fed.registry.active_sites() - fed.registry.hosts())
-    plan = await asyncio.to_thread(accept_plan, submitted, num_sites)
+    num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))
+    stated = frozenset(header.stated_keys)
+    # A plan is refused before its model is uploaded. Only the notices need the model's layout.
+    plan = (await asyncio.to_thread(resolve_or_suggest, submitted, num_sites, stated=stated)).plan
     if plan.protection == "none" and plan.evaluation.protection != "none" and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
@@ -63,13 +66,14 @@ async def receive_submission(
     with scratch_files(fed.blobs, f"submitted-{secrets.token_hex(6)}") as scratch:
         await _receive(fed, scratch, header.model_bytes, sha256, requests, partial(fed.transfers.admit, source, None))
         await asyncio.to_thread(validate_initial_model, plan, scratch)
+        layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
+        spec = await asyncio.to_thread(resolve, submitted, num_sites, layout, stated=stated, calibrate=False)
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         with fed.blobs.pin() as pins:
             run = fed.runs.create(plan, split.model.sha256, base_blobs=await split.add(pins))
-    blocked = check_federation(plan, num_sites, fed.layout(run.initial_sha256))
     sessions = filter(None, map(fed.sessions.get, fed.available_to(run)))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
-    for notice in (*describe_submission(submitted, plan, num_sites), *blocked, *lacking):
+    for notice in (*spec.recorded_notices, *lacking):
         record_notice(fed, run.id, notice)
     warn_of_repeated_start(fed, run)
     return run
