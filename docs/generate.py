@@ -27,7 +27,9 @@ from foedus.client_sdk.policy import Policy
 from foedus.committee.limits import TRUST_MODEL
 from foedus.errors import ConfigError
 from foedus.plan import Plan
+from foedus.planning.capabilities import COORDINATORS, MODES, SETTINGS, Access, Coordination, find_missing
 from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
+from foedus.planning.effects import CONDITIONS
 from foedus.planning.resolver import fit_plan
 from foedus.privacy.analytics.query import Query
 from foedus.server.config import ServerConfig
@@ -332,6 +334,26 @@ def render_combinations() -> Iterator[str]:
         "to their means. `shares` supports [further rules](../design/secagg/shares.md#using-the-mode) if every site "
         "opts in."
     )
+    yield from render_capabilities()
+
+
+def render_capabilities() -> Iterator[str]:
+    """Render the resolver's declarations."""
+    for title, kind, providers in (("coordinator", Coordination, COORDINATORS), ("mode", Access, MODES)):
+        yield f"## Settings by {title}"
+        rows = [
+            (setting.label, *("no" if find_missing(setting, provider) else "yes" for provider in providers.values()))
+            for setting in SETTINGS
+            if any(isinstance(need, kind) for need in setting.needs)
+        ]
+        yield render_table(("", *(f"`{name}`" for name in providers)), rows)
+    yield (
+        '`gossip-leader` is gossip with `topology = "leader"`. Where late updates cannot be kept, they are dropped; '
+        "every other unsupported setting is refused."
+    )
+    yield "## Keys that need other settings"
+    yield "Without them, a key is [refused or gets a warning](../guides/checking-plans.md#keys-without-effect)."
+    yield render_table(("Key", "Needs"), [(f"`{key}`", condition.needs) for key, condition in CONDITIONS.items()])
 
 
 def render_algorithms() -> Iterator[str]:
@@ -341,10 +363,10 @@ def render_algorithms() -> Iterator[str]:
         values = make_plan("mean", "none", 10, algorithm={"name": name} | ALGORITHM_OPTIONS.get(name, {})) | changes
         plan = Plan.model_validate(values)
         try:
-            fit_plan(plan, 10)
+            fitted = fit_plan(plan, 10)
         except ConfigError:
             return "no"
-        return "yes"
+        return "yes" if fitted.cohort.late == plan.cohort.late else "dropped"
 
     if unusable := [name for name in BUILT_IN if format_supported(name, {}) == "no"]:
         raise SystemExit(f"{unusable[0]} refuses the default plan; update ALGORITHM_OPTIONS in docs/generate.py")
@@ -369,7 +391,7 @@ def render_algorithms() -> Iterator[str]:
 def main(check: bool, out: Path) -> None:
     pages = {name: (title, render_settings(model)) for name, (title, model) in FORMATS.items()}
     pages |= {"cli": ("Command line", render_command(cli.root, "foedus")), "python-api": ("Python API", render_api())}
-    pages["combinations"] = ("Rules and secure aggregation modes", render_combinations())
+    pages["combinations"] = ("Combinations of settings", render_combinations())
     pages["algorithms"] = ("Algorithms", render_algorithms())
     for name, (title, blocks) in pages.items():
         text = "\n\n".join([f"# {title}", "<!-- Generated from the code by `make docs`. -->", *blocks]) + "\n"
