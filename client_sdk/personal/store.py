@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ...core.configuration import Settings, validate_json
 from ...core.files import atomic_write, private_folder, storage_errors, write
+from ...core.recency import mark_newest, sort_oldest_first
 from ...errors import NotFound
 from ...modelfile import read_base_name
 from ...plan import AlgorithmPlan
@@ -45,6 +46,7 @@ class PersonalStore:
                 _replace(folder / base[0], self.home.bases / base[0])
             if not (folder / "run.json").exists():
                 write(folder / "run.json", record.model_dump_json(), mode=0o600)
+                mark_newest(folder / "run.json", self.home.personal.glob("*/run.json"))
 
     def locate_model(self, run: str) -> Path:
         """Return the file of a run's latest global model."""
@@ -62,8 +64,7 @@ class PersonalStore:
         Raises:
             NotFound: There is no such run, or more than one.
         """
-        paths = sorted(self.home.personal.glob("*/run.json"), key=lambda path: path.stat().st_mtime_ns)
-        runs = [path.parent.name for path in paths]
+        runs = [path.parent.name for path in sort_oldest_first(self.home.personal.glob("*/run.json"))]
         found = [run for run in runs if run.startswith(prefix)]
         if found and (len(found) == 1 or not prefix):
             return found[-1]

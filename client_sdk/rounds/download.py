@@ -82,7 +82,7 @@ async def fetch_model(
         sha256, num_bytes = assignment.model_sha256, assignment.model_bytes
         if content := _take_inline_model(job, moved):
             write(home.models / sha256, content, durable=False)
-            evict_oldest(home.models, MODELS_KEPT)
+            evict_oldest(home.models / sha256, MODELS_KEPT)
         await _patch_model_file(job, home, connect, moved, expected)
         stored = StoredModel(await download_for_job(job, connect, home.models, sha256, num_bytes, moved))
         if (base := await asyncio.to_thread(read_base_name, stored.path)) is not None:
@@ -245,7 +245,7 @@ async def _patch_model_file(
             patched = await _apply_patches(job, home, connect, moved, layout, find, file.write)
         if patched:
             shutil.move(scratch / "patched", path)
-            evict_oldest(home.models, MODELS_KEPT)
+            evict_oldest(path, MODELS_KEPT)
 
 
 async def _apply_patches(

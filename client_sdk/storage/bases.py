@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...core.files import private_folder, storage_errors, write
+from ...core.recency import mark_newest, sort_oldest_first
 from ...errors import ConfigError, Corrupt
 from ...frozen_base import Manifest
 from ...modelfile import read_base_name
@@ -29,7 +30,8 @@ class BaseStore:
     def mark_used(self, base: str) -> None:
         """Protect a base from collection before anything of it is stored."""
         with storage_errors(f"writing to {self.folder}"):
-            (private_folder(self.folder) / f"{base}{MARKER}").touch()
+            (marker := private_folder(self.folder) / f"{base}{MARKER}").touch()
+            mark_newest(marker, self.folder.glob(f"*{MARKER}"))
 
     def is_ready(self, base: str, task: str) -> bool:
         """Return whether ``task``, a digest of its code and parameters, is known to have the whole base."""
@@ -43,8 +45,8 @@ class BaseStore:
     def collect(self, models: Iterable[Path]) -> None:
         """Delete all files except those of the latest bases and of the bases that ``models`` name."""
         with storage_errors(f"cleaning {self.folder}"):
-            markers = sorted(self.folder.glob(f"*{MARKER}"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
-            bases = {path.stem for path in markers[:BASES_KEPT]}
+            markers = sort_oldest_first(self.folder.glob(f"*{MARKER}"))
+            bases = {path.stem for path in markers[-BASES_KEPT:]}
             for path in models:
                 with suppress(ConfigError):
                     bases.update((read_base_name(path) or ())[:1])

@@ -6,6 +6,7 @@ import json
 from dataclasses import asdict, dataclass
 
 from ...core.files import private_folder, storage_errors, write_private
+from ...core.recency import mark_newest, sort_oldest_first
 from ...errors import Corrupt
 from ...protos.bounds import require_digest
 from ..home import SiteHome
@@ -48,7 +49,8 @@ class EvaluationStore:
     def put(self, request_sha256: str, result: StoredEvaluation) -> None:
         """Store a result durably. Call this before any part of it leaves the site."""
         with storage_errors(f"pruning {self._folder}"):
-            kept = sorted(private_folder(self._folder).iterdir(), key=lambda path: path.stat().st_mtime_ns)
-            for path in kept[:-MAX_KEPT]:
-                path.unlink()
-        write_private(self._folder / f"{request_sha256}.json", json.dumps(asdict(result)))
+            kept = sort_oldest_first(private_folder(self._folder).iterdir())
+            for old in kept[:-MAX_KEPT]:
+                old.unlink()
+        write_private(path := self._folder / f"{request_sha256}.json", json.dumps(asdict(result)))
+        mark_newest(path, kept)

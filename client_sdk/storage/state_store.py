@@ -171,13 +171,13 @@ class StateStore:
                     shutil.rmtree(marker.parent)
 
     def list_runs(self) -> list[str]:
-        """Return the runs with a counted state that holds tensors, the most recently changed last."""
+        """Return the runs with a counted state that holds tensors."""
         found = []
         for marker in self.folder.glob("*/counted"):
             with suppress(NotFound, OSError):
                 if any(self._find_counted(marker.parent.name).glob("*.safetensors")):
-                    found.append((marker.stat().st_mtime, marker.parent.name))
-        return [run for _, run in sorted(found)]
+                    found.append(marker.parent.name)
+        return sorted(found)
 
     def open_counted(self, run: str) -> SiteState:
         """Return the last state that the server has reported as counted. Raise ``NotFound`` if there is none."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import grpc
 
 from ...core.files import hash_file, preallocate, sha256_file, storage_errors
+from ...core.recency import mark_newest, sort_oldest_first
 from ...errors import ConnectionFailed, CorruptTransfer, FoedusError, InvalidUpdate, PeerUntrusted, ProtocolError
 from ...protos.chunks import decode_chunk, serialise_upload
 from ...protos.link import DOWNLOAD_WINDOW_BYTES, find_estimate, select_download_connection
@@ -57,10 +58,15 @@ async def download(
     # A file that a power cut damaged is fetched again.
     if path.is_file() and await asyncio.to_thread(sha256_file, path) == sha256:
         path.touch()
+        if kept is not None:
+            mark_newest(path, folder.glob(DOWNLOADS))
         return path
     with storage_errors(f"receiving model {sha256[:12]}…"), partial.open("ab") as file:
         received, digest = await asyncio.to_thread(hash_file, partial)
         preallocate(file, num_bytes)
+        if kept is not None:  # or a download that ends sooner could evict this one
+            partial.touch()
+            mark_newest(partial, folder.glob(DOWNLOADS))
 
         def store(data: bytes | memoryview) -> None:
             file.write(data)
@@ -73,7 +79,7 @@ async def download(
     with storage_errors(f"saving {path}"):  # the folder is deleted if the round ends meanwhile
         partial.replace(path)
     if kept is not None:
-        evict_oldest(folder, kept)
+        evict_oldest(path, kept)
     return path
 
 
@@ -205,9 +211,10 @@ def _corrupt_download(sha256: str) -> CorruptTransfer:
     return CorruptTransfer(f"the model received does not have the expected SHA-256 digest {sha256[:12]}…")
 
 
-def evict_oldest(folder: Path, kept: int) -> None:
-    """Delete all but the ``kept`` newest downloads in a folder."""
+def evict_oldest(newest: Path, kept: int) -> None:
+    """Keep the download ``newest``, which was just written, and the latest others in its folder, ``kept`` in all."""
     # A task in the site's home may have a package called "models", so delete only downloads.
-    files = sorted(folder.glob(DOWNLOADS), key=lambda p: p.stat().st_mtime, reverse=True)
-    for path in files[kept:]:
+    others = [path for path in newest.parent.glob(DOWNLOADS) if path != newest]
+    mark_newest(newest, others)
+    for path in sort_oldest_first(others)[::-1][kept - 1 :]:
         path.unlink(missing_ok=True)

@@ -17,6 +17,7 @@ from pydantic import ConfigDict
 from ....core.configuration import Settings, validate_json
 from ....core.files import lock_folder, private_folder, storage_errors, write_private
 from ....core.logs import log_event
+from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import StoreError
 from ....plan import ExamplePrivacy, LocalTraining
 from ...cluster_settings import ClusterSettings, ParallelLayout
@@ -165,8 +166,8 @@ class DumpArchiver:
             log_event(log, "stacks_not_kept", logging.WARNING, error)
             return
         log_event(log, "stacks_kept", logging.WARNING, folder=target)
-        by_age = sorted(self.dumps.iterdir(), key=lambda folder: folder.stat().st_mtime)
-        for old in by_age[:-KEPT_DUMPS]:
+        mark_newest(target, self.dumps.iterdir())
+        for old in sort_oldest_first(self.dumps.iterdir())[:-KEPT_DUMPS]:
             shutil.rmtree(old, ignore_errors=True)
 
 

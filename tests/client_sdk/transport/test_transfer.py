@@ -3,12 +3,13 @@ import hashlib
 import os
 import shutil
 import threading
+import time
 from contextlib import asynccontextmanager
 
 import grpc
 import pytest
 from foedus.client_sdk.transport import transfer
-from foedus.client_sdk.transport.transfer import download, is_retryable
+from foedus.client_sdk.transport.transfer import download, evict_oldest, is_retryable
 from foedus.core.files import hash_file
 from foedus.errors import ConnectionFailed, StoreError
 from foedus.protos.v1 import common_pb2, transfer_pb2
@@ -118,6 +119,21 @@ async def test_download_evicts_only_older_downloads(tmp_path):
     async with serving(stop_after=None) as (address, _), grpc.aio.insecure_channel(address) as channel:
         await download(lambda: channel, tmp_path, DIGEST, len(MODEL), lambda _: None, kept=1)
     assert {path.name for path in tmp_path.iterdir()} == {"network.py", DIGEST}
+
+
+@pytest.mark.parametrize("cached", [False, True])
+async def test_download_outlives_models_from_before_a_clock_correction(tmp_path, cached):
+    for index, name in enumerate("bca"):
+        (tmp_path / (64 * name)).touch()
+        os.utime(tmp_path / (64 * name), (0, time.time() + 9 * 3600 + index))
+    if cached:
+        (tmp_path / DIGEST).write_bytes(MODEL)
+    async with serving(stop_after=None) as (address, _), grpc.aio.insecure_channel(address) as channel:
+        path = await download(lambda: channel, tmp_path, DIGEST, len(MODEL), lambda _: None)
+    assert path.read_bytes() == MODEL
+    (following := tmp_path / (64 * "d")).touch()
+    evict_oldest(following, 3)
+    assert {path.name for path in tmp_path.iterdir()} == {64 * "a", DIGEST, 64 * "d"}
 
 
 async def test_an_upload_that_fails_before_its_resume_offset_leaves_no_task_waiting():
