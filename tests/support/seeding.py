@@ -34,7 +34,7 @@ def _seed_global_generators():
 
 
 @contextmanager
-def _seeded(config, name):
+def seeded(config, name):
     _streams.append(random.Random(f"{config.getoption('seed')}:{name}"))
     _seed_global_generators()
     try:
@@ -58,17 +58,17 @@ def pytest_configure(config):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector):
-    with _seeded(collector.config, collector.nodeid):
+    with seeded(collector.config, collector.nodeid):
         return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(fixturedef, request):
-    with _seeded(request.config, f"{request.node.nodeid}:{fixturedef.baseid}:{fixturedef.argname}"):
+    with seeded(request.config, f"{request.node.nodeid}:{fixturedef.baseid}:{fixturedef.argname}"):
         return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
-    with _seeded(item.config, item.nodeid):
+    with seeded(item.config, item.nodeid):
         return (yield)
