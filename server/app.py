@@ -42,9 +42,11 @@ from .database import Store
 from .federation import Federation
 from .gossip.relay import Relay
 from .hosting.binding import open_bound_store
+from .hosting.rotation import Credentials
 from .monitoring.open_files import raise_open_file_limit, warn_if_too_few_files
 from .monitoring.service import abort_start_on, run_as_service
 from .monitoring.status import Status, serve_status
+from .objects.client import ObjectClient
 from .objects.lifecycle import open_files
 from .rounds.suspension import suspend_distrusted
 from .rounds.uploads import UploadReceiver
@@ -110,21 +112,24 @@ async def serve(home: ServerHome, config: ServerConfig, clock: Clock) -> None:
     """Run as a service: SIGTERM or SIGINT drains, a second one exits at once.
 
     With PostgreSQL, the server first waits as a standby until it has the lease. If it loses the lease or the database,
-    the process replaces itself with its original command line.
+    the process replaces itself with its original command line. The database and storage credentials follow edits of
+    ``server.toml``.
     """
     share_one_heap()
     tune_collector()
     raise_open_file_limit()
-    async with run_as_service() as service, _open_home(home, config) as status:
+    credentials = Credentials(home, config)
+    async with run_as_service() as service, _open_home(home, config) as status, AsyncExitStack() as stack:
+        stack.enter_context(credentials.watch())
         if config.database is None:
             with closing(open_bound_store(home, config)) as own:
-                async with _open_term(home, config, clock, own, status, service.draining) as server:
+                async with _open_term(home, config, clock, own, status, service.draining, credentials.client) as server:
                     await service.serve(f"serving {config.federation} on port {server.port}")
             return
         guard = TermGuard(lambda: service.is_stopping)
         async with (
-            become_active(home, config, service, guard) as store,
-            _open_term(home, config, clock, store, status, service.draining, guard) as server,
+            become_active(credentials, service, guard) as store,
+            _open_term(home, config, clock, store, status, service.draining, credentials.client, guard) as server,
         ):
             guard.start_ticking(store)
             await service.serve(f"serving {config.federation} on port {server.port}")
@@ -150,6 +155,7 @@ async def _open_term(
     store: Store,
     status: Status,
     draining: asyncio.Event,
+    client: ObjectClient | None = None,
     guard: TermGuard | None = None,
 ) -> AsyncIterator[Server]:
     """Recover the stored state and serve it. ``guard`` enforces the lease, if there is one."""
@@ -162,7 +168,7 @@ async def _open_term(
     on_failure = guard.restart if guard else lambda _error: draining.set()
     async with store.group_commit(on_failure), AsyncExitStack() as stack:
         async with abort_start_on(draining):  # these wait for the object store
-            files = await stack.enter_async_context(open_files(home, config, store, clock))
+            files = await stack.enter_async_context(open_files(home, config, store, clock, client))
             fed = build_federation(home, config, clock, store, files)
             await fetch_for_start(fed)
         await store.flush()  # runs the deletions that recovery has deferred

@@ -102,6 +102,9 @@ class Backend(ABC):
     def open_reader(self) -> Backend:
         """Open another, read-only connection to the database, for use in the calling thread."""
 
+    def set_url(self, url: str) -> None:  # noqa: B027  (a file has no credentials)
+        """Use another URL of the same database for the connections that this one opens."""
+
     @abstractmethod
     def open_log(self, write_lock: AbstractContextManager[object]) -> WriteAheadLog:
         """Stop commits from waiting for the disk, and return the log that syncs them.

@@ -184,6 +184,9 @@ class PostgresBackend(Backend):
         )
         self.connection.set_timeout(self.address.timeout_seconds)
 
+    def set_url(self, url: str) -> None:
+        self.address = parse_url(url)
+
     def open_reader(self) -> PostgresBackend:
         return PostgresBackend(self.address, read_only=True)
 

@@ -59,6 +59,11 @@ class ObjectClient:
         """Return the client for a ``storage`` URL, or raise ConfigError."""
         return ObjectClient(parse_location(url))
 
+    def set_url(self, url: str) -> None:
+        """Use another URL of the same prefix for further requests, or raise ConfigError."""
+        store = _open_store(location := parse_location(url), 0)
+        self.location, self._store, self._patient_stores = location, store, {0: store}
+
     def check(self) -> None:
         """Write, read, list and delete a small object, to verify the settings and the permissions."""
         key, content = f"checks/{secrets.token_hex(8)}", secrets.token_bytes(16)
@@ -79,9 +84,10 @@ class ObjectClient:
             Corrupt: The file does not have the digest ``sha256``. The caller should delete the object.
             StoreError: The file cannot be read.
         """
-        if (level := min(patience, MAX_PATIENCE)) not in self._patient_stores:
-            self._patient_stores[level] = _open_store(self.location, level)
-        store = self._patient_stores[level]
+        stores = self._patient_stores  # ``set_url`` may replace them meanwhile
+        if (level := min(patience, MAX_PATIENCE)) not in stores:
+            stores[level] = _open_store(self.location, level)
+        store = stores[level]
         digest, unreadable = hashlib.sha256(), list[OSError]()
 
         def read_parts() -> Iterator[bytes]:

@@ -32,8 +32,12 @@ CLOSING_SECONDS = 2.0  # for the last deletions; the next start collects the res
 
 
 @asynccontextmanager
-async def open_files(home: ServerHome, config: ServerConfig, store: Store, clock: Clock) -> AsyncIterator[StateFiles]:
+async def open_files(
+    home: ServerHome, config: ServerConfig, store: Store, clock: Clock, client: ObjectClient | None = None
+) -> AsyncIterator[StateFiles]:
     """Yield the server's state files. With an object store, first wait until it works.
+
+    ``client`` replaces a new client of ``config.storage``.
 
     Raises:
         ConfigError: The store rejects the settings.
@@ -41,7 +45,7 @@ async def open_files(home: ServerHome, config: ServerConfig, store: Store, clock
     if config.storage is None:
         yield StateFiles(store.after_flush)
         return
-    state, client = home.blobs.parent, ObjectClient.from_url(config.storage.get_secret_value())
+    state, client = home.blobs.parent, client or ObjectClient.from_url(config.storage.get_secret_value())
     files = MirroredFiles(state, client, Catalog(store), clock)
     await store.flush()
     await files.retrier.run(partial(files.threads.run, client.check), final=ConfigError)

@@ -16,6 +16,7 @@ from ..config import ServerConfig, ServerHome
 from ..database import Store, open_backend, open_store
 from ..database.migrations import MIGRATIONS
 from ..hosting.binding import require_binding
+from ..hosting.rotation import RELOAD_SECONDS, Credentials
 from ..monitoring.service import Service, StartAborted
 from .guard import TermGuard
 from .lease import Lease
@@ -28,17 +29,16 @@ RECONNECT_SECONDS: Final = 0.5
 
 
 @asynccontextmanager
-async def become_active(
-    home: ServerHome, config: ServerConfig, service: Service, guard: TermGuard
-) -> AsyncIterator[Store]:
+async def become_active(credentials: Credentials, service: Service, guard: TermGuard) -> AsyncIterator[Store]:
     """Wait as a standby, and yield the writing store while this server has the lease.
 
     Raises:
-        ConfigError: The database refuses the credentials, or this server cannot be a standby for it.
+        ConfigError: This server cannot be a standby, or a service refuses credentials that it has just started with
+            or that come from the environment.
         SchemaTooNew: A newer version of foedus wrote the database.
         StartAborted: A stop signal ended the wait.
     """
-    election = _Election(home, config, service, guard)
+    election = _Election(credentials.home, credentials, service, guard)
     with election.held:
         try:
             store = await asyncio.to_thread(election.run)
@@ -51,16 +51,24 @@ async def become_active(
             guard.restart(error)
 
 
+class _Refused(Exception):
+    """A service refuses credentials that an edit of a file can correct."""
+
+
 @dataclass(slots=True)
 class _Election:
     """A blocking attempt to become the active server. ``held`` then owns the connections, and hands over on exit."""
 
     home: ServerHome
-    config: ServerConfig
+    credentials: Credentials
     service: Service
     guard: TermGuard
     held: ExitStack = field(default_factory=ExitStack)
     _reported: str = ""
+
+    @property
+    def config(self) -> ServerConfig:
+        return self.credentials.config
 
     def run(self) -> Store:
         check_home(self.home, self.config)
@@ -70,6 +78,9 @@ class _Election:
                     store = self._stand_by(stack)
                     self.held.push(stack.pop_all())
                     return store
+            except _Refused:
+                self._report("credentials_awaited", "waiting for valid credentials")
+                self.service.signalled.wait(RELOAD_SECONDS)
             except DatabaseUnavailable as error:
                 self._report("database_awaited", "waiting for the database", error)
             except DatabaseInUse as error:
@@ -78,6 +89,7 @@ class _Election:
         raise StartAborted
 
     def _stand_by(self, stack: ExitStack) -> Store:
+        self._renew_credentials()
         session = stack.enter_context(closing(open_store(self.home, self.config, read_only=True)))
         session.backend.check_version(len(MIGRATIONS))
         require_binding(self.home, self.config, session)
@@ -94,14 +106,30 @@ class _Election:
             if self.service.signalled.wait(POLL_SECONDS):
                 raise StartAborted
         lease.keep(self.guard.restart, self.guard.is_healthy)  # migrations may outlast a period
+        self._renew_credentials()
         writer = open_backend(self.home, self.config, serving=True)
         writer.on_lost = self.guard.restart
         store = stack.enter_context(closing(Store(writer)))
         require_binding(self.home, self.config, store)  # a migration may have changed it during the wait
+        self.credentials.attach(writer)
         self.guard.watch(lease)
         stack.callback(self.guard.stop)
         log_event(log, "lease_acquired", seconds=lease.seconds)
         return store
+
+    def _renew_credentials(self) -> None:
+        """After a wait, take up rotated credentials and test them. The lease is left to others if they are refused."""
+        if not self._reported:
+            return
+        self.credentials.reload()
+        refused = self.credentials.find_refused()
+        for key, error in refused.items():
+            if self.credentials.is_from_environment(key):
+                raise ConfigError(
+                    str(error), hint=f"restart the server with the new {key} credentials in its variables"
+                )
+        if refused:
+            raise _Refused
 
     def _report(self, event: str, status: str, error: StoreError | None = None) -> None:
         if status != self._reported:

@@ -114,7 +114,8 @@ class ServerPair(Trial):
 
     def wait_for_role(self, name, *events):
         """Wait until the server's latest change of role is one of these, by default to active or standby."""
-        changes = ("server_started", "standby_began", "database_awaited", "lease_lost", "server_stopped", "launched")
+        waits = ("standby_began", "database_awaited", "credentials_awaited")
+        changes = ("server_started", *waits, "lease_lost", "server_stopped", "launched")
 
         def find_latest():
             return [None, *(entry["event"] for entry in self.read_log(name) if entry.get("event") in changes)][-1]

@@ -199,6 +199,11 @@ class SeaweedFS(Service):
         self.stop()
         self.start()
 
+    def rotate(self, secret):
+        """Restart the server with another secret key."""
+        self.SECRET = secret
+        self.restart()
+
     def freeze(self):
         """Suspend the server. Connections are accepted, but get no answer until ``thaw``."""
         self.process.send_signal(signal.SIGSTOP)
