@@ -187,6 +187,3 @@ def _check_split(plan: Plan) -> Iterator[Conflict]:
     for rule, (unsupported, reason) in checks.items():
         if unsupported:
             yield Conflict(f"split-learning/{rule}", f"invalid plan for split learning: {reason}")
-
-
-validate_gossip_plan = validate_plan

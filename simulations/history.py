@@ -12,7 +12,8 @@ from ..modelfile import Model
 if TYPE_CHECKING:
     import pandas as pd
 
-    from ..server.storage.records import Notice
+    from ..core.notice import Notice
+    from ..planning.resolver import RunSpec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,15 +51,24 @@ class Round:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
-    """Results of a simulation: all rounds, the final model, and notices such as the direction of the metric.
+    """Results of a simulation.
 
-    In a personalised run, ``personal_models`` holds each site's final model by name.
+    Attributes:
+        rounds: All rounds.
+        model: The final model.
+        notices: The statements and warnings of submission, followed by those of the run.
+        personal_models: In a personalised run, each site's final model by name.
+        privacy: The privacy statement with the ε that was spent, as in ``Run.privacy``, or "" without differential
+            privacy.
+        spec: What the resolver made of the plan. ``spec.plan`` is the plan that a server would run.
     """
 
     rounds: tuple[Round, ...]
     model: Model
     notices: tuple[Notice, ...] = ()
     personal_models: Mapping[str, Model] = field(default_factory=dict, repr=False)
+    privacy: str = ""
+    spec: RunSpec | None = field(default=None, repr=False)
 
     def curve(self, metric: str, over: Literal["round", "seconds"] = "round") -> list[tuple[float, float]]:
         """Return a (round or seconds, value) pair for each round that reports the metric."""

@@ -25,7 +25,7 @@ from ..core.files import private_folder
 from ..errors import ConfigError, ConnectionFailed
 from .local import LocalFederation
 from .partitions.partitioners import Indices
-from .simulation import assign_tasks
+from .site_tasks import assign_tasks
 
 CONNECT_SECONDS = 600.0  # a site may load a large model before it connects
 POLL_SECONDS = 0.25

@@ -1,37 +1,49 @@
-"""``foedus.simulate``: in-process simulation with the server's aggregation, optimizer and sampling code."""
+"""``foedus.simulate``: a plan's run on one machine, in the fastest runtime that honours its settings."""
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import wraps
 from typing import Any, ParamSpec
 
-import numpy as np
-
-from ..algorithms.personalised import add_global_metrics, personalise_all
-from ..algorithms.validation import fit_algorithm, validate_algorithm_model
+from ..algorithms.personalised import personalise_all
 from ..client_sdk.frozen import with_own_base
 from ..client_sdk.interchange.importing import import_model
 from ..client_sdk.task import Task
 from ..core import configuration
+from ..core.notice import Notice
 from ..core.parameters import use_parameters
-from ..errors import ConfigError, RoundFailed
+from ..errors import RoundFailed
 from ..modelfile import Model
-from ..plan import AggregatorPlan, Cohort, LocalTraining, Plan, SecureAggregation, SplitLearning
-from ..planning.validation import validate_plan
+from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning
+from ..planning.check.traffic import estimate_round_traffic
+from ..planning.outline import RoundOutline
 from ..server.api.inputs import PlanSource, load_plan
-from ..server.storage.records import Notice, RunState
+from ..server.storage.records import RunState
+from .engines import (
+    Runtime,
+    choose_runtime,
+    describe_emulation,
+    describe_idle_keys,
+    find_need_for_real_sites,
+    remove_protection,
+)
 from .history import History, Round
 from .inprocess.executors import SynchronousExecutor
 from .inprocess.gossip import GossipExecutor
 from .inprocess.loop import run_rounds
-from .notices import attach_notices
-from .partitions import iid
-from .partitions.partitioners import Indices, name_sites
+from .ledger import describe_spent_privacy
+from .notices import attach_notices, log_warnings
+from .partitions.partitioners import Indices
+from .resolution import resolve_for_tasks, select_sites
+from .site_tasks import assign_tasks, require_sites
 from .virtual.fleet import INSTANT_FLEET, Fleet
-from .virtual.timed_run import TimedRun, count_bytes
+from .virtual.timed_run import count_bytes
+
+log = logging.getLogger(__name__)
 
 ONE_EPOCH = LocalTraining(epochs=1)
 _FROM_PLAN = object()
@@ -67,7 +79,7 @@ def simulate(
     model: Model | str | os.PathLike[str] | None = None,
     **keys: Any,
 ) -> History:
-    """Simulate federated training in this process.
+    """Simulate federated training on this machine.
 
     ::
 
@@ -75,7 +87,9 @@ def simulate(
         history.frame().plot(x="round", y="accuracy")
         history = foedus.simulate(task, "plan.toml", sites=10)
 
-    A synchronous plan with secure aggregation by "masks" or "committee" runs the same rule on plain updates.
+    The plan is checked as at submission, and its warnings are logged. Secure aggregation that would only round the
+    result is replaced by the same rule on plain updates. Any other, such as with distributed DP, runs in a
+    ``local_federation``, which takes longer. ``History.notices`` says which happened.
 
     Args:
         task: A ``TorchTask`` whose examples are split according to ``sites``, or a mapping from site names to tasks.
@@ -96,10 +110,11 @@ def simulate(
         keys: Other plan keys, such as ``cohort={"count": 5}`` or ``server_optimizer={"name": "fedadam"}``.
 
     Raises:
-        ConfigError: The plan is invalid or cannot be simulated, or the examples cannot be partitioned.
+        ConfigError: The plan cannot run among these sites or with a fleet, or the examples cannot be partitioned.
+        RoundFailed: The run failed.
         LayoutMismatch: ``model`` does not match the task.
     """
-    _require_sites(task, sites)
+    require_sites(task, sites)
     name = (next(iter(task.values())) if isinstance(task, Mapping) else task).name
     aggregation = {"name": aggregator} if isinstance(aggregator, str) else aggregator
     values = {"rounds": rounds, "aggregator": aggregation, "training": training, "seed": seed, **keys}
@@ -108,79 +123,11 @@ def simulate(
     else:
         validated, named = load_plan(plan, name, {key: one for key, one in values.items() if one is not _FROM_PLAN})
         model = model or named
-    validated = fit_algorithm(validated)  # before the protection is dropped, on which options may depend
     with use_parameters(validated.training.parameters):  # they may select the data
         tasks = assign_tasks(task, sites, validated.seed)
     first = next(iter(tasks.values()))
     initial = model if isinstance(model, Model) else import_model(model, first, seed=validated.seed) if model else None
-    return run_or_emulate(validated, tasks, fleet, vectorised=vectorised, initial=initial)
-
-
-def run_or_emulate(
-    plan: Plan,
-    tasks: Mapping[str, Task],
-    fleet: Fleet | None = None,
-    *,
-    vectorised: bool = False,
-    initial: Model | None = None,
-) -> History:
-    """Call ``run``, with plain updates in place of secure aggregation if that changes the result only by rounding."""
-    if not _matches_plain_rule(plan):
-        return run(plan, tasks, fleet, vectorised=vectorised, initial=initial)
-    from ..planning.check.verdict import require_runnable
-
-    try:
-        fitted = require_runnable(plan, len(tasks)).plan
-    except ConfigError as error:
-        message = f"a server would not run this plan with protection {plan.protection!r}: {error}"
-        raise ConfigError(message, hint=error.hint) from None
-    plain = plan.model_copy(update={"protection": "none", "secure": SecureAggregation()})
-    history = run(plain, tasks, fleet, vectorised=vectorised, initial=initial)
-    if fleet is None:  # a fleet's links have carried the plain updates
-        history = _count_secure_uploads(history, fitted, len(tasks))
-    text = f'protection = "{plan.protection}" was simulated as the same rule on plain, unquantised updates'
-    return replace(history, notices=(*history.notices, Notice("secagg_not_simulated", text, "info")))
-
-
-def _count_secure_uploads(history: History, plan: Plan, num_sites: int) -> History:
-    """Return the history with each plain upload counted at the size that it has under the plan's protection."""
-    from ..planning.check.traffic import estimate_round_traffic
-    from ..planning.outline import outline_round
-
-    outline = outline_round(plan, num_sites, history.model.layout)
-    unprotected = replace(outline, plan=plan.model_copy(update={"protection": "none"}), session=None)
-    secure, plain = (estimate_round_traffic(each).site_sends for each in (outline, unprotected))
-
-    def recount(round: Round) -> Round:
-        upload_bytes = round.upload_bytes * secure // plain
-        return replace(round, num_bytes=upload_bytes + round.download_bytes, upload_bytes=upload_bytes)
-
-    return replace(history, rounds=tuple(map(recount, history.rounds)))
-
-
-def _matches_plain_rule(plan: Plan) -> bool:
-    """Return whether the plan uses secure aggregation that changes the rule's result only by rounding."""
-    secure = plan.secure
-    alters_updates = secure.noise != "none" or secure.explicit_clip_norm or secure.scale or not secure.exact_weights
-    is_exact = plan.protection in ("masks", "committee") and not alters_updates and plan.site_privacy is None
-    return is_exact and plan.coordinator == "synchronous"
-
-
-def assign_tasks(
-    task: Task | Mapping[str, Task], sites: int | Sequence[Indices] | Mapping[str, Indices] | None, seed: int
-) -> Mapping[str, Task]:
-    """Return each site's task by name, for the arguments ``task`` and ``sites`` of ``simulate``."""
-    _require_sites(task, sites)
-    tasks = task if isinstance(task, Mapping) else _partition_task(task, sites, seed)
-    _require_sites(tasks, None)
-    return tasks
-
-
-def _require_sites(task: Task | Mapping[str, Task], sites: object) -> None:
-    if isinstance(task, Mapping) and sites is not None:
-        raise ConfigError("task is already a mapping of per-site tasks: omit the sites argument")
-    if isinstance(task, Mapping) and not task:
-        raise ConfigError("there are no sites to simulate, expected 1 or more")
+    return run(validated, tasks, fleet, vectorised=vectorised, initial=initial)
 
 
 def run(
@@ -197,49 +144,75 @@ def run(
     See ``simulate`` for ``fleet`` and ``vectorised``.
 
     Raises:
-        ConfigError: The plan is invalid or cannot be simulated.
+        ConfigError: The plan cannot run among these sites, or with a fleet.
         RoundFailed: The run failed.
     """
-    plan = adapt_plan(plan, tasks)
-    if plan.split is not None:
-        return _run_split(plan, plan.split, tasks, fleet, initial)
-    if initial is not None:
-        first = next(iter(tasks.values()))
-        initial.layout.require(first.layout(), f"task {plan.task!r}")
-        if initial.base is not None:  # a simulation's sites share one verified copy
-            initial = replace(initial, frozen=dict(with_own_base(initial, first).frozen))
-    if fleet is None and can_run_untimed(plan):
-        history = run_untimed(plan, tasks, vectorised=vectorised, initial=initial)
+    admitted = select_sites(plan, tasks)
+    initial = _prepare_initial(plan, next(iter(admitted.values())), initial)
+    spec = resolve_for_tasks(plan, tasks, initial)
+    plan, outline = spec.plan, spec.require_round()
+    runtime = choose_runtime(plan, fleet)
+    log_warnings(spec.notices)
+    if runtime is Runtime.LOCAL_FEDERATION:
+        history = _run_in_local_federation(plan, admitted, initial)
+    elif plan.split is not None:
+        history = _run_split(plan, plan.split, admitted, initial, runtime)
+    elif runtime is Runtime.VIRTUAL_TIME:
+        history = _run_in_virtual_time(plan, admitted, initial, fleet)
     else:
-        from .virtual.federation import run_in_time  # lazy: importing the server outlasts a small run
-
-        history = _to_history(run_in_time(plan, tasks, fleet or INSTANT_FLEET, seed=plan.seed, initial=initial))
-    if history.personal_models and any(getattr(task, "shares_test_set", False) for task in tasks.values()):
+        history = run_untimed(plan, admitted, vectorised=vectorised, initial=initial)
+    notices = list(history.notices)
+    if runtime is not Runtime.LOCAL_FEDERATION:
+        notices += describe_emulation(plan)
+        if plan.protection != "none" and fleet is None:  # a fleet's links have carried the plain updates
+            history = _count_secure_uploads(history, outline)
+    if fleet is None:
+        notices += describe_idle_keys(plan, runtime)
+    if history.personal_models and any(getattr(task, "shares_test_set", False) for task in admitted.values()):
         text = (
             "All sites evaluate on one test set, which understates a personal model if the site's data is non-IID. "
             "Give each site its own held-out data: simulate({name: task, …})."
         )
-        history = replace(history, notices=(*history.notices, Notice("personal_shared_test_set", text)))
-    return attach_notices(plan, history)
+        notices.append(Notice("personal_shared_test_set", text))
+    return attach_notices(spec, replace(history, notices=tuple(notices)))
+
+
+def _prepare_initial(plan: Plan, task: Task, initial: Model | None) -> Model:
+    if initial is None:
+        return task.initial(plan.seed)
+    initial.layout.require(task.layout(), f"task {task.name!r}")
+    if initial.base is None:
+        return initial
+    return replace(initial, frozen=dict(with_own_base(initial, task).frozen))  # the sites share one verified copy
+
+
+def _run_in_local_federation(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> History:
+    from .local_run import run_locally  # lazy: importing the server outlasts a small run
+
+    text = (
+        f"The simulation runs in a local federation, because {find_need_for_real_sites(plan)} needs real sites. "
+        "This is slower, and the seed does not fix the result."
+    )
+    log.info("%s", text)
+    history = run_locally(plan, tasks, initial)
+    return replace(history, notices=(*history.notices, Notice("local_federation", text, "info")))
 
 
 def _run_split(
-    plan: Plan, settings: SplitLearning, tasks: Mapping[str, Task], fleet: Fleet | None, initial: Model | None
+    plan: Plan, settings: SplitLearning, tasks: Mapping[str, Task], initial: Model, runtime: Runtime
 ) -> History:
     """Give each task its own split worker. The rest of the run is then an ordinary one, except for its traffic."""
-    if fleet is not None:
-        raise ConfigError(
-            "a fleet does not model the messages that split learning sends in every step, so its times would be wrong",
-            hint="omit fleet",
-        )
     from ..client_sdk.split_learning.in_process import InProcessSplitTask, Traffic
     from ..client_sdk.split_learning.parts import require_splittable
 
-    traffic = Traffic()
+    traffic, plan = Traffic(), plan.model_copy(update={"split": None})
     split = {
         site: InProcessSplitTask(require_splittable(one), settings, traffic=traffic) for site, one in tasks.items()
     }
-    history = run(plan.model_copy(update={"split": None}), split, initial=initial)
+    if runtime is Runtime.VIRTUAL_TIME:
+        history = _run_in_virtual_time(plan, split, initial)
+    else:
+        history = run_untimed(plan, split, initial=initial)
 
     def count(round: Round) -> Round:
         up, down = (traffic.total(round.number, sent=sent) for sent in (True, False))
@@ -248,20 +221,11 @@ def _run_split(
     return replace(history, rounds=tuple(map(count, history.rounds)))
 
 
-def can_run_untimed(plan: Plan) -> bool:
-    """Return whether the plan can be simulated without the server's clock and database, or storage at the sites."""
-    if plan.aggregator.buffers == "local":
-        return False
-    has_leader = plan.gossip is not None and plan.gossip.topology == "leader"
-    return not (plan.coordinator == "asynchronous" or plan.protection != "none" or plan.site_privacy or has_leader)
-
-
 def run_untimed(
     plan: Plan, tasks: Mapping[str, Task], *, vectorised: bool = False, initial: Model | None = None
 ) -> History:
-    """Run the in-process loop, which gives the same models as the virtual clock, several times faster."""
+    """Run a resolved plan in the in-process loop. It gives the same models as the virtual clock, but faster."""
     initial = initial or next(iter(tasks.values())).initial(plan.seed)
-    validate_algorithm_model(plan, initial.layout)
     executor = (GossipExecutor if plan.gossip else SynchronousExecutor)(plan, tasks, initial, vectorised=vectorised)
     rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target)
 
@@ -274,10 +238,16 @@ def run_untimed(
         model=executor.model,
         notices=tuple(executor.notices.values()),
         personal_models=personalise_all(plan, executor.model, executor.states),
+        privacy=describe_spent_privacy(plan, executor.ledgers),
     )
 
 
-def _to_history(result: TimedRun) -> History:
+def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, fleet: Fleet | None = None) -> History:
+    from .virtual.federation import run_in_time  # lazy: importing the server outlasts a small run
+
+    cohort = plan.cohort.model_copy(update={"exclude": ()})  # only the admitted sites exist
+    plain = remove_protection(plan).model_copy(update={"cohort": cohort})
+    result = run_in_time(plain, tasks, fleet or INSTANT_FLEET, seed=plan.seed, initial=initial)
     if result.run.state is not RunState.FINISHED:
         raise RoundFailed(f"the simulated run is {result.run.state}: {result.run.reason}")
     uploads = [activity for activity in result.stints if activity.doing == "upload"]
@@ -292,31 +262,23 @@ def _to_history(result: TimedRun) -> History:
         )
         for round in result.rounds
     )
+    about_plain = {notice.code for notice in result.spec.notices} if result.spec else set()
     return History(
-        rounds=tuple(rounds), model=result.model, notices=result.notices, personal_models=result.personal_models
+        rounds=tuple(rounds),
+        model=result.model,
+        notices=tuple(notice for notice in result.notices if notice.code not in about_plain),
+        personal_models=result.personal_models,
+        privacy=result.privacy,
     )
 
 
-def adapt_plan(plan: Plan, tasks: Mapping[str, Task]) -> Plan:
-    """Adapt the plan to these tasks and validate it. Without a ``cohort`` table, all sites train in every round."""
-    changes: dict[str, Any] = {"task": next(iter(tasks.values())).name}
-    if "cohort" not in plan.model_fields_set:
-        changes["cohort"] = Cohort(minimum=len(tasks))
-    plan = plan.model_copy(update=changes)
-    validate_plan(plan := fit_algorithm(plan))
-    return add_global_metrics(plan)
+def _count_secure_uploads(history: History, outline: RoundOutline) -> History:
+    """Return the history with each plain upload counted at the size that it has under the plan's protection."""
+    unprotected = replace(outline, plan=outline.plan.model_copy(update={"protection": "none"}), session=None)
+    secure, plain = (estimate_round_traffic(each).site_sends for each in (outline, unprotected))
 
+    def recount(round: Round) -> Round:
+        upload_bytes = round.upload_bytes * secure // plain
+        return replace(round, num_bytes=upload_bytes + round.download_bytes, upload_bytes=upload_bytes)
 
-def _partition_task(
-    task: Any, sites: int | Sequence[Indices] | Mapping[str, Indices] | None, seed: int
-) -> Mapping[str, Task]:
-    if sites is None or not hasattr(task, "train_data"):
-        raise ConfigError(
-            f"task {task.name!r} cannot be split among sites",
-            hint="pass a TorchTask together with sites=N, or a mapping from site names to tasks",
-        )
-    from .task_split import count_examples, split_task
-
-    if isinstance(sites, int):
-        sites = iid(count_examples(task), sites, np.random.default_rng(seed))
-    return split_task(task, sites if isinstance(sites, Mapping) else name_sites(sites))
+    return replace(history, rounds=tuple(map(recount, history.rounds)))

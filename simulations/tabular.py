@@ -14,7 +14,9 @@ import numpy as np
 from ..client_sdk.tables.options import ReadOptions
 from ..client_sdk.tabular.rows import Rows, read_file
 from ..client_sdk.tabular.task import TabularTask
+from ..core.configuration import validate
 from ..errors import ConfigError
+from ..plan import Plan
 from ..privacy.analytics.answer import Answers
 from ..privacy.analytics.counters import decode, encode
 from ..privacy.analytics.query import Query
@@ -22,9 +24,10 @@ from ..server.api.inputs import PlanSource, load_tabular_plan
 from ..server.storage.records import Notice
 from ..server.tabular import check_tabular_plan
 from ..tabular.plan import TabularPlan
-from ..tabular.recipe import build_run, describe_privacy
+from ..tabular.recipe import build_run, describe_privacy, draft_plan
 from ..tabular.statistics import build_event, gather_statistics
 from .history import History
+from .resolution import select_sites
 from .simulation import run
 
 log = logging.getLogger(__name__)
@@ -63,13 +66,14 @@ def simulate_tabular(
 
 def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
     """Simulate a plan on rows that are already in memory."""
-    check_tabular_plan(plan, len(sites))
+    admitted = select_sites(validate(Plan, draft_plan(plan, len(sites)), f"the plan {plan.name!r}"), sites)
+    check_tabular_plan(plan, len(admitted))
     rng = np.random.default_rng(int.from_bytes(os.urandom(16)) if plan.privacy else plan.seed)
-    survey = gather_statistics(plan, list(sites))
+    survey = gather_statistics(plan, list(admitted))
     try:
         query = next(survey)
         while True:
-            query = survey.send(_answer_query(query, list(sites.values()), rng))
+            query = survey.send(_answer_query(query, list(admitted.values()), rng))
     except StopIteration as finished:
         statistics = finished.value
     for warning in statistics.warnings:
@@ -79,7 +83,7 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
     if plan.privacy is not None:
         notices.append(Notice("tabular_privacy", describe_privacy(training, statistics), "info"))
     tasks = {name: TabularTask(lambda _, rows=rows: rows, initial) for name, rows in sites.items()}  # type: ignore[misc]
-    history = run(training.model_copy(update={"protection": "none"}), tasks)  # secure aggregation only rounds the sum
+    history = run(training, tasks)
     return replace(history, notices=(*notices, *history.notices))
 
 

@@ -173,7 +173,7 @@ def count_labels(tasks: Mapping[str, TorchTask]) -> Holdings | None:
 
 @dataclass(frozen=True, kw_only=True)
 class _SiteTask(TorchTask):
-    evaluator: Callable[[Model], Measurement]
+    evaluator: _CachedEvaluator
     share: slice  # this site's part of the test set in private evaluation
     shares_test_set = True
 
@@ -188,10 +188,12 @@ class _SiteTask(TorchTask):
         check()
         return self.evaluator(model)
 
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        # If the test set shares no example with all training data, it shares none with this site's part.
+        return self.evaluator.fingerprint_split(check) or TorchTask.fingerprint_split(self, check)
 
-def _make_site_task(
-    task: TorchTask, examples: Data, evaluator: Callable[[Model], Measurement], share: slice
-) -> _SiteTask:
+
+def _make_site_task(task: TorchTask, examples: Data, evaluator: _CachedEvaluator, share: slice) -> _SiteTask:
     kept = {field.name: getattr(task, field.name) for field in fields(TorchTask)}
     return _SiteTask(**kept | {"train_data": lambda: examples, "evaluator": evaluator, "share": share})
 
@@ -202,12 +204,19 @@ class _CachedEvaluator:
     def __init__(self, task: TorchTask) -> None:
         self._task = task
         self._last: tuple[Model, Measurement, str] | None = None
+        self._splits: dict[str, str] = {}
 
     def __call__(self, model: Model) -> Measurement:
-        parameters = to_json(current_parameters())
-        if self._last is None or self._last[2] != parameters or not _is_same_model(self._last[0], model):
-            self._last = model, self._task.evaluate(model), parameters
-        return self._last[1]
+        parameters, last = to_json(current_parameters()), self._last  # sites in threads share this object
+        if last is None or last[2] != parameters or not _is_same_model(last[0], model):
+            self._last = last = model, self._task.evaluate(model), parameters
+        return last[1]
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """Return the whole task's digest of its held-out set, computed once for all sites."""
+        if (parameters := to_json(current_parameters())) not in self._splits:
+            self._splits[parameters] = self._task.fingerprint_split(check)
+        return self._splits[parameters]
 
 
 def _is_same_model(one: Model, other: Model) -> bool:

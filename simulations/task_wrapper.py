@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from ..client_sdk.rounds.evaluation import require_per_example
+from ..client_sdk.rounds.evaluation import SplitTask, require_per_example
 from ..client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private
 from ..layout import Layout
 from ..modelfile import Model
@@ -38,6 +38,10 @@ class TaskWrapper:
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Call ``train``, which reads the privacy settings from the job."""
         return self.train(received, job)
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """Return the task's digest of its held-out set, or "" if that may overlap the training set."""
+        return self.task.fingerprint_split(check) if isinstance(self.task, SplitTask) else ""
 
     def evaluate(self, model: Model) -> Measurement:
         """Evaluate a model on the task's held-out examples."""

@@ -15,6 +15,7 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
+from ...client_sdk.rounds.evaluation import SplitTask
 from ...client_sdk.task import (
     DpSgdParameters,
     LocalResult,
@@ -127,6 +128,10 @@ class Malicious:
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Call ``train``. The attack's inputs are trained with DP-SGD, but it gives no guarantee of its own."""
         return self.train(received, job)
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        """Return the wrapped task's digest of its held-out set, or "" if that may overlap the training set."""
+        return self._task.fingerprint_split(check) if isinstance(self._task, SplitTask) else ""
 
     def evaluate(self, model: Model) -> Measurement:
         """Report no examples and no metrics."""

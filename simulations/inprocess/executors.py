@@ -11,7 +11,7 @@ from ...aggregators.registry import aggregator_for
 from ...algorithms.interface import Tensors
 from ...client_sdk.rounds.evaluation import evaluate_task
 from ...client_sdk.rounds.validation import validate_result
-from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed, train_model
+from ...client_sdk.task import LocalResult, Task, train_model
 from ...core.parameters import use_parameters
 from ...modelfile import Model
 from ...plan import Plan
@@ -23,7 +23,8 @@ from ...server.rounds.model_selection import Attendance, Selection, has_reached_
 from ...server.rounds.sampling import aggregate_metrics
 from ...server.storage.records import Notice
 from ...site_state import NoSiteState, SiteState
-from .cohort import sample_cohort
+from ..ledger import SimulatedLedger
+from .cohort import make_job, sample_cohort
 from .links import Links
 from .step import ModelUpdater
 
@@ -33,6 +34,7 @@ class TaskExecutor:
 
     Attributes:
         notices: The notices about evaluation metrics and those of the algorithm, by code.
+        ledgers: Each site's privacy ledger.
         states: Each site's state as of its last counted update.
         traffic: The cumulative bytes uploaded and downloaded after each round. Gossip is not counted.
         site_metrics: Each site's evaluation metrics by round, unless they are masked.
@@ -41,6 +43,7 @@ class TaskExecutor:
     def __init__(self, plan: Plan, tasks: Mapping[str, Task], model: Model, *, vectorised: bool = False) -> None:
         self.plan, self.tasks, self.model = plan, tasks, model
         self.notices: dict[str, Notice] = {}
+        self.ledgers = {site: SimulatedLedger(task) for site, task in tasks.items()}
         self.states = {site: NoSiteState() if plan.gossip else SiteState() for site in tasks}
         self.site_metrics: dict[int, dict[str, Mapping[str, float]]] = {}
         self.traffic: dict[int, tuple[int, int]] = {}
@@ -77,6 +80,7 @@ class TaskExecutor:
         plan, models = self.plan, self.get_site_models()
         reports = []
         for site, model in models.items():
+            self.ledgers[site].charge_evaluation(plan.evaluation, plan.rounds)
             result = evaluate_task(
                 self.tasks[site],
                 model,
@@ -107,20 +111,11 @@ class TaskExecutor:
     def _train_sites(self, models: Mapping[str, Model], number: int) -> dict[str, LocalResult]:
         self._staged = {site: self.states[site].fork() for site in models}
         jobs = {
-            site: TrainingJob(
-                run=self.plan.name,
-                round=number,
-                site=site,
-                training=self.plan.training,
-                seed=job_seed(self.plan.seed, number, site),
-                privacy=self.plan.example_privacy,
-                rounds=self.plan.rounds,
-                algorithm=self.plan.algorithm,
-                state=self._staged[site],
-                broadcast=self._broadcast,
-            )
+            site: replace(make_job(self.plan, number, site), state=self._staged[site], broadcast=self._broadcast)
             for site in models
         }
+        for site, job in jobs.items():
+            self.ledgers[site].charge_training(job)
         done = {}
         if self._vectorised:
             from .vectorised import train_vectorised  # imports torch, which array tasks do not need

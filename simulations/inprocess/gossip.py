@@ -14,7 +14,6 @@ from ...client_sdk.gossip.model_store import flatten_model, unflatten_model
 from ...client_sdk.task import LocalResult, Task
 from ...modelfile import Model
 from ...plan import Plan
-from ...planning.validation import validate_gossip_plan
 from .executors import TaskExecutor
 
 
@@ -23,9 +22,8 @@ class GossipExecutor(TaskExecutor):
 
     def __init__(self, plan: Plan, tasks: Mapping[str, Task], model: Model, *, vectorised: bool = False) -> None:
         super().__init__(plan, tasks, model, vectorised=vectorised)
-        validate_gossip_plan(plan)
         settings = plan.gossip
-        assert settings is not None  # noqa: S101  (validated above)
+        assert settings is not None  # noqa: S101  (the plan is a gossip plan)
         if settings.mixing == "masked":  # masks cancel when no message is lost
             settings = settings.model_copy(update={"mixing": "average"})
         self._settings, self._method = settings, create_gossip_method(settings)

@@ -15,6 +15,7 @@ from ...client_sdk.commands.data_options import read_options
 from ...client_sdk.tables.options import ReadOptions
 from ...core.configuration import read_toml
 from ...core.files import write
+from ...core.notice import Notice
 from ...core.output import echo, emit, escape, json_option, table
 from ...errors import EXIT_FAILED, ConfigError, FoedusError
 from .figures import compute_figures, compute_site_figures
@@ -102,8 +103,7 @@ def simulate(
         return outcome
 
     results, missing = _map_cases(chosen, run_and_report)
-    for text in dict.fromkeys(n.text for outcome in results for n in outcome.notices if n.level == "info"):
-        echo(f"note: {text}", err=True)  # warnings have been logged
+    _print_notes(notice for outcome in results for notice in outcome.notices)
     if report:
         from .report import render
 
@@ -113,6 +113,9 @@ def simulate(
     figures += [figure for outcome in results if by_site for figure in compute_site_figures(outcome)]
     rows = [(figure.scenario, *figure.row) for figure in figures]
     lines = [table(("SCENARIO", "CASE", "MEASURE", "PUBLISHED", "MEASURED"), rows)]
+    for outcome in results:
+        statements = dict.fromkeys(history.privacy for history in outcome.histories if history.privacy)
+        lines += [escape(f"{_label(outcome.scenario, outcome.name)}: privacy: {text}") for text in statements]
     lines += [escape(f"{name} was not simulated: {reason}") for name, reason in missing.items()]
     data = {
         "figures": [asdict(figure) for figure in figures],
@@ -122,6 +125,12 @@ def simulate(
     emit(data, "\n".join(lines), as_json=as_json)
     if missing:
         raise SystemExit(EXIT_FAILED)
+
+
+def _print_notes(notices: Iterable[Notice]) -> None:
+    """Print the notices that are not warnings. Those have been logged."""
+    for text in dict.fromkeys(notice.text for notice in notices if notice.level == "info"):
+        echo(f"note: {text}", err=True)
 
 
 def _is_tabular_plan(name: str) -> bool:
@@ -141,7 +150,9 @@ def _simulate_tables(
     scores = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
     lines = [f"{len(history.rounds)} rounds at {len(tables)} sites; on held-out rows: {scores or 'no metrics'}"]
     lines += [notice.text for notice in history.notices if notice.code == "tabular_privacy"]
-    emit({"metrics": dict(metrics), "notices": notices}, "\n".join(lines), as_json=as_json)
+    lines += [f"privacy of training and evaluation: {history.privacy}"] if history.privacy else []
+    _print_notes(notice for notice in history.notices if notice.code != "tabular_privacy")
+    emit({"metrics": dict(metrics), "notices": notices, "privacy": history.privacy}, "\n".join(lines), as_json=as_json)
 
 
 def _label(scenario: Scenario, case: str) -> str:

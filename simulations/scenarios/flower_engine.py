@@ -14,22 +14,27 @@ from flwr.serverapp.strategy.strategy_utils import sample_nodes
 from flwr.simulation import run_simulation
 
 from ...aggregators.registry import aggregator_for
+from ...algorithms.registry import algorithm_for
 from ...client_sdk.task import Task
+from ...core.conflict import Conflict, raise_conflicts
 from ...core.ray_start import quiet_ray_start
-from ...errors import ConfigError, RoundFailed
+from ...errors import RoundFailed
 from ...modelfile import Model
-from ...plan import Plan, SecureAggregation
+from ...plan import Plan
+from ...planning.resolver import RunSpec
 from ...server.optimizers import build_optimizer
+from ..engines import Runtime, describe_emulation, describe_idle_keys, find_need_for_secure_aggregation
 from ..flower.client import client_app
 from ..flower.grid import InProcessGrid
 from ..flower.records import arrays_of, model_of
 from ..flower.strategy import FoedusStrategy
 from ..flower.telemetry import disable_telemetry
 from ..history import History
-from ..inprocess.cohort import sample_cohort
+from ..inprocess.cohort import make_job, sample_cohort
 from ..inprocess.loop import run_rounds
-from ..notices import attach_notices
-from ..simulation import adapt_plan
+from ..ledger import SimulatedLedger, describe_spent_privacy
+from ..notices import attach_notices, log_warnings
+from ..resolution import resolve_for_tasks, select_sites
 from .settings import Case
 from .sites import build_sites
 
@@ -55,44 +60,26 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     Cohorts, seeds and models are bit-identical to those of the in-process engine. Time is not simulated.
 
     Raises:
-        ConfigError: The plan uses a feature that this engine lacks.
-        RoundFailed: Flower stopped before the run finished. See its log.
+        ConfigError: Submission would refuse the plan, or it uses a feature that this engine lacks.
+        RoundFailed: A round failed, or Flower stopped before the run finished.
     """
     disable_telemetry()
-    plan = case.plan
-    if plan.coordinator != "synchronous" or plan.site_privacy or case.fleet:
-        raise ConfigError(
-            "the Flower engine supports only synchronous rounds, without a [fleet] table or central DP",
-            hint="use --engine inproc",
-        )
-    # With default settings, masks and the committee give the plain result up to quantisation. Other modes and
-    # settings would change the model.
-    is_exact = plan.protection in ("masks", "committee") and plan.secure == SecureAggregation()
-    if plan.protection != "none" and not is_exact:
-        raise ConfigError("the Flower engine does not support secure aggregation", hint='set protection = "none"')
-    if plan.evaluation.protected:
-        raise ConfigError(
-            "the Flower engine does not support evaluation with differential privacy or secure aggregation",
-            hint="use --engine inproc",
-        )
-    if plan.upload_compression or plan.download_compression:
-        raise ConfigError("the Flower engine does not support [compression]", hint="use --engine inproc")
-    if plan.split is not None:
-        raise ConfigError("the Flower engine does not support split learning", hint="use --engine inproc")
     case_json = case.model_dump_json(exclude={"fleet"})
     tasks = _load_tasks(case_json)
-    plan = adapt_plan(plan, tasks)
-    model = next(iter(tasks.values())).initial(plan.seed)
-    if plan.aggregator.buffers == "local" and (model.buffers_B.size or model.counters_C.size):
-        raise ConfigError('the Flower engine does not support aggregator.buffers = "local"', hint="use --engine inproc")
+    model = next(iter(_load_nodes(case_json).values())).initial(case.plan.seed)
+    spec = resolve_for_tasks(case.plan, tasks, model)
+    spec.require_round()
+    plan, tasks = spec.plan, _load_nodes(case_json)
+    raise_conflicts(_list_unsupported(plan, case, model))
+    log_warnings(spec.notices)
     app = _make_client_app(plan, case_json)
     if not on_ray:
-        return _run_on_grid(plan, model, InProcessGrid(app, len(tasks)), len(tasks))
+        return _run_on_grid(spec, tasks, model, InProcessGrid(app, len(tasks)))
     server, histories = ServerApp(), list[History]()
 
     @server.main()
     def main(grid: Grid, _context: Context) -> None:
-        histories.append(_run_on_grid(plan, model, grid, len(tasks)))
+        histories.append(_run_on_grid(spec, tasks, model, grid))
 
     with quiet_ray_start():
         run_simulation(server, app, len(tasks), backend_config=ONE_CORE)
@@ -101,17 +88,44 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     return histories[0]
 
 
+def _list_unsupported(plan: Plan, case: Case, model: Model) -> Iterator[Conflict]:
+    """Yield a conflict for each setting that this engine would ignore."""
+    algorithm, has_buffers = algorithm_for(plan.algorithm), model.buffers_B.size or model.counters_C.size
+    secure = find_need_for_secure_aggregation(plan)
+    settings = {
+        "coordinator": (plan.coordinator != "synchronous", f'coordinator = "{plan.coordinator}"'),
+        "fleet": (case.fleet, "[fleet]"),
+        "over-selection": (plan.cohort.over_selection, "cohort.over_selection"),
+        "central-dp": (plan.site_privacy, "central DP"),
+        "secure-aggregation": (secure, f"secure aggregation that changes the result ({secure})"),
+        "protected-evaluation": (plan.evaluation.protected, "private or masked evaluation"),
+        "compression": (plan.upload_compression or plan.download_compression, "[compression]"),
+        "split-learning": (plan.split, "split learning"),
+        "local-buffers": (plan.aggregator.buffers == "local" and has_buffers, 'aggregator.buffers = "local"'),
+        "algorithm": (
+            algorithm and (algorithm.keeps_state or algorithm.has_server_half()),
+            "an algorithm that keeps state at the sites or the server",
+        ),
+    }
+    for rule, (is_used, label) in settings.items():
+        if is_used:
+            yield Conflict(f"flower/{rule}", f"the Flower engine does not support {label}", "use --engine inproc")
+
+
 def _make_client_app(plan: Plan, case_json: str) -> ClientApp:
     """Create a ClientApp for the case that also reports each node's site name. Ray sends it with every message."""
-    app = client_app(
+    make_app = partial(
+        client_app,
         partial(_get_task, case_json),
         training=plan.training,
-        privacy=plan.example_privacy,
         rounds=plan.rounds,
         seed=plan.seed,
         algorithm=plan.algorithm,
         site=partial(_get_site, case_json),
     )
+    app = ClientApp()
+    app.train()(make_app(privacy=plan.example_privacy))
+    app.evaluate()(make_app())  # an app with DP-SGD refuses exact metrics, which a site with the default policy sends
 
     @app.query()
     def report_site(message: Message, context: Context) -> Message:
@@ -120,16 +134,24 @@ def _make_client_app(plan: Plan, case_json: str) -> ClientApp:
     return app
 
 
-def _run_on_grid(plan: Plan, model: Model, grid: Grid, num_sites: int) -> History:
-    executor = _FlowerExecutor(plan, model, grid, _query_site_names(grid, num_sites))
-    rounds = run_rounds(executor, plan.rounds, plan.evaluation)
-    return attach_notices(plan, History(rounds=rounds, model=model_of(executor.arrays, model.layout)))
+def _run_on_grid(spec: RunSpec, tasks: Mapping[str, Task], model: Model, grid: Grid) -> History:
+    plan = spec.plan
+    executor = _FlowerExecutor(plan, tasks, model, grid)
+    history = History(
+        rounds=run_rounds(executor, plan.rounds, plan.evaluation),
+        model=model_of(executor.arrays, model.layout),
+        notices=(*describe_emulation(plan), *describe_idle_keys(plan, Runtime.IN_PROCESS)),
+        privacy=describe_spent_privacy(plan, executor.ledgers),
+    )
+    return attach_notices(spec, history)
 
 
 class _FlowerExecutor:
     """Round executor that drives ``FoedusStrategy`` with the cohorts that the foedus server would sample."""
 
-    def __init__(self, plan: Plan, model: Model, grid: Grid, names: Mapping[int, str]) -> None:
+    def __init__(self, plan: Plan, tasks: Mapping[str, Task], model: Model, grid: Grid) -> None:
+        names = _query_site_names(grid, len(tasks))
+        self.ledgers = {site: SimulatedLedger(task) for site, task in tasks.items()}
         self.plan, self.grid, self.arrays = plan, grid, arrays_of(model)
         self.nodes = {name: node for node, name in names.items()}
         reference = plan.aggregator.reference
@@ -143,16 +165,27 @@ class _FlowerExecutor:
         )
 
     def train(self, number: int) -> Iterable[Message]:
-        cohort = {self.nodes[site] for site in sample_cohort(self.plan, self.nodes, number)}
+        plan, cohort = self.plan, sample_cohort(self.plan, self.nodes, number)
+        for site in cohort:
+            self.ledgers[site].charge_training(make_job(plan, number, site))
         messages = self.strategy.configure_train(number, self.arrays, ConfigRecord(), self.grid)
-        return list(self.grid.send_and_receive([m for m in messages if m.metadata.dst_node_id in cohort]))
+        nodes = {self.nodes[site] for site in cohort}
+        replies = list(self.grid.send_and_receive([m for m in messages if m.metadata.dst_node_id in nodes]))
+        for reply in replies:
+            if reply.has_error():  # the strategy would go on without the site
+                site = self.strategy.name(reply.metadata.src_node_id)
+                raise RoundFailed(f"site {site} has failed in round {number}: {reply.error.reason}")
+        return replies
 
     def aggregate(self, number: int, replies: Iterable[Message]) -> None:
         arrays, _ = self.strategy.aggregate_train(number, replies)
-        if arrays is not None:
-            self.arrays = arrays
+        if arrays is None:
+            raise RoundFailed(f"the updates of round {number} cannot be aggregated", hint="--engine inproc says why")
+        self.arrays = arrays
 
     def evaluate(self, number: int) -> dict[str, float]:
+        for ledger in self.ledgers.values():
+            ledger.charge_evaluation(self.plan.evaluation, self.plan.rounds)
         messages = self.strategy.configure_evaluate(number, self.arrays, ConfigRecord(), self.grid)
         return dict(self.strategy.aggregate_evaluate(number, self.grid.send_and_receive(messages)) or {})
 
@@ -170,8 +203,14 @@ def _load_tasks(case_json: str) -> Mapping[str, Task]:
     return build_sites(Case.model_validate_json(case_json)).tasks
 
 
+@lru_cache(maxsize=2)
+def _load_nodes(case_json: str) -> Mapping[str, Task]:
+    """Return the tasks of the sites that the plan admits."""
+    return select_sites(Case.model_validate_json(case_json).plan, _load_tasks(case_json))
+
+
 def _get_site(case_json: str, context: Context) -> str:
-    return list(_load_tasks(case_json))[int(context.node_config["partition-id"])]
+    return list(_load_nodes(case_json))[int(context.node_config["partition-id"])]
 
 
 def _get_task(case_json: str, context: Context) -> Task:

@@ -10,7 +10,7 @@ from ...plan import Evaluation
 from ...server.storage.records import Notice
 from ..history import History
 from ..partitions import Holdings
-from ..simulation import run_or_emulate
+from ..simulation import run
 from .settings import UNTIL_TARGET, Case, Scenario
 from .sites import CaseSites, build_sites
 
@@ -52,6 +52,7 @@ class CaseResult:
             "scenario": self.scenario.name,
             "case": self.name,
             "notices": [asdict(notice) for notice in self.notices],
+            "privacy": [history.privacy for history in self.histories],
             "rounds": [[r.to_row("number") for r in h.rounds] for h in self.histories],
         }
 
@@ -69,7 +70,7 @@ def run_case(scenario: Scenario, name: str, engine: Engine = "inproc") -> CaseRe
 
 def _run(case: Case, sites: CaseSites, engine: Engine) -> History:
     if engine in ("inproc", "vectorised"):
-        return run_or_emulate(case.plan, sites.tasks, case.fleet, vectorised=engine == "vectorised")
+        return run(case.plan, sites.tasks, case.fleet, vectorised=engine == "vectorised")
     try:
         from .flower_engine import run_in_flower
     except ModuleNotFoundError as error:

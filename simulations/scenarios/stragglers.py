@@ -12,6 +12,7 @@ from ...client_sdk.task import LocalResult, Task, TrainingJob, dp_sgd_parameters
 from ...modelfile import Model
 from ...plan import Plan
 from ..inprocess.cohort import sample_cohort
+from ..resolution import adapt_plan, select_sites
 from ..task_wrapper import TaskWrapper
 
 
@@ -23,8 +24,12 @@ def add_stragglers(tasks: Mapping[str, Task], plan: Plan, *, share: float, dropp
     """
 
     @cache
+    def resolve_plan() -> Plan:
+        return adapt_plan(plan, tasks)  # the resolver may change the cohort's size
+
+    @cache
     def sample_stragglers(round: int) -> list[str]:
-        cohort = sample_cohort(plan, tasks, round)
+        cohort = sample_cohort(resolve_plan(), select_sites(plan, tasks), round)
         return Random(f"foedus/slow/{plan.seed}/{round}").sample(cohort, int(share * len(cohort)))
 
     def wrap(task: Task) -> Task:

@@ -28,15 +28,18 @@ from ...core.files import disable_fsync, private_folder
 from ...errors import ConfigError, Deadlock, NotFound, ServerUnreachable, TaskFailed
 from ...modelfile import Model, ModelFile, round_sha256, write_model
 from ...plan import Plan
-from ...planning.resolver import prepare_plan
+from ...planning.resolver import RunSpec
 from ...planning.validation import validate_initial_model
 from ...protos.messages import Outcome, Phase, Release, Work
 from ...server.config import Aggregation, ServerConfig, ServerHome
+from ...server.notices import record_notice
 from ...server.rounds.peers import list_merged
 from ...server.storage.bases import scratch_files, split_model
 from ...server.storage.blobs import WrittenFile
 from ...server.storage.records import Run, RunState
 from ...site_state import SiteState
+from ..ledger import describe_spent_privacy
+from ..resolution import resolve_for_tasks
 from .fleet import INSTANT_FLEET, Fleet
 from .loop import LoopClock, VirtualLoop, run_virtually
 from .peer_transport import FEDERATION, PeerNetwork
@@ -103,6 +106,7 @@ class VirtualFederation:
         self.server: VirtualServer | None = None
         self.stints: list[Activity] = []
         self._sites: dict[str, VirtualSite] = {}
+        self._specs: dict[str, RunSpec] = {}
         self._num_runs = 0
         self._background: set[asyncio.Task[None]] = set()
         self._exit_stack = ExitStack()
@@ -140,7 +144,7 @@ class VirtualFederation:
                 await self.server.kill()
 
     def submit(self, plan: Plan, initial: Model | None = None) -> Run:
-        """Validate and start a run, from ``initial`` or the task's initial model. Await it with ``finished``.
+        """Resolve and start a run, from ``initial`` or the task's initial model. Await it with ``finished``.
 
         Raises:
             ConfigError: the plan is invalid or cannot be simulated.
@@ -148,23 +152,28 @@ class VirtualFederation:
         """
         if self.server is None:
             raise ServerUnreachable("the simulated server is down")
-        if plan.protection != "none" or plan.evaluation.protection != "none":
-            raise ConfigError(
-                "simulated sites do not support secure aggregation",
-                hint='set protection = "none" to simulate the same rule on plain updates, or use local_federation',
-            )
-        plan, blobs = prepare_plan(plan), self.server.fed.blobs
         task = next((task for task in self.tasks.values() if task.name == plan.task), None)
         if task is None:
             raise ConfigError(f"no site has a task {plan.task!r}")
+        initial = with_own_base(initial, task) if initial else task.initial(plan.seed)
+        spec = resolve_for_tasks(plan, self.tasks, initial)
+        plan, blobs = spec.plan, self.server.fed.blobs
+        if plan.protection != "none" or plan.evaluation.protection != "none" or plan.split is not None:
+            raise ConfigError(
+                "sites in virtual time do not support secure aggregation or split learning",
+                hint="use foedus.simulate without a fleet",
+            )
         with scratch_files(blobs, "submitted") as path:
-            model = write_model(path, with_own_base(initial, task) if initial else task.initial(plan.seed))
+            model = write_model(path, initial)
             validate_initial_model(plan, path)
             split = split_model(WrittenFile(path, model.digest()))
             base_blobs = split.adopt(blobs)
         self._num_runs += 1
         id = hashlib.sha256(f"foedus/virtual-run/{self.seed}/{self._num_runs}".encode()).hexdigest()[:12]
         run = self.server.fed.runs.create(plan, split.model.sha256, id, base_blobs)
+        self._specs[id] = spec
+        for notice in spec.recorded_notices:
+            record_notice(self.server.fed, id, notice)
         self.server.runs.start(run)
         return run
 
@@ -268,6 +277,7 @@ class VirtualFederation:
         model = replace(model, frozen=dict(model.frozen))  # the server's files do not outlive the simulation
         rounds = tuple(server.fed.rounds.all(run.id))
         states = {name: self._open_state(server, run, name) for name in self._sites} if run.plan.algorithm else {}
+        ledgers = {name: site.get_ledger(run.id) for name, site in self._sites.items()}
         return TimedRun(
             run=run,
             rounds=rounds,
@@ -278,6 +288,8 @@ class VirtualFederation:
             seconds=self._loop.time() - run.created,
             stints=tuple(activity for activity in self.stints if activity.ended >= run.created),
             notices=tuple(server.fed.runs.list_notices(run.id)),
+            privacy=describe_spent_privacy(run.plan, ledgers, (round.account for round in rounds)),
+            spec=self._specs.get(run.id),
         )
 
     def _open_state(self, server: VirtualServer, run: Run, name: str) -> SiteState:

@@ -47,6 +47,7 @@ from ...protos.messages import (
 )
 from ...server.sessions import LiveSession
 from ...site_state import NoSiteState, SiteState
+from ..ledger import SimulatedLedger
 from .fleet import Machine, make_rng
 from .peer_transport import FEDERATION, PeerNetwork
 from .server import VirtualServer
@@ -80,6 +81,7 @@ class VirtualSite:
     spawn: Spawn
     activities: list[Activity]
     models: deque[str] = field(default_factory=lambda: deque(maxlen=MODELS_KEPT), init=False)
+    _ledgers: dict[str, SimulatedLedger] = field(default_factory=dict)
     _online: bool = False
     _server: VirtualServer | None = None
     _session: LiveSession | None = None
@@ -103,6 +105,10 @@ class VirtualSite:
     def states(self) -> StateStore:
         """The site's state between rounds."""
         return StateStore(self.folder / "state")
+
+    def get_ledger(self, run: str) -> SimulatedLedger:
+        """Return the site's privacy ledger for a run."""
+        return self._ledgers.setdefault(run, SimulatedLedger(self.task))
 
     async def run(self) -> None:
         """Alternate between online and offline periods until the site leaves permanently."""
@@ -250,7 +256,7 @@ class VirtualSite:
 
 
 class VirtualWorker(BaseWorker):
-    """The site worker on a simulated machine, without policy, privacy ledger, outbox or secure aggregation."""
+    """The site worker on a simulated machine, without policy, privacy budget, outbox or secure aggregation."""
 
     def __init__(self, site: VirtualSite, peer: Peer) -> None:
         super().__init__(peer)
@@ -322,6 +328,7 @@ class VirtualTrainer:
         site, clock, step_seconds = self.site, ManualClock(self.site.clock.now()), self.site.machine.step_seconds
         training = build_training_job(self.job, site.name, None, lambda steps: clock.advance(steps * step_seconds))
         training = replace(training, clock=clock, state=state or NoSiteState(), broadcast=await self._fetch_broadcast())
+        site.get_ledger(self.job.work.run).charge_training(training)
         trained = await run_task_code(train_model, site.task, model, training)
         result = validate_result(trained, [self.job.assignment.metric])
         await site.spend(self.job.assignment, "train", result.num_steps * step_seconds)
@@ -338,6 +345,7 @@ class VirtualTrainer:
         site, assignment = self.site, self.job.assignment
         async with self.turn():
             settings, parameters = assignment.evaluation_settings, assignment.training.parameters
+            site.get_ledger(assignment.work.run).charge_evaluation(settings, assignment.rounds)
             personal = assignment.algorithm, self.open_state()
             result = await run_task_code(
                 evaluate_task, site.task, model, settings, assignment.rounds, no_check, parameters, *personal
@@ -355,7 +363,7 @@ class VirtualTrainer:
         return broadcast
 
     async def release(self, sha256: str) -> None:
-        """Do nothing: there is no privacy ledger."""
+        """Do nothing: the simulated ledger authorises nothing."""
 
     async def permit(self) -> None:
         """Do nothing: there is no policy."""

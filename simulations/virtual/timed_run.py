@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from ...modelfile import Model
+from ...planning.resolver import RunSpec
 from ...server.storage.records import Notice, Round, Run
 
 ActivityKind = Literal["download", "train", "upload", "evaluate"]
@@ -43,9 +44,11 @@ class TimedRun:
         model_sha256: the model's digest.
         seconds: the virtual time since ``run.created``.
         stints: the sites' activities, in order of completion.
-        notices: the notices that the server recorded during the run.
+        notices: the notices that the server recorded at submission and during the run.
         site_metrics: each site's evaluation metrics, by round.
         personal_models: in a personalised run, each site's final model.
+        privacy: the privacy statement with the ε that was spent, or "" without differential privacy.
+        spec: the resolver's result at submission, with all notices about the plan.
     """
 
     run: Run
@@ -57,6 +60,8 @@ class TimedRun:
     notices: tuple[Notice, ...] = ()
     site_metrics: Mapping[int, Mapping[str, Mapping[str, float]]] = field(default_factory=dict, repr=False)
     personal_models: Mapping[str, Model] = field(default_factory=dict, repr=False)
+    privacy: str = ""
+    spec: RunSpec | None = field(default=None, repr=False)
 
     def reached(self, value: float) -> TimeToTarget | None:
         """Return when the plan's metric first reached ``value``, or None if it never did."""

@@ -53,12 +53,6 @@ async def test_simulation_in_virtual_time_runs_inside_a_loop(tasks):
     assert "secagg_not_simulated" in [notice.code for notice in history.notices]
 
 
-@pytest.mark.parametrize("secure", [{"clip_norm": 0.1}, {"noise": "skellam", "noise_multiplier": 1.0}])
-def test_secure_aggregation_that_changes_the_result_is_not_simulated(tasks, secure):
-    with pytest.raises(ConfigError, match="do not support secure aggregation"):
-        foedus.simulate(tasks, PLAN | {"secure": secure})
-
-
 def test_simulation_refuses_masks_for_two_sites(tasks):
     with pytest.raises(ConfigError, match="sites"):
         foedus.simulate({"a": tasks["a"], "b": tasks["b"]}, PLAN, cohort={"minimum": 2})

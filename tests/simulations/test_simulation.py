@@ -110,9 +110,9 @@ def test_asynchronous_rounds_do_not_wait_for_the_slow() -> None:
         (line(), {}, "task 'line' cannot be split among sites"),
         ({"a": line()}, {"sites": 2}, "already a mapping of per-site tasks"),
         ({"a": line()}, {"aggregator": "mode"}, "there is no aggregator 'mode'"),
-        ({"a": line()}, {"cohort": {"count": 3}}, "a round needs 3 sites, and there are 1"),
+        ({"a": line()}, {"cohort": {"count": 3}}, "the plan needs 3 sites, but there is 1"),
         ({"a": line()}, {"round": 3}, "the simulation: round is not a known key"),
-        ({"a": line()}, {"protection": "masks"}, "protection 'masks'"),
+        ({"a": line()}, {"protection": "masks"}, "the plan needs 3 sites"),
     ],
 )
 def test_what_cannot_be_simulated_is_refused(task: Any, options: dict[str, Any], message: str) -> None:

@@ -6,7 +6,7 @@ import pytest
 from compressed_task import SIZE, count_differing, make, run_top_k, target
 from foedus.plan import Plan
 from foedus.simulations.inprocess.cohort import sample_cohort
-from foedus.simulations.simulation import adapt_plan
+from foedus.simulations.resolution import adapt_plan
 from foedus.simulations.virtual.fleet import INSTANT_FLEET, Fleet, Machine
 
 TASKS = {f"s{index}": make(index) for index in range(4)}

@@ -1,0 +1,75 @@
+"""The privacy loss of simulated sites, composed by the code of a real site's ledger."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from ..client_sdk.isolation.call import NO_CONTROL
+from ..client_sdk.ledger.balance import compute_guarantee, group_private_runs
+from ..client_sdk.ledger.entries import Purpose, Use
+from ..client_sdk.ledger.settings import DatasetSettings
+from ..client_sdk.rounds.task_calls import FingerprintSplit
+from ..client_sdk.task import Task, TrainingJob, dp_sgd_parameters
+from ..core.logs import log_event
+from ..plan import Evaluation, Plan
+from ..privacy.evaluation import calibrate
+from ..privacy.events import Event, NoiselessRelease
+from ..privacy.guarantee import Guarantee
+from ..server.api.privacy import describe_privacy
+
+log = logging.getLogger(__name__)
+
+
+class SimulatedLedger:
+    """The releases of one site in one run. It has no budget, so it refuses none."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._releases: Counter[tuple[Purpose, Event]] = Counter()
+
+    def charge_training(self, job: TrainingJob) -> None:
+        """Record a training job, whether or not its update will count."""
+        parameters = dp_sgd_parameters(self._task, job)
+        self._releases.update(("training", one) for one in (parameters.events if parameters else [NoiselessRelease()]))
+
+    def charge_evaluation(self, evaluation: Evaluation, rounds: int) -> None:
+        """Record an evaluation in a run of ``rounds`` rounds."""
+        self._releases["evaluation", calibrate(evaluation, rounds) if evaluation.privacy else NoiselessRelease()] += 1
+
+    def list_uses(self, plan: Plan) -> tuple[Use, ...]:
+        """Return the releases as a ledger lists them, or nothing if none had noise."""
+        uses = [
+            Use(dataset="", purpose=purpose, federation="", run="", round=0, events=(event,) * count)
+            for (purpose, event), count in self._releases.items()
+        ]
+        if not group_private_runs(uses):
+            return ()
+        split = "disjoint" if self._holds_out_other_records(plan) else ""
+        return tuple(replace(use, split=split) for use in uses)
+
+    def _holds_out_other_records(self, plan: Plan) -> bool:
+        try:
+            return bool(plan.evaluation.every and FingerprintSplit(plan.training).perform(self._task, NO_CONTROL))
+        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+            log_event(log, "split_not_checked", logging.WARNING, error, dataset=self._task.name)
+            return False
+
+
+def describe_spent_privacy(plan: Plan, ledgers: Mapping[str, SimulatedLedger], accounts: Iterable[str] = ()) -> str:
+    """Return the privacy statement of a finished run, as ``Run.privacy`` has it for sites with default policies.
+
+    Args:
+        plan: The resolved plan.
+        ledgers: Each site's ledger.
+        accounts: The site-level privacy account of each round.
+    """
+    uses = {site: found for site, ledger in ledgers.items() if (found := ledger.list_uses(plan))}
+    # The accountant is slow, and many sites have the same releases.
+    composed: dict[tuple[Use, ...], Guarantee] = {
+        one: compute_guarantee(one, DatasetSettings()) for one in set(uses.values())
+    }
+    guarantees = {site: composed[one] for site, one in uses.items()}
+    return describe_privacy(plan.model_dump(mode="json"), list(accounts), guarantees)

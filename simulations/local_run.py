@@ -1,0 +1,112 @@
+"""Simulation by a real run in a local federation, for the plans that need real sites."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from ..algorithms.personalised import find_personal, personalise_all
+from ..client_sdk.algorithm.consent import ORDINARY
+from ..client_sdk.home import SiteHome
+from ..client_sdk.storage.state_store import StateStore
+from ..client_sdk.task import Task
+from ..core.notice import Notice
+from ..errors import NotFound, RoundFailed
+from ..modelfile import Model, ModelFile
+from ..plan import Plan
+from ..protos.v1 import operations_pb2
+from ..server.api.results import Run
+from ..site_state import SiteState
+from .history import History, Round
+from .launch import RunningFederation, local_federation
+
+# The sites take turns to train, so one may make no progress until all the others have finished.
+DEADLINE_SECONDS = 7 * 86_400.0
+PATIENCE_SECONDS = 120.0  # all sites are connected, so a run that waits for more would wait for ever
+RELEASE_SECONDS = 60.0  # longest wait for a site to hear that the run has ended
+POLL_SECONDS = 0.05
+
+_SITE_NAME = re.compile(r"(?!server$)[a-z0-9][a-z0-9._-]{0,62}")
+
+
+def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> History:
+    """Run a resolved plan with a real server, and the given sites in threads. They have default policies.
+
+    Raises:
+        RoundFailed: The run failed. The error of a task is in this process's log.
+    """
+    sites = _name_members(tasks)
+    policy = {"algorithms": [ORDINARY, plan.algorithm.name]} if plan.algorithm else None  # some need consent
+    with local_federation({member: tasks[site] for member, site in sites.items()}, policy=policy) as federation:
+        client = federation.client
+        submitted = client.submit(_remove_time_limits(plan), initial)
+        try:
+            run = client.wait(submitted)
+        except RoundFailed:
+            raise RoundFailed(f"the simulated run has failed: {client.status(submitted).reason}") from None
+        path = client.fetch(run, path=federation.folder / "last.safetensors").path
+        model = replace(ModelFile.open(path).read(), frozen=initial.frozen)  # the files do not outlive the federation
+        personal = sites if find_personal(plan.algorithm) else {}
+        states = {site: _open_state(federation, member, run.id) for member, site in personal.items()}
+        return History(
+            rounds=_read_rounds(federation, run, sites),
+            model=model,
+            notices=tuple(Notice(**vars(notice)) for notice in run.notices),
+            personal_models=personalise_all(plan, model, states),
+            privacy=run.privacy,
+        )
+
+
+def _name_members(sites: Collection[str]) -> dict[str, str]:
+    """Map a valid member name to each site. A simulated site can have any name, such as "St Mary's"."""
+    members = {}
+    for number, site in enumerate(sites, 1):
+        member = site if _SITE_NAME.fullmatch(site) else f"site-{number}"
+        while member != site and member in sites:
+            member += "-renamed"
+        members[member] = site
+    return members
+
+
+def _remove_time_limits(plan: Plan) -> Plan:
+    """Return a plan in which no site is late, and which fails at once if a task does."""
+    limits = {"deadline_seconds": DEADLINE_SECONDS, "round_seconds": None, "patience_seconds": PATIENCE_SECONDS}
+    cohort = plan.cohort.model_copy(update={**limits, "sites": (), "exclude": ()})  # only admitted sites are enrolled
+    return plan.model_copy(update={"cohort": cohort, "retry_seconds": 0.0})
+
+
+def _read_rounds(federation: RunningFederation, run: Run, sites: Mapping[str, str]) -> tuple[Round, ...]:
+    curves = federation.client.call(lambda stub: stub.ShowCurves(operations_pb2.CurvesRequest(run=run.id)))
+    traffic = {point.round: point.traffic for point in curves.points}
+    rounds, up, down = [], 0, 0
+    for round in run.rounds:
+        if round.number in traffic:  # in a long run, one point stands for several rounds
+            up += curves.stride * traffic[round.number].upload_bytes
+            down += curves.stride * traffic[round.number].download_bytes
+        if round.complete:
+            reports = [part for part in round.participations if part.phase == "evaluate" and part.metrics]
+            rounds.append(
+                Round(
+                    number=round.number,
+                    num_bytes=up + down,
+                    upload_bytes=up,
+                    metrics=round.evaluation_metrics,
+                    site_metrics={sites[part.site]: part.metrics for part in reports},
+                )
+            )
+    return tuple(rounds)
+
+
+def _open_state(federation: RunningFederation, member: str, run: str) -> SiteState:
+    """Return a site's final state. The site learns from the end of the run whether its last update has counted."""
+    store, deadline = StateStore(SiteHome(federation.folder / member).state), time.monotonic() + RELEASE_SECONDS
+    while (store.folder / run).exists() and not store.has_ended(run):
+        if time.monotonic() > deadline:
+            raise RoundFailed(f"site {member} has not heard that the simulated run has ended")
+        time.sleep(POLL_SECONDS)
+    try:
+        return store.open_counted(run)
+    except NotFound:
+        return SiteState()

@@ -1,0 +1,46 @@
+"""Each site's task, from the arguments ``task`` and ``sites`` of ``simulate`` and ``local_federation``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from ..client_sdk.task import Task
+from ..errors import ConfigError
+from .partitions import iid
+from .partitions.partitioners import Indices, name_sites
+
+
+def assign_tasks(
+    task: Task | Mapping[str, Task], sites: int | Sequence[Indices] | Mapping[str, Indices] | None, seed: int
+) -> Mapping[str, Task]:
+    """Return each site's task by name, for the arguments ``task`` and ``sites`` of ``simulate``."""
+    require_sites(task, sites)
+    tasks = task if isinstance(task, Mapping) else _partition_task(task, sites, seed)
+    require_sites(tasks, None)
+    return tasks
+
+
+def require_sites(task: Task | Mapping[str, Task], sites: object) -> None:
+    """Raise ConfigError if ``task`` is a mapping that is empty, or that comes together with ``sites``."""
+    if isinstance(task, Mapping) and sites is not None:
+        raise ConfigError("task is already a mapping of per-site tasks: omit the sites argument")
+    if isinstance(task, Mapping) and not task:
+        raise ConfigError("there are no sites to simulate, expected 1 or more")
+
+
+def _partition_task(
+    task: Any, sites: int | Sequence[Indices] | Mapping[str, Indices] | None, seed: int
+) -> Mapping[str, Task]:
+    if sites is None or not hasattr(task, "train_data"):
+        raise ConfigError(
+            f"task {task.name!r} cannot be split among sites",
+            hint="pass a TorchTask together with sites=N, or a mapping from site names to tasks",
+        )
+    from .task_split import count_examples, split_task
+
+    if isinstance(sites, int):
+        sites = iid(count_examples(task), sites, np.random.default_rng(seed))
+    return split_task(task, sites if isinstance(sites, Mapping) else name_sites(sites))
