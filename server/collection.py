@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ..core.clock import Clock
-from ..plan import DEFAULT_STRAGGLER_FACTOR, Cohort
+from ..plan import DEFAULT_STRAGGLER_FACTOR, Cohort, Plan
 from ..protos.messages import Delivery, Evaluation, Work
 
 LENIENCE = 10  # multiplies the stragglers' time where the plan has not chosen to go on without them
@@ -69,14 +69,14 @@ def limit_stragglers(cohort: Cohort, count: int, started: float, lenience: float
     return [StragglerLimit(count, lenience * cohort.straggler_factor, cohort.deadline_seconds, started)]
 
 
-def choose_lenience(cohort: Cohort) -> float:
-    """Return the factor for the stragglers' time to train.
+def choose_lenience(plan: Plan) -> float:
+    """Return the factor for the stragglers' time to train and evaluate.
 
-    A default quorum can be below the cohort size, as in committee rounds. It guards against a site that never
-    finishes, and should not cost the largest site its place.
+    The default quorum of a synchronous round can be below the cohort size, as in committee rounds. It guards against
+    a site that never finishes, and should not cost the largest site its place.
     """
-    is_default = cohort.quorum is None and cohort.straggler_factor == DEFAULT_STRAGGLER_FACTOR
-    return LENIENCE if is_default else 1.0
+    is_default = plan.cohort.quorum is None and plan.cohort.straggler_factor == DEFAULT_STRAGGLER_FACTOR
+    return LENIENCE if is_default and plan.coordinator == "synchronous" else 1.0
 
 
 def apply_limits(limits: Iterable[StragglerLimit], num_responses: int, ends: float, now: float) -> float:

@@ -128,8 +128,7 @@ def _assign_idle_sites(
     if len(collection.accepted) >= collection.target:
         return  # a newer model is about to be committed
     training, now = collection.open_sites, fed.clock.monotonic()
-    others = {*list_available(fed, run, round.number)}.intersection(fed.available_to(run)) - training
-    others -= collection.accepted
+    others = {*list_available(fed, run, round.number)} - training - collection.accepted
     idle = {site for site in others if site not in last_assignments or last_assignments[site].round < round.number}
     if not idle:
         return

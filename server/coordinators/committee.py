@@ -62,7 +62,7 @@ async def collect_contributions(
         QuorumNotMet: This attempt or the committee failed, and no retry is left.
         RoundFailed: Continuing could expose an update; see ``repeated_starts``.
     """
-    if outdated := describe_outdated(fed, fed.available(run.plan.task)):
+    if outdated := describe_outdated(fed, fed.available_to(run)):
         record_notice(fed, run.id, Notice("committee_outdated_sites", f"Some sites are {outdated}."), round.number)
     if fed.committee.find(run.id, round.number) is None:
         await wait_for_sites(fed, run, round.number, lambda: describe_missing_committee(fed))

@@ -19,11 +19,12 @@ from ...privacy.secagg.protocol.share_sizes import is_out_of_band
 from ...privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from ...privacy.secagg.server.state_machine import MaskingServer
 from ...protos.messages import Outcome, Phase, Release, Work
-from ..collection import CollectionDecision, CollectionState, limit_stragglers
+from ..collection import CollectionDecision, CollectionState, choose_lenience, limit_stragglers
 from ..federation import Federation
 from ..rounds.assignments import build_assignment
 from ..rounds.buffer import weigh_by_staleness
 from ..rounds.contributions import is_outdated
+from ..rounds.membership import drop_backing_off
 from ..rounds.responses import find_start
 from ..rounds.retries import fail_attempt, retry_attempt
 from ..rounds.secagg_phases import collect_phase, run_phases
@@ -146,8 +147,13 @@ def abort_after_unmasking(
 
 
 def list_available(fed: Federation, run: Run, number: int) -> list[str]:
-    """Return the connected sites that are eligible for round ``number``."""
-    available = fed.available(run.plan.task)
+    """Return the eligible sites that may be given work in round ``number``, because they are not backing off."""
+    return drop_backing_off(fed, run, number, list_eligible(fed, run, number))
+
+
+def list_eligible(fed: Federation, run: Run, number: int) -> list[str]:
+    """Return the run's connected sites whose updates round ``number`` can use."""
+    available = fed.available_to(run)
     if run.plan.protection == "none":
         return available
     eligible = filter_eligible(fed, run, available, find_exclusions(fed, run, number))
@@ -233,6 +239,7 @@ async def _wait_for_phase(
         is_out_of_band(session.descriptor) and session.state.phase in (SumPhase.PRODUCTS, SumPhase.SUMS)
     )
     started = find_start(fed, round.started, resumed=trains and bool(session.masked))
+    count, lenience = (max(required, round.quorum), choose_lenience(run.plan)) if trains else (required, 1.0)
     decision = await collect_phase(
         fed,
         work,
@@ -242,7 +249,7 @@ async def _wait_for_phase(
         seconds=cohort.round_seconds or float("inf") if extends else cohort.deadline_seconds,
         enough=_count_sufficient_uploads(round, session) if trains else None,
         required=0 if run.plan.limits_attempts or is_past_upload(session) else required,
-        limits=limit_stragglers(cohort, max(required, round.quorum) if trains else required, started),
+        limits=limit_stragglers(cohort, count, started, lenience),
     )
     require_no_repeat_refused(fed, round)
     return decision

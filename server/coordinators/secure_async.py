@@ -17,7 +17,7 @@ from ..rounds.buffer import check_staleness, list_buffered, make_training_work
 from ..storage.records import Participation, Round, Run, Verdict
 from .asynchronous import cancel_training, gather_updates
 from .committee import collect_contributions
-from .secure import collect_masked_updates, list_available
+from .secure import collect_masked_updates, list_eligible
 
 
 async def aggregate_ready_sites(fed: Federation, run: Run, round: Round) -> Round:
@@ -59,7 +59,7 @@ async def _wait_for_ready(fed: Federation, run: Run, round: Round) -> Round:
     """Wait until enough sites are ready and connected. Return the round, with a reason if the attempt failed."""
     assert run.plan.buffer is not None  # noqa: S101  (the plan of an asynchronous run)
     while True:
-        connected, eligible = set(fed.available(run.plan.task)), set(list_available(fed, run, round.number))
+        connected, eligible = set(fed.available(run.plan.task)), set(list_eligible(fed, run, round.number))
         for number, part in list_buffered(fed, run):
             if part.site not in connected:  # it reports ready again when it reconnects
                 fed.rounds.ask_again(make_training_work(run, number), part.site)
@@ -69,5 +69,5 @@ async def _wait_for_ready(fed: Federation, run: Run, round: Round) -> Round:
                 cancel_training(fed, run, [(number, part)], "the site is excluded from this round's secure aggregation")
         round = await gather_updates(fed, run, round)
         ready = {part.site for _, part in list_buffered(fed, run)}
-        if round.reason or ready <= {*list_available(fed, run, round.number)}:
+        if round.reason or ready <= {*list_eligible(fed, run, round.number)}:
             return round

@@ -78,10 +78,10 @@ def find_start(fed: Federation, unix_seconds: float, *, resumed: bool) -> float:
 def _choose_limits(
     fed: Federation, run: Run, round: Round, work: Work, num_asked: int, *, resumed: bool
 ) -> list[StragglerLimit]:
-    cohort, half = run.plan.cohort, count_half(num_asked)
+    cohort, half, lenience = run.plan.cohort, count_half(num_asked), choose_lenience(run.plan)
     if work.phase is Phase.TRAIN:  # a Poisson sample has no quorum
         started = find_start(fed, round.started, resumed=resumed)
-        return limit_stragglers(cohort, round.quorum or half, started, choose_lenience(cohort) if round.quorum else 1)
+        return limit_stragglers(cohort, round.quorum or half, started, lenience if round.quorum else 1)
     if run.plan.buffer is not None and (newest := fed.rounds.last(run.id)) and newest.state is RoundState.COLLECTING:
         return []  # a background evaluation holds up nothing
     # Evaluation and gossip mixing can finish without the quorum, so they are limited even if it never responds.
@@ -89,4 +89,4 @@ def _choose_limits(
     lenient = limit_stragglers(cohort, half, started, LENIENCE)
     if run.plan.buffer is not None and cohort.quorum is None:  # its sites are expected to differ widely in speed
         return lenient
-    return lenient + limit_stragglers(cohort, max(round.quorum, half), started)
+    return lenient + limit_stragglers(cohort, max(round.quorum, half), started, lenience)

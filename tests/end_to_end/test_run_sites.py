@@ -8,10 +8,11 @@ from contextlib import AsyncExitStack
 import committee_task
 import numpy as np
 import pytest
-from committee_federation import consortium, make_plan
+from committee_federation import SkippingClock, consortium, make_plan
 from foedus.client_sdk.site import Site
 from foedus.committee.protocol.descriptor import Stage
 from foedus.errors import ConfigError
+from foedus.protos.messages import Phase, Work
 from loopback import plan, typed
 from real_sites import serving
 from secure_trial import secure_trial
@@ -109,6 +110,43 @@ async def test_excluded_site_neither_trains_nor_evaluates(trial):
         shown, value = await finish(trial, run)
     assert (value, shown.reason) == (pytest.approx(2), "")
     assert {part.site for part in shown.rounds[0].participations} == {"site-0", "site-1", "site-2"}
+
+
+@pytest.mark.slow
+async def test_excluded_site_is_no_reason_to_abandon_a_masking_session(trial):
+    homes = await trial.enrol(1.0, 2.0, 3.0, 10.0)
+    (broken := homes[2].path / "trained").mkdir()
+    trial.sign()
+    async with serving(trial.local, *homes):
+        run = await trial.submit(plan(cohort=THREE | {"exclude": ["site-3"]}, max_failed_rounds=3, **MASKS))
+        await trial.until(lambda: "waiting for site-2" in trial.local.fed.runs.find(run).reason, "the wait")
+        broken.rmdir()
+        _, value = await finish(trial, run)
+    assert (value, trial.attempt(run)) == (pytest.approx(2), 1)
+
+
+@pytest.mark.slow
+async def test_masked_round_waits_for_a_slow_latecomer(tmp_path):
+    clock = SkippingClock()
+    async with secure_trial(tmp_path, clock=clock) as trial, AsyncExitStack() as stack:
+        fed, (*first, late) = trial.local.fed, await trial.enrol(*[2.0] * 7, 10.0)
+        trial.sign()
+        trial.hold(*first, late)
+        await stack.enter_async_context(serving(trial.local, *first))
+        run = await trial.submit(plan(rounds=2, cohort={"minimum": 7}, evaluation={"every": 0}, **MASKS))
+        await trial.until(lambda: trial.verdicts(run), "round 1")
+        stack.push_async_callback(cancel, asyncio.create_task(Site.from_home(late.path, isolate=False).serve()))
+        await trial.until(lambda: fed.sessions.get("site-7"), "the latecomer")
+        trial.let_go(*first)
+        await trial.until(lambda: [*trial.verdicts(run, 2).values()].count("accepted") == 7, "the other updates")
+        for _ in range(30):  # 50 minutes
+            await asyncio.sleep(0.01)
+            fed.collector.keep_alive("site-7")  # as its progress reports would
+            clock.skipped += 100
+            fed.collector.wake(Work(run, 2, Phase.TRAIN))
+        trial.let_go(late)
+        _, value = await finish(trial, run)
+        assert (value, trial.attempt(run, 2)) == (pytest.approx(2 + 3), 1)
 
 
 @pytest.mark.slow

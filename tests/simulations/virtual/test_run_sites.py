@@ -16,7 +16,7 @@ from foedus.server.storage.run_sites import add_site, remove_site
 from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import Fleet, Machine
 from foedus.simulations.virtual.loop import run_virtually
-from pulls import pulling
+from pulls import pulling, pulls
 
 STEPS = {"anna": 1.0, "bert": 2.0, "carl": 3.0, "dora": 10.0}  # what each site adds to the model
 COORDINATORS = {
@@ -169,6 +169,26 @@ def test_latecomer_that_never_finishes_is_asked_less_and_less():
     study.run(9, offline=["dora"], cohort=Cohort(minimum=3, round_seconds=30))
     assert study.trained["dora"] == [2, 3, 5, 9]
     assert (study.value, study.records["dora"].num_missed) == (9 * 2.0, 9)
+
+
+@pytest.mark.slow
+def test_asynchronous_latecomer_that_never_finishes_backs_off():
+    study = Study(dora=Machine(1e5, away_seconds=5))
+    study.run(16, offline=["dora"], cohort=THREE, coordinator="asynchronous", buffer=Buffer(size=3, max_staleness=0))
+    assert max(np.diff(study.trained["dora"])) >= 4
+    assert study.value == pytest.approx(16 * 2.0)
+
+
+def test_slow_site_outside_a_default_quorum_gets_time_to_evaluate():
+    async def main():
+        fleet = Fleet(Machine(10.0), named={"site-003": Machine(3000.0, away_seconds=5)})
+        async with VirtualFederation(pulls(4), fleet) as federation:
+            federation.kill("site-003")
+            await asyncio.sleep(1)
+            return await federation.finished(federation.submit(pulling(1, steps=1, evaluated=1, cohort=THREE)).id)
+
+    (round,) = run_virtually(main()).rounds
+    assert round.evaluation_metrics["loss"] == pytest.approx(np.mean((np.arange(4) - 0.1) ** 2))
 
 
 def test_site_whose_budget_ends_leaves_the_others_to_finish():
