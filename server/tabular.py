@@ -95,7 +95,7 @@ async def submit_tabular(
 
 def _read_names(plan: TabularPlan) -> Cohort:
     """Return cohort settings with only the plan's ``sites`` and ``exclude``."""
-    names = {key: plan.cohort[key] for key in ("sites", "exclude") if key in plan.cohort}
+    names = {key: value for key, value in plan.cohort.items() if key in ("sites", "exclude")}
     return validate(Cohort, names, f"[cohort] of the plan {plan.name!r}")
 
 

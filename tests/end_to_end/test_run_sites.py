@@ -12,6 +12,7 @@ from committee_federation import SkippingClock, consortium, make_plan
 from foedus.client_sdk.site import Site
 from foedus.committee.protocol.descriptor import Stage
 from foedus.errors import ConfigError
+from foedus.plan import Plan
 from foedus.protos.messages import Phase, Work
 from loopback import plan, typed
 from real_sites import serving
@@ -118,7 +119,9 @@ async def test_excluded_site_is_no_reason_to_abandon_a_masking_session(trial):
     (broken := homes[2].path / "trained").mkdir()
     trial.sign()
     async with serving(trial.local, *homes):
-        run = await trial.submit(plan(cohort=THREE | {"exclude": ["site-3"]}, max_failed_rounds=3, **MASKS))
+        settings = plan(cohort=THREE | {"exclude": ["site-3"]}, **MASKS).model_dump(exclude_unset=True)
+        del settings["max_failed_rounds"]  # with it, a session never waits
+        run = await trial.submit(Plan.model_validate(settings))
         await trial.until(lambda: "waiting for site-2" in trial.local.fed.runs.find(run).reason, "the wait")
         broken.rmdir()
         _, value = await finish(trial, run)
