@@ -1,4 +1,7 @@
-"""Run every command that has ``--json`` and print the keys and value types of its output. Run it in an empty folder."""
+"""Run every command that has ``--json`` and print the keys and value types of its output.
+
+Usage: ``python describe_json.py RELEASE``, in an empty folder. It runs the commands that this release has.
+"""
 
 import json
 import subprocess
@@ -8,7 +11,8 @@ from pathlib import Path
 
 import click
 from foedus.cli import root
-from release_federation import GOSSIP, MASKS, TASK, Federation
+from release_federation import COMMITTEE, GOSSIP, INTERRUPTED, MASKS, TASK, Federation
+from services import Postgres
 
 HEART = "foedus.examples.heart.task:task_for"
 DP_SGD = 'privacy = { unit = "example", noise_multiplier = 2.0 }'
@@ -75,6 +79,42 @@ def run_torch_commands(federation):
     federation.json("simulate", "fed-heart", "--case", "FedAvg", "--set", "plan.rounds=1")
 
 
+def run_commands_of_0_2(federation):
+    federation.json("new", "project")
+    for settings in ("", MASKS, COMMITTEE):
+        Path("check.toml").write_text(f'name = "c"\ntask = "c"\nrounds = 1\ntraining = {{ steps = 1 }}\n{settings}')
+        federation.json("plan", "check", "check.toml", "--sites", 6, "--values", 1000)
+    for plan in INTERRUPTED.values():
+        run = federation.finish(federation.submit_plan(**plan, sites=5, rounds=1)).id
+        federation.json("run", "show", run)
+    federation.json("run", "extend", run, "--rounds", 1)
+    federation.finish(run)
+    federation.json("run", "export", run, "--csv", "metrics.csv")
+    federation.json("run", "delete", run, "--yes")
+    for index in range(5):
+        federation.add_table(index)
+        federation.terminate(f"site-{index}")
+        federation.start(index)
+    federation.json("run", "show", run := federation.finish(federation.submit_tabular()).id)
+    federation.json("site", "model", run, "--out", "tabular.safetensors", "--home", "site-1")
+    federation.json("site", "predict", "site-1/costs.csv", "--model", "tabular.safetensors", "--home", "site-1")
+    for command in ("ls", "show", "remove costs"):
+        federation.json("site", "data", *command.split(), "--home", "site-1")
+    with Path("site-1/toy.py").open("a") as file:
+        file.write("# edited\n")
+    federation.json("site", "approve", "toy", "--yes", "--home", "site-1")
+    federation.json("site", "pin-roster-key", Path("site-1/roster-key.pub").read_text().strip(), "--home", "site-1")
+    federation.json("server", "backup", "backup.tar", "server")
+    federation.json("server", "restore", "backup.tar", "restored")
+    with Postgres() as postgres:
+        federation.json("server", "migrate", "restored", "--database", postgres.create_database())
+    command = [sys.executable, "-m", "foedus", "dashboard", "--json", "--operator", federation.operator]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as dashboard:
+        line = dashboard.stdout.readline()
+        dashboard.terminate()
+    add_keys("foedus dashboard $", json.loads(line))
+
+
 def run_administration_commands(federation):
     for command in ("site status", "site doctor", "ledger show", "ledger export", "ledger verify"):
         for home in ("site-0", "site-5"):
@@ -97,13 +137,18 @@ def run_administration_commands(federation):
 
 
 if __name__ == "__main__":
+    is_from_0_2 = sys.argv[1] != "0.1.0"
     with RecordingFederation(Path.cwd()) as federation:
         federation.start_server()
         for index in range(5):
             federation.enrol(index)
         federation.json("roster", "sign", "--yes")
         run_training_commands(federation)
+        if is_from_0_2:
+            run_commands_of_0_2(federation)
         run_torch_commands(federation)
+        if is_from_0_2:
+            federation.json("task", "export", HEART, "heart", "exported", "--with", "hospital=cleveland")
         run_administration_commands(federation)
     failed = subprocess.run([sys.executable, "-m", "foedus", "run", "ls", "--json"], capture_output=True)
     add_keys("error $", json.loads(failed.stdout))

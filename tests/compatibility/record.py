@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from release import RELEASES
+from release import RELEASES, V0_1
 
 HERE = Path(__file__).resolve().parent
 BUNDLED_TASKS = (
@@ -45,11 +45,12 @@ def record_task_digests(release, code, folder):
 
 
 def record_json(release, code, folder):
-    release.write_snapshot("json", json.loads(code.python(HERE / "describe_json.py", cwd=folder)))
+    release.write_snapshot("json", json.loads(code.python(HERE / "describe_json.py", release.name, cwd=folder)))
 
 
 def record_homes(release, code, folder):
-    code.python(HERE / "write_homes.py", release.recorded / "homes.tar.xz", cwd=folder)
+    script = "write_homes.py" if release is V0_1 else "write_interrupted_runs.py"
+    code.python(HERE / script, release.recorded / "homes.tar.xz", cwd=folder)
 
 
 PARTS = {

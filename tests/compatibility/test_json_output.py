@@ -4,20 +4,25 @@ import json
 from pathlib import Path
 
 import pytest
-from release import CURRENT, V0_1
+from release import CURRENT, V0_1, each_release
+from services import find_program
 
 
-def test_snapshot_covers_every_command_with_json_flag():
-    commands = {item.removesuffix(" --json") for item in V0_1.read_snapshot("cli") if item.endswith(" --json")}
-    assert {item.partition(" $")[0] for item in V0_1.read_snapshot("json")} == commands | {"error"}
+@each_release
+def test_snapshot_covers_every_command_with_json_flag(release):
+    commands = {item.removesuffix(" --json") for item in release.read_snapshot("cli") if item.endswith(" --json")}
+    assert {item.partition(" $")[0] for item in release.read_snapshot("json")} == commands | {"error"}
 
 
 @pytest.mark.slow
-def test_released_keys_are_still_printed(tmp_path):
-    current = json.loads(CURRENT.python(Path(__file__).with_name("describe_json.py"), cwd=tmp_path))
+@each_release
+def test_released_keys_are_still_printed(tmp_path, release):
+    if release is not V0_1:
+        find_program("initdb")  # for `server migrate`
+    current = json.loads(CURRENT.python(Path(__file__).with_name("describe_json.py"), release.name, cwd=tmp_path))
     broken = [
         f"{key}: was {types or 'null'}, is {current.get(key, 'missing') or 'null'}"
-        for key, types in V0_1.read_snapshot("json").items()
+        for key, types in release.read_snapshot("json").items()
         if key not in current or not set(types.split()) <= set(current[key].split())
     ]
     assert not broken, "\n".join(broken)

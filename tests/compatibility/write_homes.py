@@ -14,22 +14,16 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+from clock_in_2020 import START_OF_2020, set_clock_back
 from foedus.cli import main
-from foedus.clock import SystemClock
 from foedus.privacy import anonymous
 from foedus.server import init
 from foedus.server.store import Store
 from foedus.simulations import local
 from release_federation import MASKS, Federation, invoke
 
-START_OF_2020 = 1_577_836_800
 CERTIFICATE_SECONDS = 200 * 365 * 86_400
 MASKED_UPDATES = "SELECT COUNT(*) FROM secure_messages WHERE round = 2 AND hex(substr(message, 1, 1)) = '07'"
-
-
-def set_clock_back():
-    offset = float(os.environ.setdefault("CLOCK_OFFSET", str(time.time() - START_OF_2020)))
-    SystemClock.now = lambda self: time.time() - offset
 
 
 def kill_server_after_two_masked_updates():

@@ -25,10 +25,11 @@ class Version:
         folders = filter(None, (self.path, Path(__file__).parent, os.environ.get("PYTHONPATH")))
         return inherited | {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(map(str, folders))}
 
-    def python(self, *arguments, cwd=None):
+    def python(self, *arguments, cwd=None, env=None):
         """Run the interpreter and return its standard output."""
         command = [sys.executable, *map(str, arguments)]
-        done = subprocess.run(command, env=self.environment, cwd=cwd, capture_output=True, text=True, check=False)
+        env = self.environment | (env or {})
+        done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

@@ -3,6 +3,7 @@
 This module also runs under the release, so it uses only the released command line and Python API.
 """
 
+import csv
 import json
 import shutil
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
-from release import CURRENT
+from release import CURRENT, Version
 
 TASK = Path(__file__).with_name("release_task.py")
 QUERY = """
@@ -25,6 +26,17 @@ questions = [
 """
 MASKS = 'protection = "masks"'
 GOSSIP = 'coordinator = "gossip"\ngossip = { topology = "ring" }'
+COMMITTEE = 'protection = "committee"\naggregator = { name = "trimmed-mean", f = 1 }'
+SCAFFOLD = {
+    "settings": 'algorithm = { name = "scaffold" }',
+    "training": "steps = 4, learning_rate = 0.05, momentum = 0",
+}
+INTERRUPTED = {"committee": {"settings": COMMITTEE, "seed": 9}, "scaffold": SCAFFOLD | {"seed": 1}}  # recorded runs
+TABULAR = """
+name = "costs"
+tabular = { target = "cost", features = ["days", "ward"], model = "linear" }
+privacy = { target_epsilon = 3.0 }
+"""
 
 
 def invoke(*arguments, env=None):
@@ -34,21 +46,46 @@ def invoke(*arguments, env=None):
     return result.stdout
 
 
+def list_targets(index_N):
+    return np.stack([index_N / 10, index_N**2 / 100, np.full(len(index_N), -0.5)], axis=1)
+
+
 def reference_model(indices, *, rounds, seed, weighted=True):
     """Compute FedAvg on the task in closed form."""
     index_N = np.array(indices)
-    target_ND = np.stack([index_N / 10, index_N**2 / 100, np.full(len(index_N), -0.5)], axis=1)
-    target_D = np.average(target_ND, axis=0, weights=index_N + 1 if weighted else None)
+    target_D = np.average(list_targets(index_N), axis=0, weights=index_N + 1 if weighted else None)
     return target_D + (seed / 10 - target_D) / 2**rounds
+
+
+def reference_committee(*, rounds, seed):
+    """Compute ``COMMITTEE`` on five sites. Their targets ascend, so the rule drops the first and the last."""
+    return reference_model([1, 2, 3], rounds=rounds, seed=seed, weighted=False)
+
+
+def reference_scaffold(*, rounds, seed, steps=4, rate=0.05):
+    """Compute ``SCAFFOLD`` on five sites by option II of the paper, with sites weighted by their examples."""
+    index_N = np.arange(5)
+    w_D, control_ND = np.full(3, seed / 10), np.zeros((5, 3))
+    for _ in range(rounds):
+        control_D, local_ND = np.average(control_ND, axis=0, weights=index_N + 1), np.tile(w_D, (5, 1))
+        for _ in range(steps):
+            local_ND -= rate * ((index_N[:, None] + 1) * (local_ND - list_targets(index_N)) - control_ND + control_D)
+        control_ND += (w_D - local_ND) / (steps * rate) - control_D
+        w_D = np.average(local_ND, axis=0, weights=index_N + 1)
+    return w_D
 
 
 @dataclass
 class Federation(LocalFederation):
     """A local federation of sites named ``site-0``, ``site-1`` and so on."""
 
+    operator_version: Version = CURRENT  # runs the commands
+
     def invoke(self, *arguments):
         env = {"FOEDUS_OPERATOR": str(self.operator), "FOEDUS_ROSTER_KEY": str(self.roster_key)}
-        return invoke(*arguments, env=env)
+        if self.operator_version is CURRENT:
+            return invoke(*arguments, env=env)
+        return self.operator_version.python("-m", "foedus", *arguments, cwd=self.folder, env=env)
 
     def json(self, *arguments):
         return json.loads(self.invoke(*arguments, "--json").splitlines()[-1])["data"]
@@ -71,19 +108,55 @@ class Federation(LocalFederation):
         config.write_text(config.read_text().replace(entry, "toy.py:task_for"))  # the home can now be moved
         with (home / "policy.toml").open("a") as policy:
             policy.write('\n[peers]\n"*" = "any"\n')
-        self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": ["age"]})
+        columns = ["age", "days", "ward", "cost"]  # also those of ``add_table``
+        self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": columns})
+
+    def add_table(self, index, version=CURRENT):
+        """Register a table in which ``cost`` is 100 + 2 ``days``, plus 30 in the ward "surgery"."""
+        home = self.home(index)
+        rows = [(20 + (7 * row + index) % 60, ("medicine", "surgery")[row % 3 == 0]) for row in range(400)]
+        lines = (f"{days},{ward},{100 + 2 * days + 30 * (ward == 'surgery')}\n" for days, ward in rows)
+        (home / "costs.csv").write_text("days,ward,cost\n" + "".join(lines))
+        add = (
+            "site",
+            "data",
+            "add",
+            (home / "costs.csv").resolve(),
+            "--columns",
+            "days,ward,cost",
+            "--home",
+            home.resolve(),
+        )
+        if version is CURRENT:
+            self.json(*add)
+        else:
+            version.python("-m", "foedus", *add, cwd=home)
+        for path in home.glob("*.toml"):  # the home can now be moved
+            path.write_text(path.read_text().replace(f"{home.resolve()}/", ""))
+
+    def submit_tabular(self, rounds=3):
+        (plan := self.folder / "tabular.toml").write_text(f"rounds = {rounds}{TABULAR}")
+        return self.json("run", "submit", plan)["id"]
+
+    def predict(self, run):
+        """Fetch a tabular run's model at the first site, and return its predictions for the first ten rows."""
+        home, model, out = self.home(0), self.folder / "tabular.safetensors", self.folder / "predictions.csv"
+        self.json("site", "model", run, "--out", model, "--home", home)
+        self.json("site", "predict", home / "costs.csv", "--model", model, "--out", out, "--home", home)
+        with out.open(encoding="utf-8-sig") as file:
+            return [float(row["predicted_cost"]) for row in csv.DictReader(file)][:10]
 
     def start(self, index, version=CURRENT):
         self.environment = version.environment
         self.start_site(self.home(index).name)
         self.environment = {}
 
-    def submit_plan(self, settings="", *, sites, rounds, seed):
+    def submit_plan(self, settings="", *, sites, rounds, seed, training="steps = 1"):
         """Submit a run that needs every site. Masked runs need distinct seeds: a site trains once per model."""
         self.json("task", "init", f"{TASK}:task_for", self.folder / "initial", "--with", "index=0", "--seed", seed)
         plan = self.folder / "plan.toml"
         plan.write_text(
-            f'name = "toy"\ntask = "toy"\nmodel = "initial"\nrounds = {rounds}\ntraining = {{ steps = 1 }}\n'
+            f'name = "toy"\ntask = "toy"\nmodel = "initial"\nrounds = {rounds}\ntraining = {{ {training} }}\n'
             f"cohort = {{ minimum = {sites}, quorum = {sites} }}\n{settings}\n"
         )
         return self.json("run", "submit", plan)["id"]

@@ -1,0 +1,139 @@
+"""Sites and the operator of release 0.2.0 work with the current server, and current sites with a 0.2.0 server."""
+
+import foedus
+import numpy as np
+import pytest
+from foedus.protos.v1.common_pb2 import PHASE_TRAIN
+from foedus.server.config import ServerHome
+from release import CURRENT, V0_2
+from release_federation import (
+    COMMITTEE,
+    GOSSIP,
+    MASKS,
+    SCAFFOLD,
+    Federation,
+    reference_committee,
+    reference_model,
+    reference_scaffold,
+)
+
+pytestmark = pytest.mark.slow
+
+SITES = range(5)
+RUNS = {
+    "plain": ({"seed": 1}, reference_model(SITES, rounds=3, seed=1)),
+    "masks": ({"settings": MASKS, "seed": 2}, reference_model(SITES, rounds=3, seed=2)),
+    "committee": ({"settings": COMMITTEE, "seed": 3}, reference_committee(rounds=3, seed=3)),
+    "scaffold": (SCAFFOLD | {"seed": 4}, reference_scaffold(rounds=3, seed=4)),
+}
+NEW_KEYS = 'cohort = { sites = ["site-0", "site-1", "site-2"], minimum = 3, reconnect_seconds = 30 }'
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    return V0_2.export(tmp_path_factory.mktemp("release"))
+
+
+def start_sites(federation, release):
+    versions = [release, CURRENT, release, release, CURRENT]
+    for index, version in enumerate(versions):
+        federation.enrol(index, version)
+        federation.add_table(index, version)
+        federation.start(index, version)
+    federation.json("roster", "sign", "--yes")
+    yield federation
+    for index, version in enumerate(versions):
+        assert f"imported {version.path or foedus.__file__}" in federation.log(f"site-{index}")
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory, release):
+    """The current server, with the release's operator."""
+    with Federation(tmp_path_factory.mktemp("mixed"), operator_version=release) as federation:
+        federation.start_server()
+        yield from start_sites(federation, release)
+
+
+@pytest.fixture(scope="module")
+def released_server(tmp_path_factory, release):
+    with Federation(tmp_path_factory.mktemp("older"), operator_version=release) as federation:
+        home = ServerHome(federation.folder / "server")
+        home.database.unlink()  # the release cannot open the current schema
+        create = (
+            "import pathlib, sys; from foedus.server.database import Store; Store(pathlib.Path(sys.argv[1])).close()"
+        )
+        release.python("-c", create, home.database)
+        release.python("-m", "foedus", "server", "operator", home.folder)
+        federation.environment = release.environment
+        federation.start_server()
+        yield from start_sites(federation, release)
+
+
+def check_run(federation, name):
+    plan, expected_D = RUNS[name]
+    shown = federation.finish(federation.submit_plan(**plan, sites=5, rounds=3))
+    np.testing.assert_allclose(federation.last_model(shown.id), expected_D, atol=1e-4)
+    return shown
+
+
+def list_trained(round):
+    return {part.site for part in round.participations if part.phase == PHASE_TRAIN}
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_run_matches_reference(federation, name):
+    shown = check_run(federation, name)
+    assert shown.best_sha256
+    assert not [notice.text for notice in shown.notices if "no effect" in notice.text], "the release sends its defaults"
+
+
+def test_gossip_ends_with_the_mean_at_every_site(federation):
+    run = federation.finish(federation.submit_plan(GOSSIP, sites=5, rounds=2, seed=5)).id
+    expected_D = reference_model(SITES, rounds=2, seed=5, weighted=False)
+    for index in SITES:
+        np.testing.assert_allclose(federation.own_model(f"site-{index}", run).trainable_D, expected_D, atol=1e-5)
+
+
+def test_query_counts_every_site(federation):
+    mean, _ = federation.run_query()["answer"]["answers"]  # of the ages 0 to 49
+    assert mean["estimates"][0]["value"] == pytest.approx(24.5)
+
+
+def test_repeated_tabular_submission_continues_its_run(federation):
+    run = federation.submit_tabular(rounds=30)
+    assert federation.client.pause(run).state == "paused"
+    assert federation.submit_tabular(rounds=30) == run
+    assert [list_trained(round) for round in federation.finish(run).rounds] == 30 * [{f"site-{i}" for i in SITES}]
+
+
+def test_released_operator_manages_an_amended_run_with_new_keys(federation, release, monkeypatch):
+    federation.finish(federation.submit_plan(sites=5, rounds=1, seed=6))  # writes the initial model
+    plan = federation.folder / "named.toml"
+    plan.write_text(
+        f'name = "toy"\ntask = "toy"\nmodel = "initial"\nrounds = 2\ntraining = {{ steps = 1 }}\n{NEW_KEYS}'
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr(federation, "operator_version", CURRENT)
+        federation.terminate("site-0")  # the run waits for it
+        run = federation.json("run", "submit", plan)["id"]
+        federation.json("run", "amend", run, "--add-site", "site-3", "--remove-site", "site-0")
+    federation.start(0, release)
+    waiting = federation.submit_plan(sites=9, rounds=1, seed=6)
+    for verb in ("pause", "resume", "stop"):
+        federation.json("run", verb, waiting, "--yes")
+    federation.invoke("run", "watch", run)
+    federation.invoke("run", "extend", run, "--rounds", 1, "--watch")
+    np.testing.assert_allclose(federation.last_model(run), reference_model([1, 2, 3], rounds=3, seed=6), atol=1e-5)
+    for command in (f"run show {run}", "run ls", "server status", "server sites ls", "roster show", "analytics ls"):
+        assert federation.invoke(*command.split())
+    federation.invoke("run", "export", run, "--csv", federation.folder / "metrics.csv")
+    federation.invoke("run", "report", run, federation.folder / "report.html")
+    assert "site-3" in (federation.folder / "report.html").read_text()
+    program = "import foedus, sys; print(len(foedus.connect(sys.argv[1]).show(sys.argv[2]).rounds))"
+    assert release.python("-c", program, federation.operator, run) == "3\n"
+    federation.json("run", "delete", run, "--yes")
+
+
+@pytest.mark.parametrize("name", ["masks", "committee"])
+def test_current_sites_work_with_a_released_server(released_server, name):
+    check_run(released_server, name)

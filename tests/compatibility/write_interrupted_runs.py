@@ -1,0 +1,114 @@
+"""Archive federations whose processes were killed in mid-round. Runs under release 0.2.0 or a later one.
+
+Usage: ``python write_interrupted_runs.py ARCHIVE``, in an empty folder. Clocks and keys are as in ``write_homes.py``.
+
+Each run of ``INTERRUPTED`` is recorded in ``NAME-sqlite`` and in ``NAME-postgres``. Such a folder holds::
+
+    server/, site-0/ ... site-4/    the homes; site-5 is enrolled, but has never connected
+    backup.tar or dump.sql          the killed server's backup (SQLite), or the output of pg_dump
+    reported.json                   what the release reported about the finished runs and the ledgers, and predictions
+
+An earlier run has finished in each federation, and in those of the committee run also a tabular run with DP.
+"""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+from clock_in_2020 import set_clock_back
+from foedus.cli import main
+from foedus.server.commands import init
+from foedus.server.database import Store
+from foedus.simulations import local
+from release_federation import INTERRUPTED, Federation, invoke
+from services import Postgres
+from write_homes import CERTIFICATE_SECONDS, anonymise
+
+SITES = range(5)
+UPDATES = """
+    SELECT count(*) FROM participations WHERE run = ? AND round = 3 AND phase = 'train' AND verdict = 'accepted'
+"""
+
+
+def kill_server_after_three_updates(order):
+    """Kill this process in round 3 of the run that the file ``order`` will name."""
+    transaction = Store.transaction
+
+    @contextmanager
+    def transaction_then_kill(store, name, *arguments, **options):
+        with transaction(store, name, *arguments, **options) as database:
+            yield database
+        if order.exists() and store.query(UPDATES, order.read_text())[0][0] >= 3:
+            with transaction(store, "waiting"):
+                time.sleep(1)  # the other sites finish training
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    Store.transaction = transaction_then_kill
+
+
+def interrupt(folder, name, database):
+    folder.mkdir()
+    with Federation(folder, settings={"certificate_seconds": CERTIFICATE_SECONDS}, database=database) as federation:
+        invoke("server", "operator", folder / "server")
+        federation.start_server()
+        for index in SITES:
+            federation.enrol(index)
+            federation.add_table(index)
+            federation.start(index)
+        federation.sign_roster()
+        finished = [federation.finish(federation.submit_plan(sites=5, rounds=2, seed=2)).id]
+        if name == "committee":
+            finished.append(federation.finish(federation.submit_tabular()).id)
+        federation.enrol(5)
+        reported = {"runs": {run: federation.json("run", "show", run) for run in finished}}
+        if name == "committee":
+            reported["predictions"] = federation.predict(finished[-1])
+        (folder / "order").write_text(federation.submit_plan(**INTERRUPTED[name], sites=5, rounds=4))
+        assert federation.processes["server"].wait(120) == -signal.SIGKILL
+        for process in federation.processes:
+            federation.kill(process)
+        reported["ledgers"] = [federation.json("ledger", "show", "--home", federation.home(index)) for index in SITES]
+    (folder / "reported.json").write_text(json.dumps(reported))
+    shutil.rmtree(federation.home(5))
+    for path in folder.iterdir():
+        if path.is_file() and path.name not in ("reported.json", "roster.key"):
+            path.unlink()
+
+
+def dump(postgres, url, path):
+    """Write a dump that the oldest supported PostgreSQL can load."""
+    text = subprocess.check_output([postgres.binaries / "pg_dump", "--no-owner", "--inserts", url], text=True)
+    path.write_text(re.sub(r"(?m)^(\\(un)?restrict |SET transaction_timeout|-- Dumped ).*\n", "", text))
+
+
+def write_archive(archive):
+    init.AUTHORITY_SECONDS = 2 * CERTIFICATE_SECONDS
+    local.FOEDUS[:] = [sys.executable, __file__]
+    with Postgres() as postgres:
+        for name in INTERRUPTED:
+            interrupt(folder := Path(f"{name}-sqlite"), name, None)
+            shutil.copytree(folder / "server", f"{name}-copy")  # opening the database would replay its log
+            invoke("server", "backup", folder / "backup.tar", f"{name}-copy")
+            interrupt(folder := Path(f"{name}-postgres"), name, url := postgres.create_database())
+            dump(postgres, url, folder / "dump.sql")
+    with tarfile.open(archive, "w:xz", preset=9) as file:
+        for folder in sorted([*Path().glob("*-sqlite"), *Path().glob("*-postgres")]):
+            file.add(folder, filter=anonymise)
+
+
+if __name__ == "__main__":
+    set_clock_back()
+    if sys.argv[1] == "server":
+        kill_server_after_three_updates(Path(sys.argv[3]).parent / "order")
+    if sys.argv[1] in ("server", "site"):
+        main()
+    else:
+        write_archive(sys.argv[1])
