@@ -8,7 +8,7 @@ from dataclasses import replace
 from ...committee.protocol.descriptor import RoundDescriptor, Stage, tensor_sizes
 from ...committee.protocol.header import ContributionHeader
 from ...committee.protocol.suspects import choose_uploads
-from ...committee.roster import NUM_MEMBERS
+from ...committee.roster import NUM_MEMBERS, Candidate
 from ...privacy.secagg.crypto.signing import site_id
 from ...protos.config_digest import training_sha256
 from ...protos.messages import Phase
@@ -19,7 +19,7 @@ from ..rounds.assignments import build_assignment
 from ..rounds.buffer import weigh_by_staleness
 from ..storage.committee import CommitteeStage
 from ..storage.records import Notice, Round, Run
-from .candidates import list_records
+from .candidates import find_record, list_records
 from .substitution import list_connected
 
 
@@ -60,6 +60,22 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     text = f"Roster {committee.roster_version} names these committee candidates: {', '.join(committee.names)}."
     record_notice(fed, run.id, Notice(f"committee_roster_{committee.roster_version}", text, "info"))
     return fed.committee.open(descriptor, committee.roster_version, round.attempt)
+
+
+def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStage | None:
+    """Request the contributions again if too few candidates still use the keys for which they were encrypted.
+
+    A site deletes a replaced key after a week, or at once after a long outage. Returns None if the stage can go on.
+    Call this before the uploads are fixed, since members accept no others afterwards.
+    """
+    earlier = stage.descriptor.candidates
+    live = [find_record(fed, Candidate(record.site, record.signing_key)) for record in earlier]
+    same = [new.exchange_key == old.exchange_key for old, new in zip(earlier, live, strict=True) if new is not None]
+    committee = fed.rosters.committee(stage.roster_version)
+    if committee is None or not sum(same) < NUM_MEMBERS <= len(same):
+        return None
+    descriptor = replace(stage.descriptor, candidates=list_records(fed, committee, earlier))
+    return fed.committee.open(descriptor, stage.roster_version, stage.attempt)
 
 
 def build_update_descriptor(fed: Federation, stage: CommitteeStage, exponents: tuple[int, ...]) -> RoundDescriptor:

@@ -19,7 +19,7 @@ from ...protos.messages import Phase, Work
 from ..collection import CollectionDecision, CollectionState
 from ..committee.candidates import describe_missing_committee, describe_outdated
 from ..committee.jobs import release_uploads
-from ..committee.stages import build_update_descriptor, open_stage, select_uploads
+from ..committee.stages import build_update_descriptor, open_stage, renew_exchange_keys, select_uploads
 from ..committee.step import DROPPED, aggregate_by_committee
 from ..committee.substitution import compute_stage, describe_unavailable
 from ..federation import Federation
@@ -70,7 +70,7 @@ async def collect_contributions(
     if stage is None:
         return await _retry(fed, run, round, f"round {round.number}: {describe_missing_committee(fed)}")
     while True:
-        if stage.uploads is None:
+        while stage.uploads is None:
             collected = await _collect_stage(fed, run, round, stage, on_failure)
             if isinstance(collected, Round):
                 return collected
@@ -110,7 +110,10 @@ def forget_stages(fed: Federation, run: Run, number: int) -> None:
 async def _collect_stage(
     fed: Federation, run: Run, round: Round, stage: CommitteeStage, on_failure: Callable[[Collection[str]], None]
 ) -> CommitteeStage | Round:
-    """Return the stage with its uploads fixed or, after a failed attempt, the round once its retry is due."""
+    """Return the stage with its uploads fixed or, after a failed attempt, the round once its retry is due.
+
+    A stage without uploads must be collected again.
+    """
     work, descriptor = Work(run.id, round.number, Phase.TRAIN), stage.descriptor
     parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     collection = send_assignments(fed, run, round, work, parts, target=round.target, quorum=round.quorum)
@@ -127,6 +130,8 @@ async def _collect_stage(
     absent = explain_pending(fed, run, collection, decision)
     if decision.state is CollectionState.MET:  # after a restart, the candidates may still be reconnecting
         await wait_for_sites(fed, run, round.number, lambda: describe_unavailable(fed, descriptor))
+        if (renewed := renew_exchange_keys(fed, stage)) is not None:
+            return renewed
     # No await until the uploads are fixed.
     require_no_repeat_refused(fed, round)
     lower_quorum()

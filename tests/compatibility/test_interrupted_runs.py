@@ -158,6 +158,8 @@ def test_interrupted_run_finishes_years_later(unpack, name):
         federation.finish(run := resume(stack, federation))
         expected_D = REFERENCES[name](rounds=4, seed=INTERRUPTED[name]["seed"])
         np.testing.assert_allclose(federation.last_model(run), expected_D, atol=1e-4)
+    for index in SITES:
+        assert (federation.home(index) / "trained-rounds").read_text().split() == list("121234"), "no round twice"
 
 
 @pytest.mark.slow
@@ -186,6 +188,7 @@ def test_tabular_model_predicts_and_a_new_run_adds_to_the_budget(unpack, minutes
     with ExitStack() as stack:
         federation.finish(resume(stack, federation))
         assert federation.predict(tabular) == pytest.approx(read_reported(federation)["predictions"])
+        federation.json("server", "sites", "revoke", "site-5", "--yes")  # or submission would wait for it
         federation.finish(federation.submit_tabular())
     before, after = read_reported(federation)["ledgers"][0][0], federation.json("ledger", "show", "--home", home)[0]
     assert (after["dataset"], len(after["runs"])) == ("tables", 2)
