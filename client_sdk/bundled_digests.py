@@ -7,6 +7,7 @@ DIGESTS = {
     "foedus.examples.heart": (
         "0cefb0be07ba1a1581dd00cbca00abd58f223b9916327f00458c694c694448a4",
         "2710757280b08e401b6a37eb3d9c39847807c1a90c958e13a6e792b0d87a0a74",
+        "0aabd06c45638b1fcca918fdbfed761a46f2b04f4a2d293883cd9ed2e8b1a0b2",
     ),
     "foedus.examples.shakespeare": (
         "dddad3f45416796929ec95bf1a87f2f4f94660d57c10015f93328b2c46348fbf",
