@@ -80,7 +80,7 @@ async def submit_tabular(
     training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids)
     if plan.privacy is not None:
         note(describe_privacy(training, statistics))
-        if earlier := await _find_unfinished(stub, resolve_or_suggest(training, len(sites)).plan):
+        if earlier := await find_unfinished(stub, resolve_or_suggest(training, len(sites)).plan):
             warn(f"run {earlier.id} has the same plan and is {earlier.state}, so it continues in place of a new run")
             if earlier.state in ("failed", "paused"):
                 earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
@@ -155,7 +155,8 @@ async def _ask(stub: Stub, query: Query, earlier_id: str | None) -> operations_p
     return shown
 
 
-async def _find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
+async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
+    """Return a run that was submitted with this plan and has neither finished nor been stopped, if there is one."""
     for run in reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs):
         if run.state not in ("finished", "stopped") and run.name == plan.name:
             shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run.id))

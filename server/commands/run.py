@@ -96,7 +96,7 @@ def ls(operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def show(id: str, operator: Path, as_json: bool) -> None:
-    """Show a run's rounds and metrics, and each site's share of the rounds."""
+    """Show a run's rounds, its metrics and each site's share."""
     from ..api.client import describe_resume
 
     result = open_client(operator).show(id)

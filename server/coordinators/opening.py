@@ -12,7 +12,7 @@ from ...plan import Protection
 from ...planning.sampling import SampledCohort
 from ..federation import Federation
 from ..rounds.attendance import choose_reconnect_seconds
-from ..rounds.membership import is_starting, list_barred, list_sites, record_opening
+from ..rounds.membership import is_starting, list_sites, record_opening
 from ..rounds.retries import announce_wait
 from ..rounds.whole_models import choose_start
 from ..sessions import FEW_SITES
@@ -146,7 +146,7 @@ class _ReconnectWait:
         if not offline:
             return set(), self.since
         given_up = {site for site, record in records.items() if record.offline or record.status is SiteStatus.OPTIONAL}
-        awaited, starting = offline - given_up - list_barred(fed).keys(), is_starting(fed, run)
+        awaited, starting = offline - given_up - fed.registry.barred_sites().keys(), is_starting(fed, run)
         self.most_offline = max(self.most_offline, len(offline))
         until = self.since + choose_reconnect_seconds(
             run.plan, starting=starting, num_offline=self.most_offline, num_sites=len(records)

@@ -14,7 +14,6 @@ from ...plan import Cohort
 from ...protos.messages import Phase
 from ..federation import Federation
 from ..notices import record_notice
-from ..storage.members import MemberState
 from ..storage.records import EXCLUDED, Participation, Round, Run, Verdict
 from ..storage.run_sites import RunSite, SiteStatus
 from . import attendance
@@ -84,15 +83,9 @@ def drop_backing_off(fed: Federation, run: Run, number: int, sites: list[str]) -
     return others if len(others) >= count_needed(run) else sites
 
 
-def list_barred(fed: Federation) -> dict[str, MemberState]:
-    """Return the state of each revoked or suspended site."""
-    barred = (MemberState.REVOKED, MemberState.SUSPENDED)
-    return {one.name: one.state for one in fed.registry.members() if one.role == "site" and one.state in barred}
-
-
 def describe_revoked(fed: Federation, run: Run, among: Collection[str] | None = None) -> str:
     """Return a clause that starts with "; " about the run's revoked and suspended sites, or "" if there are none."""
-    barred = list_barred(fed)
+    barred = fed.registry.barred_sites()
     if is_starting(fed, run):  # the plan may have been written with these sites in mind
         ours = set(filter(run.plan.cohort.admits, barred)) - fed.run_sites.list_removed(run.id)
     else:

@@ -97,6 +97,13 @@ class Registry:
         rows = self._store.query("SELECT name FROM members WHERE role = 'site' AND state = 'active'")
         return {row["name"] for row in rows}
 
+    def barred_sites(self) -> dict[str, MemberState]:
+        """Return the state of each revoked or suspended site."""
+        rows = self._store.query(
+            "SELECT name, state FROM members WHERE role = 'site' AND state IN ('revoked', 'suspended')"
+        )
+        return {row["name"]: MemberState(row["state"]) for row in rows}
+
     def hosts(self) -> set[str]:
         """Return the names of the sites that had neither a task nor records when they last connected."""
         return {row["name"] for row in self._store.query("SELECT name FROM members WHERE without_data = 1")}

@@ -97,7 +97,7 @@ async def test_what_turns_out_worthless_after_the_close_is_late(tmp_path, late):
     """A closed round stands: a restart must find as many liars exposed as when its updates were combined."""
     async with loopback(tmp_path) as local:
         sites = await connected(local, "a", "b", "eve")
-        cohort = {"count": 2, "over_selection": 0.5, "deadline_seconds": 60, "late": late}
+        cohort = {"count": 2, "quorum": 2, "over_selection": 0.5, "deadline_seconds": 60, "late": late}
         run = await local.submit(plan(rounds=2, cohort=cohort, aggregator={"name": "median"}))
         order, data, go_on = await sites["eve"].hear("assignment"), update(WORTHLESS), threading.Event()
         upload = asyncio.create_task(sites["eve"].send(in_two_halves(sites["eve"], order, data, go_on)))

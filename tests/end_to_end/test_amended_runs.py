@@ -16,7 +16,7 @@ from foedus.server.api.messages import read_run
 from foedus.server.operator import amend
 from foedus.server.services.access import ALLOWED
 from foedus.server.storage.audit_log import verify_audit_log
-from foedus.server.tabular import _find_unfinished
+from foedus.server.tabular import find_unfinished
 from gossip_sites import gossip, gossiping
 from loopback import RawSite, loopback, plan, typed, update_bytes
 from real_sites import enrolled, serving
@@ -265,8 +265,8 @@ async def test_a_repeated_tabular_submission_finds_its_amended_run(tmp_path):
         run = await local.submit()
         submitted = local.fed.runs.find(run).plan
         await change(local, run, limits={"deadline_seconds": 600})
-        assert (await _find_unfinished(local.operator(), submitted)).id == run
-        assert await _find_unfinished(local.operator(), submitted.model_copy(update={"rounds": 2})) is None
+        assert (await find_unfinished(local.operator(), submitted)).id == run
+        assert await find_unfinished(local.operator(), submitted.model_copy(update={"rounds": 2})) is None
 
 
 @pytest.mark.slow

@@ -272,7 +272,9 @@ async def test_no_sum_is_unmasked_without_a_strict_site_of_the_lost_one(trial, s
     await trial.enrol([*VALUES, 0.5], policies=[STRICT])
     await trial.connect()
     trial.after("evaluating round 1", trial.backup)
-    run = await trial.submit(make_plan(5, 2, protection="masks", cohort={"deadline_seconds": 10}))
+    run = await trial.submit(
+        make_plan(5, 2, protection="masks", cohort={"deadline_seconds": 10, "reconnect_seconds": 0})
+    )
     await trial.lose(run)
     await trial.sites.aclose()
     unmasked = sum(kind is Kind.UNMASK for _, _, kind in sent)

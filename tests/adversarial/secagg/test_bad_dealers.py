@@ -59,7 +59,8 @@ async def test_next_round_excludes_dealer_identified_at_unmasking(trial, monkeyp
         wanted = secure_plan(cohort=cohort, secure=secure, rounds=2, max_failed_rounds=1)
         run = await trial.submit(wanted)
         shown = await trial.local.ended(run)
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
+    assert shown.reason.startswith("went on without eve, ")
     assert [round.state for round in shown.rounds] == ["spent", "evaluated"]
     assert "faulty sites: eve" in shown.rounds[0].reason
     assert trial.verdicts(run)["eve"] == "rejected"

@@ -100,7 +100,7 @@ async def test_repeat_with_one_more_site_names_the_exposed_site(trial):
     homes = await trial.enrol(*VALUES[:4])
     trial.sign()
     async with serving(trial.local, *homes[:3]):
-        await assert_mean(trial, await trial.submit(secure_plan(cohort={})), VALUES[:3])
+        await assert_mean(trial, await trial.submit(secure_plan(cohort={"exclude": ["site-3"]})), VALUES[:3])
         async with serving(trial.local, homes[3]):
             notices = await assert_mean(trial, await trial.submit(secure_plan(cohort={"minimum": 4})), VALUES[:4])
     assert "differ only by site-3." in notices["secagg_cohort_changed"]
@@ -152,7 +152,8 @@ async def test_repeat_that_omits_or_adds_a_strict_site_is_not_unmasked(trial, st
 
     async def run_with(count, protection="masks"):
         async with serving(trial.local, *trial.homes[:count]):
-            run = await trial.submit(plan(protection=protection, cohort={"minimum": count}))
+            cohort = {"minimum": count, "exclude": ["strict"] if count == 5 else []}
+            run = await trial.submit(plan(protection=protection, cohort=cohort))
             shown = await trial.local.ended(run)
         await trial.until(lambda: not len(trial.local.fed.sessions), "the sites have left")
         return shown

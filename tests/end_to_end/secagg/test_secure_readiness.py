@@ -113,7 +113,8 @@ async def test_dropout_is_excluded_and_trains_again(tmp_path):
             await says_ready(eve.raw, 2)
             await gives_up(trial, "eve", run, 2)
             shown = await trial.local.ended(run)
-        assert (shown.state, shown.reason) == ("finished", "")
+        assert shown.state == "finished"
+        assert shown.reason.startswith("went on without eve (2 of 2 rounds")
         model = trial.local.model(shown.last_sha256)
         np.testing.assert_array_equal(model.trainable_D, np.full(3, 2 * np.float32(np.mean(VALUES))))
         assert trial.attempt(run) == 1
@@ -134,7 +135,7 @@ async def test_an_attempt_that_fails_is_made_again_with_what_lies_ready(tmp_path
                 pass
             assert (await eve.raw.hear("assignment")).work.phase == common_pb2.PHASE_PREPARE
             trial.let_go(last)
-            await trial.is_the_mean_of(run, *VALUES)
+            await trial.is_the_mean_of(run, *VALUES, without="eve")
         assert trial.attempt(run) == 2
         assert [trial.trained(site) for site in trial.homes[:-1]] == [["1"]] * 5
 

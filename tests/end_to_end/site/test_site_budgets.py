@@ -73,7 +73,8 @@ async def test_a_site_whose_budget_is_spent_says_so_and_the_run_goes_on_without_
         ]
         async with serving(local, *homes):
             shown = await local.ended(await local.submit(plan(rounds=3, privacy=DP_SGD)))
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
+    assert shown.reason.startswith("went on without poor (2 of 3 rounds: BudgetExhausted")
     np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.full(4, 3.0))
     told = (
         "the privacy budget of dataset toy does not allow this: spent 0.79 of 1.00, round costs 0.36 (ε at δ = 1e-05)"
@@ -94,7 +95,8 @@ async def test_in_an_asynchronous_run_each_training_is_charged_whenever_its_upda
         wanted = plan(coordinator="asynchronous", buffer={"size": 1}, cohort={}, rounds=6, privacy=DP_SGD)
         async with serving(local, *homes):
             shown = await local.ended(await local.submit(wanted))
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
+    assert shown.reason.startswith("went on without poor (")
     assert {code for code, _ in refused(shown, "poor").values()} == {"BudgetExhausted"}
     counted = [p.site for r in shown.rounds for p in r.participations if p.verdict == "accepted"]
     assert len(uses(homes[0])) in (counted.count("rich"), counted.count("rich") + 1)  # the last may be for no model
@@ -147,7 +149,8 @@ async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused
                 protection="masks", cohort={"minimum": 6, "quorum": 5, "deadline_seconds": 60}, secure=secure, rounds=2
             )
             shown = await local.ended(await local.submit(wanted, Model.of(infer_layout(arrays), arrays)))
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
+    assert noise or shown.reason.startswith("went on without site-0 (2 of 2 rounds: PolicyRefused")
     sums = [entry for entry in ledger(homes[0]) if entry["entry"] == "Charge" and entry["use"]["purpose"] == "sum"]
     trainings = [use for use in uses(homes[0]) if use[0] == "training"]
     if noise:

@@ -13,8 +13,8 @@ from foedus.planning.sampling import SampledCohort
 from foedus.protos.messages import Phase
 from foedus.protos.v1 import session_pb2
 from foedus.server.commands.run_format import describe_run
+from foedus.server.coordinators import cohort as cohorts
 from foedus.server.coordinators import dp_step as noised_step
-from foedus.server.coordinators import opening
 from foedus.server.storage.noise import load_noise_secrets
 from loopback import loopback, plan, typed, update_bytes
 
@@ -94,7 +94,7 @@ async def test_noise_does_not_hang_on_how_many_answer(tmp_path):
 
 async def test_nobody_is_told_how_many_were_drawn(tmp_path, monkeypatch):
     monkeypatch.setattr(
-        opening, "sample_poisson", lambda available, *_: SampledCohort(tuple(available), len(available), 0)
+        cohorts, "sample_poisson", lambda available, *_: SampledCohort(tuple(available), len(available), 0)
     )
     async with loopback(tmp_path) as local:
         a, b = local.site("a"), local.site("b")

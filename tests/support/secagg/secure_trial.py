@@ -74,10 +74,11 @@ class SecureTrial:
         """Start a run; its id."""
         return await self.local.submit(wanted or secure_plan(), initial(start))
 
-    async def is_the_mean_of(self, run: str, *values: float, start: float = 0.0):
-        """The run as shown, which has ended well and in exactly this."""
+    async def is_the_mean_of(self, run: str, *values: float, start: float = 0.0, without: str = ""):
+        """Return the run, which must finish with this mean and name only the sites ``without`` as missing."""
         shown = await self.local.ended(run)
-        assert (shown.state, shown.reason) == ("finished", ""), (shown.state, shown.reason)
+        assert shown.state == "finished", shown.reason
+        assert shown.reason.partition(" (")[0] == (without and f"went on without {without}"), shown.reason
         expected = np.full(3, np.float32(start) + np.float32(np.mean(values)))
         np.testing.assert_array_equal(self.local.model(shown.last_sha256).trainable_D, expected)
         return shown
