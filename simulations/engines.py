@@ -83,7 +83,7 @@ def find_need_for_secure_aggregation(plan: Plan) -> str | None:
 
 def can_run_untimed(plan: Plan) -> bool:
     """Return whether the plan can be simulated without the server's clock and database, or storage at the sites."""
-    if plan.aggregator.buffers == "local" or plan.cohort.over_selection:
+    if plan.aggregator.buffers == "local":
         return False
     has_leader = plan.gossip is not None and plan.gossip.topology == "leader"
     return not (plan.coordinator == "asynchronous" or plan.protection != "none" or plan.site_privacy or has_leader)
@@ -112,3 +112,6 @@ def describe_idle_keys(plan: Plan, runtime: Runtime) -> Iterator[Notice]:
     if keys:
         text = f"Without a fleet, no simulated site is slow or offline, so {', '.join(keys)} had no effect."
         yield Notice("timing_not_simulated", text, "info")
+    if plan.cohort.over_selection and runtime is not Runtime.LOCAL_FEDERATION:
+        text = "Without a fleet, all sampled sites respond at once, so the extra ones of cohort.over_selection counted."
+        yield Notice("over_selection_not_simulated", text, "info")

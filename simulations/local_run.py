@@ -21,6 +21,7 @@ from ..server.api.results import Run
 from ..site_state import SiteState
 from .history import History, Round
 from .launch import RunningFederation, local_federation
+from .notices import describe_early_end
 
 # The sites take turns to train, so one may make no progress until all the others have finished.
 DEADLINE_SECONDS = 7 * 86_400.0
@@ -43,7 +44,7 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         client = federation.client
         submitted = client.submit(_remove_time_limits(plan), initial)
         try:
-            run = client.wait(submitted)
+            run = client.wait(submitted, warn=lambda _: None)  # the notices repeat its warning
         except RoundFailed:
             raise RoundFailed(f"the simulated run has failed: {client.status(submitted).reason}") from None
         path = client.fetch(run, path=federation.folder / "last.safetensors").path
@@ -53,7 +54,7 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         return History(
             rounds=_read_rounds(federation, run, sites),
             model=model,
-            notices=tuple(Notice(**vars(notice)) for notice in run.notices),
+            notices=(*(Notice(**vars(one)) for one in run.notices), *describe_early_end(run.reason, run.round, plan)),
             personal_models=personalise_all(plan, model, states),
             privacy=run.privacy,
         )

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from ..core.notice import Notice
-from ..plan import Evaluation
+from ..plan import Evaluation, Plan
 from ..planning.notices.compression import check_overshoot
 from ..planning.notices.evaluation import check_bounds
 from ..planning.resolver import RunSpec
@@ -22,6 +22,12 @@ def log_warnings(notices: Iterable[Notice]) -> None:
     for notice in notices:
         if notice.level == "warning":
             log.warning("%s", notice.text)
+
+
+def describe_early_end(reason: str, num_rounds: int, plan: Plan) -> Iterator[Notice]:
+    """Warn if a server has finished a run before its last round and given a reason, such as a spent privacy budget."""
+    if reason and num_rounds < plan.rounds:
+        yield Notice("run_ended_early", f"The run ended after {num_rounds} of {plan.rounds} rounds: {reason}.")
 
 
 def attach_notices(spec: RunSpec, history: History) -> History:

@@ -36,7 +36,7 @@ from .inprocess.executors import SynchronousExecutor
 from .inprocess.gossip import GossipExecutor
 from .inprocess.loop import run_rounds
 from .ledger import describe_spent_privacy
-from .notices import attach_notices, log_warnings
+from .notices import attach_notices, describe_early_end, log_warnings
 from .partitions.partitioners import Indices
 from .resolution import resolve_for_tasks, select_sites
 from .site_tasks import assign_tasks, require_sites
@@ -263,10 +263,11 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
         for round in result.rounds
     )
     about_plain = {notice.code for notice in result.spec.notices} if result.spec else set()
+    recorded = [notice for notice in result.notices if notice.code not in about_plain]
     return History(
         rounds=tuple(rounds),
         model=result.model,
-        notices=tuple(notice for notice in result.notices if notice.code not in about_plain),
+        notices=(*recorded, *describe_early_end(result.run.reason, len(result.rounds), plan)),
         personal_models=result.personal_models,
         privacy=result.privacy,
     )

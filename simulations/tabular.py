@@ -40,11 +40,11 @@ def simulate_tabular(
     person: str | None = None,
     options: ReadOptions | None = None,
 ) -> History:
-    """Simulate a tabular plan in this process, with one site per file.
+    """Simulate a tabular plan on this machine, with one site per file.
 
-    The statistics, their noise, DP-SGD and the evaluation are those of a real run. There are no policies, ledgers or
-    masks. Under DP, every call draws new noise and ``History.notices`` states the ε; otherwise the plan's seed
-    determines the result. Pass ``History.model`` to ``foedus.predict``.
+    The statistics, their noise, DP-SGD and the evaluation are those of a real run. Sites have no policies or
+    privacy budgets. Under DP, every call draws new noise and ``History.privacy`` states the ε; otherwise the plan's
+    seed determines the result. Pass ``History.model`` to ``foedus.predict``.
 
     Args:
         plan: A plan with a ``[tabular]`` table: the path of its file, or a dictionary.
@@ -80,10 +80,13 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
         log.warning(warning)
     training, initial = build_run(plan, statistics)
     notices = [Notice(f"tabular_column_{index}", text) for index, text in enumerate(statistics.warnings)]
-    if plan.privacy is not None:
-        notices.append(Notice("tabular_privacy", describe_privacy(training, statistics), "info"))
     tasks = {name: TabularTask(lambda _, rows=rows: rows, initial) for name, rows in sites.items()}  # type: ignore[misc]
     history = run(training, tasks)
+    if plan.privacy is not None:  # the run's own statement lacks the statistics
+        total = describe_privacy(training, statistics)
+        notices.append(Notice("tabular_privacy", total, "info"))
+        has_site_level = training.secure.noise != "none"
+        history = replace(history, privacy=f"{total}. Without them: {history.privacy}" if has_site_level else total)
     return replace(history, notices=(*notices, *history.notices))
 
 

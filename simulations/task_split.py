@@ -139,8 +139,8 @@ def labels_of(task: TorchTask) -> npt.NDArray[Any]:
         ConfigError: An example has no label that is a single number.
     """
     examples = _training_examples(task)
-    if isinstance(examples, TensorDataset):
-        return examples.tensors[-1].numpy()
+    if isinstance(examples, TensorDataset) and examples.tensors[-1].numel() == len(examples):
+        return examples.tensors[-1].numpy().reshape(-1)
     try:
         return np.array([float(_find_label(examples[index])) for index in range(len(examples))])
     except (TypeError, ValueError, LookupError, RuntimeError):  # torch refuses several values with a RuntimeError

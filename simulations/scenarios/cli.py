@@ -149,8 +149,7 @@ def _simulate_tables(
     metrics, notices = history.rounds[-1].metrics, [asdict(notice) for notice in history.notices]
     scores = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
     lines = [f"{len(history.rounds)} rounds at {len(tables)} sites; on held-out rows: {scores or 'no metrics'}"]
-    lines += [notice.text for notice in history.notices if notice.code == "tabular_privacy"]
-    lines += [f"privacy of training and evaluation: {history.privacy}"] if history.privacy else []
+    lines += [history.privacy] if history.privacy else []
     _print_notes(notice for notice in history.notices if notice.code != "tabular_privacy")
     emit({"metrics": dict(metrics), "notices": notices, "privacy": history.privacy}, "\n".join(lines), as_json=as_json)
 

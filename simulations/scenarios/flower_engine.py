@@ -95,7 +95,6 @@ def _list_unsupported(plan: Plan, case: Case, model: Model) -> Iterator[Conflict
     settings = {
         "coordinator": (plan.coordinator != "synchronous", f'coordinator = "{plan.coordinator}"'),
         "fleet": (case.fleet, "[fleet]"),
-        "over-selection": (plan.cohort.over_selection, "cohort.over_selection"),
         "central-dp": (plan.site_privacy, "central DP"),
         "secure-aggregation": (secure, f"secure aggregation that changes the result ({secure})"),
         "protected-evaluation": (plan.evaluation.protected, "private or masked evaluation"),

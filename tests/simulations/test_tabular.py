@@ -197,6 +197,7 @@ def test_simulate_command_warns_of_suspect_columns_and_repeats_its_result(tmp_pa
         "'income' has values",
         "'ph' is missing",
         "'day' has many",
+        "Secure aggregation may",
     ]
 
 
@@ -215,3 +216,11 @@ def test_wide_table_is_split_over_queries_and_identifiers_are_dropped(tmp_path):
     assert "name" not in found or sum(found["name"].shares.values()) < 0.1  # noise can pass for a category
     assert (found["code"].kind, found["ph"].centre) == ("categorical", pytest.approx(7.4))
     assert history.rounds[-1].metrics["mae"] < 0.5 * TRAIN.cost.std()
+
+
+def test_the_statement_includes_the_statistics_and_excluded_sites_take_no_part(files):
+    plan = make_plan(epsilon=4, rounds=2, cohort={"exclude": ["site-1"]})
+    history = foedus.simulate_tabular(plan, [files[0], *files])
+    assert history.spec.num_sites == history.spec.plan.cohort.minimum == len(files)
+    assert re.search(r"together cost each record ε = ([\d.]+)", history.privacy)
+    assert "secagg_protected" in [notice.code for notice in history.notices]

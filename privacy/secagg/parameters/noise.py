@@ -10,6 +10,7 @@ Shape suffixes: D w-bit integers ("words") of an update, B a chunk of them.
 from __future__ import annotations
 
 import math
+import threading
 from fractions import Fraction
 
 import numpy as np
@@ -24,6 +25,8 @@ from ..crypto.quantise import choose_scale, fits_ring
 from .descriptor import Noise, SessionDescriptor
 
 _CHUNK_WORDS = KEYSTREAM_BYTES // 8
+
+_TABLE_LOCK = threading.Lock()
 
 
 def total_variance(session: SessionDescriptor) -> Fraction:
@@ -86,7 +89,8 @@ def noise_table(session: SessionDescriptor) -> InverseTable | None:
     if session.noise is Noise.NONE:
         return None
     make = skellam_table if session.noise is Noise.SKELLAM else discrete_gaussian_table
-    return make(site_variance(session))
+    with _TABLE_LOCK:  # building takes seconds, so sites in threads of one process wait for the cached table
+        return make(site_variance(session))
 
 
 def add_noise(words_D: Words, session: SessionDescriptor, seed: Secret) -> None:

@@ -10,11 +10,16 @@ import pytest
 
 pytest.importorskip("flwr", reason="make flower installs it beside")
 
-from foedus.errors import ConfigError
+import foedus
+import ordinary_settings
+from foedus.errors import ConfigError, RoundFailed
+from foedus.plan import AggregatorPlan, Plan
+from foedus.planning.resolver import resolve
 from foedus.simulations.scenarios.flower_engine import run_in_flower
 from foedus.simulations.scenarios.settings import Case
 from foedus.simulations.scenarios.sites import build_sites
 from foedus.simulations.simulation import run
+from tiny_task import make_task
 
 PLAN = {
     "name": "same",
@@ -50,8 +55,6 @@ def test_engines_agree(data: dict[str, Any], on_ray: bool) -> None:
 def test_engine_runs_a_committee_plan_as_the_plain_rule() -> None:
     plain, protected = (Case.model_validate({**DEVICES, "plan": PLAN | {"protection": p}}) for p in ("none", "auto"))
     sites = build_sites(plain).tasks
-    with pytest.raises(ConfigError, match="do not support secure aggregation"):
-        run(protected.plan, sites)
     theirs = run_in_flower(protected, on_ray=False)
     assert np.array_equal(theirs.model.trainable_D, run(plain.plan, sites).model.trainable_D)
 
@@ -86,7 +89,7 @@ def make():
     [
         ({"aggregator": {"buffers": "local"}}, "aggregator.buffers"),
         ({"aggregator": {}, "protection": "masks", "secure": {"clip_norm": 0.01}}, "secure aggregation"),
-        ({"protection": "sketch"}, "secure aggregation"),
+        ({"aggregator": {}, "protection": "masks", "secure": {"scale": 8.0}}, "secure aggregation"),
     ],
 )
 def test_engine_refuses_settings_that_it_would_ignore(tmp_path, changes, cause):
@@ -94,3 +97,69 @@ def test_engine_refuses_settings_that_it_would_ignore(tmp_path, changes, cause):
     data = {"task": f"{tmp_path}/norm.py:make", "partition": {"kind": "iid", "sites": 5}}
     with pytest.raises(ConfigError, match=cause):
         run_in_flower(Case.model_validate({**data, "plan": PLAN | changes}), on_ray=False)
+
+
+def make_sweep_case(values):
+    partition = {"kind": "iid", "sites": ordinary_settings.NUM_SITES}
+    return Case.model_validate({"task": "tiny_task:make_task", "partition": partition, "plan": values})
+
+
+def resolve_or_refuse(values):
+    try:
+        spec = resolve(Plan.model_validate(values), ordinary_settings.NUM_SITES, make_task().layout())
+        spec.require_round()
+    except ConfigError as error:
+        return None, error
+    return spec, None
+
+
+def list_warnings(notices):
+    return [notice for notice in notices if notice.level == "warning"]
+
+
+PLANS = ordinary_settings.list_plans()
+# The settings that the engine supports, alone and with each other.
+SUPPORTED = {"auto", "median", "trimmed-mean", "multi-krum", "clip-norm", "local-buffers", "dp-sgd", "sampling"}
+SUPPORTED |= {"late", "fedprox", "fedadam"}
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_engine_gives_the_resolvers_verdict_warnings_and_privacy_statement(name):
+    values = PLANS[name]
+    case = make_sweep_case(values)
+    spec, expected = resolve_or_refuse(values)
+    if expected is not None:
+        with pytest.raises(ConfigError) as refusal:
+            run_in_flower(case, on_ray=False)
+        assert (str(refusal.value), refusal.value.rules) == (str(expected), expected.rules)
+        return
+    if not SUPPORTED.issuperset(name.split("+")) or name == "auto+clip-norm":  # there, the sites would clip
+        with pytest.raises(ConfigError) as refusal:
+            run_in_flower(case, on_ray=False)
+        assert {rule.partition("/")[0] for rule in refusal.value.rules} == {"flower"}
+        return
+    history = run_in_flower(case, on_ray=False)
+    assert (history.spec.plan, history.spec.privacy) == (spec.plan, spec.privacy)
+    assert list_warnings(history.notices) == list_warnings(spec.notices)
+    assert history.privacy == run(case.plan, build_sites(case).tasks).privacy
+    assert ("training records: ε = " in history.privacy) == ("dp-sgd" in name)
+    assert np.isfinite(history.rounds[0].metrics["loss"])
+
+
+def test_engine_uses_only_the_plans_sites_and_clips_by_secure_clip_norm():
+    keys = {"cohort": {"exclude": ["site-1", "site-4"]}, "secure": {"clip_norm": 1e-3}}
+    case = make_sweep_case(ordinary_settings.BASE | keys)
+    tasks, history = build_sites(case).tasks, run_in_flower(case, on_ray=False)
+    others = {site: task for site, task in tasks.items() if site not in ("site-1", "site-4")}
+    expected = foedus.simulate(others, ordinary_settings.BASE, aggregator=AggregatorPlan(clip_norm=1e-3))
+    assert np.array_equal(history.model.trainable_D, expected.model.trainable_D)
+    assert 0 < np.linalg.norm(history.model.trainable_D - make_task().initial(0).trainable_D) < 1.001e-3
+
+
+def test_engine_fails_if_a_site_does(monkeypatch):
+    def fail(*_):
+        raise OSError("no data")
+
+    monkeypatch.setattr(foedus.TorchTask, "train", fail)
+    with pytest.raises(RoundFailed, match="has failed in round 1"):
+        run_in_flower(make_sweep_case(ordinary_settings.BASE), on_ray=False)
