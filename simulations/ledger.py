@@ -17,7 +17,6 @@ from ..core.logs import log_event
 from ..plan import Evaluation, Plan
 from ..privacy.evaluation import calibrate
 from ..privacy.events import Event, NoiselessRelease
-from ..privacy.guarantee import Guarantee
 from ..server.api.privacy import describe_privacy
 
 log = logging.getLogger(__name__)
@@ -29,6 +28,11 @@ class SimulatedLedger:
     def __init__(self, task: Task) -> None:
         self._task = task
         self._releases: Counter[tuple[Purpose, Event]] = Counter()
+
+    @property
+    def is_charged(self) -> bool:
+        """Whether the site has trained or evaluated."""
+        return bool(self._releases)
 
     def charge_training(self, job: TrainingJob) -> None:
         """Record a training job, whether or not its update will count."""
@@ -66,10 +70,8 @@ def describe_spent_privacy(plan: Plan, ledgers: Mapping[str, SimulatedLedger], a
         ledgers: Each site's ledger.
         accounts: The site-level privacy account of each round.
     """
-    uses = {site: found for site, ledger in ledgers.items() if (found := ledger.list_uses(plan))}
-    # The accountant is slow, and many sites have the same releases.
-    composed: dict[tuple[Use, ...], Guarantee] = {
-        one: compute_guarantee(one, DatasetSettings()) for one in set(uses.values())
-    }
-    guarantees = {site: composed[one] for site, one in uses.items()}
+    uses = {site: ledgers[site].list_uses(plan) for site in sorted(ledgers) if ledgers[site].is_charged}
+    # The accountant is slow, and many sites have the same releases. A site without noise reports nothing.
+    composed = {one: compute_guarantee(one, DatasetSettings()) for one in set(uses.values()) if one}
+    guarantees = {site: composed.get(one) for site, one in uses.items()}
     return describe_privacy(plan.model_dump(mode="json"), list(accounts), guarantees)

@@ -170,10 +170,15 @@ def test_evaluating_on_training_records_voids_the_guarantee():
 @slow
 @pytest.mark.parity
 @pytest.mark.parametrize(
-    "settings", [("dp-sgd", "ditto"), ("auto", "dp-sgd", "private-metrics"), ("central-dp", "private-metrics")]
+    "plan",
+    [
+        combine("dp-sgd", "ditto") | {"rounds": 2},
+        combine("dp-sgd") | {"cohort": {"count": 2}},
+        combine("auto", "dp-sgd", "private-metrics") | {"rounds": 2},
+        combine("central-dp", "private-metrics") | {"rounds": 2},
+    ],
 )
-def test_the_statement_and_warnings_are_those_of_a_real_run(settings):
-    plan = combine(*settings) | {"rounds": 2}
+def test_the_statement_and_warnings_are_those_of_a_real_run(plan):
     tasks = split_task(make_task(), {"a": np.arange(60), "b": np.arange(60, 200), "c": np.arange(200, 360)})
     with foedus.local_federation(tasks) as federation:
         real = federation.client.wait(federation.client.submit(plan, tasks["a"]))
@@ -250,5 +255,5 @@ def test_every_plan_that_can_run_is_simulated(name):
     assert np.isfinite(history.model.trainable_D).all()
     assert not np.array_equal(history.model.trainable_D, task.initial(0).trainable_D)
     assert bool(history.privacy) == bool(spec.privacy)
-    assert not re.search("planned|no privacy budget has been spent|unknown for", history.privacy)
+    assert not re.search("planned|no privacy budget has been spent", history.privacy)
     assert len(history.personal_models) == (NUM_SITES if "ditto" in name else 0)
