@@ -38,9 +38,10 @@ async def test_two_mask_dealers_that_spoil_an_attempt_are_left_out_and_so_many_f
     async with serving(trial.local, *trial.homes):
         run = await trial.submit(wanted)
         shown = await trial.local.ended(run)
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
     names = {home.path.name for home in trial.homes if id_of(home) in spoilers}
     assert len(names) == 2
+    assert shown.reason.startswith(f"went on without {', '.join(sorted(names))} (1 of 2 rounds: excluded")
     assert trial.attempt(run) > 1
     assert set(trial.verdicts(run)) == {home.path.name for home in trial.homes} - names
     counted = [verdict for verdict in trial.verdicts(run).values() if verdict == "accepted"]
@@ -92,7 +93,8 @@ async def test_asynchronous_run_continues_with_unexposed_sites(trial, monkeypatc
         await trial.until(lambda: trial.local.fed.rounds.find(run, 2), "the first sum is spent")
         trial.let_go(*later)
         shown = await trial.local.ended(run)
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
+    assert shown.reason.startswith("went on without eve (")
     assert [round.state for round in shown.rounds] == ["spent", "evaluated", "evaluated"]
     assert "faulty sites: eve" in shown.rounds[0].reason
     assert set(trial.verdicts(run, 2)) == {home.path.name for home in later}

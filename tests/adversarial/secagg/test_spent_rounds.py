@@ -64,7 +64,8 @@ async def test_after_a_sum_that_was_not_judged_the_model_stands_and_the_next_rou
     assert "spent" in told
     assert "the sum of 9 updates does not match their sketches" in told
     assert ", ".join(["; sites in the aggregate: eve", *sorted(summed_in(trial, run, 1) - {"eve"})]) in told
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
+    assert "excluded after secure aggregation was aborted" in shown.reason
     assert [round.state for round in shown.rounds] == ["spent", "evaluated", "evaluated"]
     records = trial.local.fed.rounds.all(run)
     assert [round.protection for round in records] == ["sketch", "shares", "sketch"]
@@ -91,7 +92,8 @@ async def test_who_spoils_every_sum_of_sketches_costs_every_other_round_and_is_m
     masks_another_update_than_it_sketches(monkeypatch, eve, lambda state: True)
     async with serving(trial.local, *trial.homes):
         shown = await trial.local.ended(await trial.submit(sketch_plan(rounds=4)))
-    assert (shown.state, shown.reason) == ("finished", "")
+    assert shown.state == "finished"
+    assert "excluded after secure aggregation was aborted" in shown.reason
     assert [round.state for round in shown.rounds] == ["spent", "evaluated"] * 2
     assert "eve" in summed_in(trial, shown.id, 1) & summed_in(trial, shown.id, 3)
     # Honest sites of the same sums are marked with her, and one that a rule left out between them more than she is.
@@ -145,7 +147,8 @@ async def test_groups_as_the_fallback_are_drawn_from_those_that_are_left(tmp_pat
         async with serving(trial.local, *trial.homes):
             wanted = sketch_plan(rounds=2, minimum=19, fallback="groups", regroup="round", group_size=5)
             shown = await trial.local.ended(await trial.submit(wanted))
-        assert (shown.state, shown.reason) == ("finished", "")
+        assert shown.state == "finished"
+        assert "excluded after secure aggregation was aborted" in shown.reason
         assert [round.state for round in shown.rounds] == ["spent", "evaluated"]
         records = trial.local.fed.rounds.all(shown.id)
         assert [round.protection for round in records] == ["sketch", "groups"]

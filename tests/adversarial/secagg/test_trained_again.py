@@ -75,7 +75,8 @@ async def test_model_is_reused_once_if_enough_sites_are_excluded(spent):
     async with serving(trial.local, *asked):
         run = await trial.submit(plan_for(6, "shares"))
         shown = await trial.local.ended(run)
-        assert (shown.state, shown.reason) == ("finished", "")
+        assert shown.state == "finished"
+        assert shown.reason.endswith("(1 of 1 rounds: not connected)")
         model = trial.local.model(shown.last_sha256).trainable_D
         np.testing.assert_array_less(np.abs(model - 0.75), 0.26)
         again = await trial.local.ended(await trial.submit(plan_for(6, "shares")))

@@ -94,7 +94,8 @@ def run(
         )
         federation.kill(name(LOST))
         shown = federation.wait(id, seconds=150)
-        assert (shown.state, shown.reason) == ("finished", "")
+        assert shown.state == "finished"
+        assert shown.reason.startswith(f"went on without {name(LOST)} (")
         path = folder / "model.safetensors"
         federation.fetch(id, "last", path)
         return federation.show(id), ModelFile.open(path).read()
