@@ -18,6 +18,7 @@ from ..privacy.secagg.planning.session import MODES
 from .effects import check_protective_keys, list_stated_keys, warn_of_other_keys
 from .fitting import Fitting, count_robust_inputs
 from .notices.committee import check_exposure
+from .notices.compression import check_savings
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
@@ -117,6 +118,7 @@ def resolve(
         *warn_of_other_keys(fitted, stated),
         *_check_tolerance(fitted),
         *check_exposure(fitted, num_sites),
+        *(check_savings(fitted, layout) if layout else ()),
     )
     if not num_sites:
         return RunSpec(fitted, num_sites, notices)

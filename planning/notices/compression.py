@@ -1,12 +1,14 @@
-"""Notices about compression: enlarged norms, too few rounds, and overshooting."""
+"""Notices about compression: enlarged norms, too few rounds, no savings, and overshooting."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
 from ...core.notice import Notice
+from ...layout import Layout
 from ...plan import Plan
 from ...update_compression.random_k import RandomK
+from ...update_compression.uploads import UpdateCompressor
 
 LOSS_GROWTH = 2.0  # the factor above its minimum at which the loss counts as diverging
 
@@ -45,6 +47,17 @@ def check_rounds(plan: Plan) -> Iterator[Notice]:
             "compression_too_few_rounds",
             f"random-k trains only {plan.rounds * fraction:.0%} of the values of a large tensor by round "
             f"{plan.rounds}; raise rounds or compression.fraction",
+        )
+
+
+def check_savings(plan: Plan, layout: Layout) -> Iterator[Notice]:
+    """Warn if the codec makes this model's uploads no smaller."""
+    compressor = UpdateCompressor.for_plan(plan)
+    if compressor is not None and compressor.max_bytes(layout) >= layout.update_bytes:
+        yield Notice(
+            "compression_without_effect",
+            f'compression.name = "{compressor.settings.name}" does not make the uploads of this model smaller: its '
+            "tensors are too small, or compression.fraction is too large",
         )
 
 

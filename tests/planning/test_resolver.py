@@ -5,6 +5,7 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.notices.sources import list_plan_notices
+from foedus.planning.outline import make_flat_layout
 from foedus.planning.resolver import resolve
 from ordinary_settings import BASE, NUM_SITES, list_plans
 from plan_keys import with_keys
@@ -56,6 +57,13 @@ def test_other_keys_without_effect_get_a_warning():
     spec = resolve(make_plan(ASYNCHRONOUS | {"buffer.mixing": 0.6}), NUM_SITES)
     assert "buffer.mixing has no effect" in list_warnings(spec)["keys_without_effect"]
     assert not list_warnings(resolve(make_plan(ASYNCHRONOUS), NUM_SITES))
+
+
+@pytest.mark.parametrize("codec", ["top-k", "random-k"])
+def test_a_codec_that_saves_nothing_gets_a_warning(codec):
+    plan = make_plan({"compression.name": codec, "rounds": 10})
+    assert "compression_without_effect" in list_warnings(resolve(plan, NUM_SITES, make_flat_layout(100)))
+    assert not list_warnings(resolve(plan, NUM_SITES, make_flat_layout(10_000)))
 
 
 def test_a_stored_run_continues_and_says_what_it_lacks():
