@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import time
+from functools import partial
 
 import foedus
 import numpy as np
@@ -15,6 +16,7 @@ from foedus.errors import ConfigError, InvalidUpdate, ProtocolError
 from foedus.plan import AlgorithmPlan, LocalTraining, Plan
 from foedus.planning.check.verdict import Blocked, check_plan
 from foedus.planning.resolver import fit_plan
+from foedus.planning.validation import validate_plan
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256, training_sha256
 from foedus.protos.messages import Assignment, Phase, Work
@@ -113,8 +115,9 @@ def test_assignment_carries_the_algorithm_and_its_digests_cover_it():
 def test_declared_conflict_is_refused_with_its_reason(define, feature):
     table = {"algorithm": define(conflicts={feature: "it would drift"}, supports_dp_sgd=True)}
     fit_plan(Plan.model_validate(PLAN | table), 7)
+    check = validate_plan if feature is Feature.LATE_UPDATES else partial(fit_plan, num_sites=7)  # fitting drops them
     with pytest.raises(ConfigError, match=f"'mine' cannot be combined with {feature}: it would drift"):
-        fit_plan(Plan.model_validate(PLAN | table | USES[feature]), 7)
+        check(Plan.model_validate(PLAN | table | USES[feature]))
 
 
 def test_plan_check_refuses_dp_sgd_unless_the_algorithm_declares_it(define):

@@ -177,7 +177,6 @@ def test_tolerances_and_exposure_of_ordinary_plans(values, num_sites, attackers,
             'remove cohort.quorum; set protection = "auto"',
         ),
         (auto("median", None, protection="groups"), 7, 'set protection = "auto"'),
-        (auto("krum", protection="none"), 9, "set cohort.minimum = 5"),
         (auto("krum", aggregator={"name": "krum", "f": 1, "clip_norm": 2.0}), 5, "remove aggregator.clip_norm"),
     ],
 )
@@ -192,10 +191,10 @@ def test_notices_about_dp_sgd_large_medians_and_ignored_keys():
     assert "distance_rule_under_dp" in codes(check_plan(BASE | mixed | DP_SGD, 7))
     assert "committee_coordinates" in codes(check_plan(auto("median"), 21))
     assert check_plan(auto("krum", **DP_SGD), 5).strict_refusal is None
-    assert "committee_ignored_keys" not in codes(check_plan(auto("median", evaluation={"protection": "masks"}), 3))
-    result = check_plan(auto("median", secure={"clip_norm": 10.0, "packing": 2, "min_sites": 4}), 5)
-    (text,) = (notice.text for notice in result.notices if notice.code == "committee_ignored_keys")
-    assert text.startswith("The committee ignores secure.clip_norm, secure.packing.")
+    assert "keys_without_effect" not in codes(check_plan(auto("median", evaluation={"protection": "masks"}), 3))
+    result = check_plan(auto("median", secure={"packing": 2, "min_sites": 4}), 5)
+    (text,) = (notice.text for notice in result.notices if notice.code == "keys_without_effect")
+    assert text == 'secure.packing has no effect: it needs protection = "shares".'
 
 
 async def test_refusal_at_submission_gives_the_nearest_plan(tmp_path):

@@ -45,7 +45,6 @@ def check(compression=None, **keys):
         ({"name": "top-k"}, MEDIAN, '"int8" or "random-k"'),
         ({"name": "random-k"}, {"aggregator": {"name": "foolsgold"}}, '"int8"'),
         ({"name": "random-k"}, MEDIAN | ASYNCHRONOUS, '"int8"'),
-        ({"name": "random-k"}, MEDIAN | {"cohort": {"minimum": 5, "late": "keep"}}, '"int8"'),
         ({"name": "top-k", "error_feedback": False}, {}, "remove compression.error_feedback"),
         ({"name": "int8"}, SAMPLED, "error_feedback = false"),
         ({"download": "random-k"}, {}, '"top-k"'),
@@ -57,8 +56,14 @@ def test_plan_check_refuses_with_the_fix(compression, keys, fix):
     result = check(compression, **keys)
     assert isinstance(result, Blocked)
     assert result.refused
-    assert fix in result.error.hint
+    assert fix in f"{result.error} {result.error.hint}"
     assert not isinstance(check(**keys), Blocked)
+
+
+def test_late_updates_give_way_to_a_sparse_codec():
+    late = MEDIAN | {"cohort": {"minimum": 5, "late": "keep"}}
+    assert check({"name": "int8"}, **late).outline.plan.cohort.late == "keep"
+    assert check({"name": "random-k"}, **late).outline.plan.cohort.late == "drop"
 
 
 @pytest.mark.parametrize("table", [{}, {"fraction": 0.1}, {"name": "top-k", "download_fraction": 0.1}])

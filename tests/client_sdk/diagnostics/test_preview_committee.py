@@ -85,5 +85,5 @@ def test_preview_shows_the_member_record_unless_the_site_declines(tmp_path):
 
 
 def test_preview_rejects_a_plan_that_the_server_would(tmp_path):
-    with pytest.raises(ConfigError, match=r"late updates"):
-        run_preview(tmp_path, 'aggregator.name = "trimmed-mean"\ncohort.late = "keep"')
+    with pytest.raises(ConfigError, match=r"aggregator\.clip_norm"):
+        run_preview(tmp_path, 'aggregator.name = "trimmed-mean"\naggregator.clip_norm = 1.0')

@@ -258,8 +258,8 @@ def test_what_the_policy_forbids_is_refused_here_too(home, policy, wanted, told)
 @pytest.mark.parametrize(
     ("wanted", "told"),
     [
-        (SKETCHED | {"secure": NOISY["secure"]}, "noise would distort the distances"),
-        (MASKED | {"aggregator": SKETCHED["aggregator"]}, "'multi-krum' needs individual updates"),
+        (SKETCHED | {"secure": NOISY["secure"]}, "needs a masked sum"),
+        (MASKED | {"aggregator": SKETCHED["aggregator"]}, "needs a comparison of individual updates"),
         (IN_GROUPS | {"num_sites": 5, "secure": "group_size = 6"}, "5 sites are fewer than one group of 6"),
         (SHARED | {"secure": "packing = 5"}, "with secure.packing = 5"),
         (NOISY | {"aggregator": 'weighting = "examples"'}, "without noise: remove aggregator.weighting"),

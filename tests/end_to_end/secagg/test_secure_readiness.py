@@ -255,7 +255,7 @@ async def says_ready(site, round):
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"protection": "groups"}, "use 'auto'"),
+        ({"protection": "groups"}, "use protection 'auto'"),
         ({"buffer": {"size": 5, "algorithm": "fedasync"}}, 'set buffer.algorithm = "fedbuff"'),
         ({"buffer": {"size": 5, "staleness": "hinge", "max_staleness": 1000}}, "lower buffer.max_staleness"),
         ({"secure": {"fallback": "shares"}}, "remove secure.fallback"),

@@ -14,6 +14,7 @@ from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError
 from foedus.layout import infer_layout
 from foedus.modelfile import Model
+from foedus.planning.resolver import resolve
 from foedus.planning.validation import validate_plan
 from foedus.privacy.secagg.crypto.padding import PADDING_VALUES
 from foedus.privacy.secagg.planning.validation import validate_secagg_model
@@ -206,12 +207,11 @@ def test_shares_mode_rejects_invalid_plan(aggregator, changes, reason):
     validate_plan(shared_plan({"name": "geometric-median", "f": 1}))
 
 
-def test_packing_requires_shares_mode():
+def test_packing_has_no_effect_in_another_mode():
     wanted = shared_plan({"name": "multi-krum", "f": 1}, secure={"packing": 1}).model_copy(
         update={"protection": "sketch"}
     )
-    with pytest.raises(ConfigError, match=r"remove secure\.packing"):
-        validate_plan(wanted)
+    assert any("secure.packing has no effect" in notice.text for notice in resolve(wanted).notices)
 
 
 @pytest.mark.parametrize(("protection", "finest"), [("sketch", 2.0**16), ("shares", 2.0**17)])

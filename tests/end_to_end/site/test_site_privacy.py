@@ -130,6 +130,6 @@ async def test_sites_of_a_tree_take_turns(tmp_path):
 async def test_invalid_central_dp_plan_is_rejected_at_submission(tmp_path):
     async with loopback(tmp_path) as local:
         with pytest.raises(ConfigError, match=r"set cohort\.count"):
-            await typed(local.submit(plan(cohort={"minimum": 2}, **private())))
+            await typed(local.submit(plan(cohort={"minimum": 2}, **private(population=10))))
         with pytest.raises(ConfigError, match=r"buffers and counters \(.*\), which get no noise"):
             await typed(local.submit(plan(privacy=private()["privacy"])))

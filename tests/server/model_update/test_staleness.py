@@ -91,11 +91,11 @@ def test_an_asynchronous_plan_is_coherent(aggregator):
     [
         ({"protection": "groups"}, "fixed before training"),
         ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, "central DP"),
-        ({"aggregator": {"name": "fltrust", "reference": "a"}}, "needs an update from a in every round"),
+        ({"aggregator": {"name": "fltrust", "reference": "a"}}, "aggregator.reference needs a cohort"),
         ({"aggregator": {"name": "median", "f": 1}}, "may close with 1 updates"),
         ({"cohort": {"quorum": 3}}, "quorum is 3, above buffer.size 2"),
         ({"cohort": {"count": 2}}, "every idle site trains"),
-        ({"cohort": {"late": "keep"}}, "late updates count"),
+        ({"cohort": {"late": "keep"}}, '"keep" needs a cohort'),
     ],
 )
 def test_what_hangs_on_one_model_for_all_is_refused(changes, reason):

@@ -105,11 +105,11 @@ async def test_a_site_rejects_an_assignment_that_claims_privacy_beside_split_lea
 @pytest.mark.parametrize(
     ("keys", "reason"),
     [
-        ({"protection": "auto"}, "would hide nothing"),
+        ({"protection": "auto"}, "needs individual updates"),
         ({"privacy": {"unit": "example", "clip_norm": 1, "noise_multiplier": 1}}, "does not cover the activations"),
         ({"evaluation": {"protection": "masks"}}, "every held-out example"),
-        ({"coordinator": "gossip", "gossip": {}}, "only synchronous"),
-        ({"coordinator": "asynchronous", "buffer": {"size": 2}}, "only synchronous"),
+        ({"coordinator": "gossip", "gossip": {}}, "split learning needs a cohort"),
+        ({"coordinator": "asynchronous", "buffer": {"size": 2}}, "split learning needs a cohort"),
         ({"aggregator": {"buffers": "local"}}, "keeps nothing"),
         ({"algorithm": {"name": "fedprox", "mu": 0.1}}, "proximal_mu"),
         ({"compression": {"name": "int8"}}, "not activations"),
