@@ -152,7 +152,11 @@ CONDITIONS = {
     "secure.regroup": Condition(_regroups, 'protection = "groups"'),
     "secure.wrong_holders": _equals("protection", "sketch", "shares", protects=lambda plan: plan.secure.wrong_holders),
     "secure.dropouts": _equals("protection", "sketch", "shares"),
-    "secure.strict": _equals("protection", "sketch", "shares", protects=lambda plan: plan.secure.strict),
+    "secure.strict": Condition(
+        lambda plan: plan.protection == "sketch",
+        'protection = "sketch" ("shares" always proves the norm)',
+        protects=lambda plan: plan.secure.strict and plan.protection != "shares",
+    ),
     "secure.packing": _equals("protection", "shares"),
     "secure.fallback": Condition(
         lambda plan: plan.protection == "sketch" and plan.buffer is None,
