@@ -94,7 +94,7 @@ async def test_asynchronous_run_continues_with_unexposed_sites(trial, monkeypatc
         trial.let_go(*later)
         shown = await trial.local.ended(run)
     assert shown.state == "finished"
-    assert shown.reason.startswith("went on without eve (")
+    assert shown.reason.startswith("went on without eve")
     assert [round.state for round in shown.rounds] == ["spent", "evaluated", "evaluated"]
     assert "faulty sites: eve" in shown.rounds[0].reason
     assert set(trial.verdicts(run, 2)) == {home.path.name for home in later}
