@@ -54,7 +54,7 @@ def test_adding_a_site_changes_nothing_at_the_others(trial):
     assert files(trial.folder / "a") == before
     trial.start("a")
     trial.hold("train")
-    run = trial.submit(trial.plan(rounds=1, sites=1))
+    run = trial.submit(trial.plan(rounds=1, cohort=Cohort(deadline_seconds=60, reconnect_seconds=0)))
     trial.journalled("a train 1")
 
     def identity():
