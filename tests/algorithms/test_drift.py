@@ -41,7 +41,7 @@ def test_fedavg_misses_the_optimum(training):
 def test_defaults_reach_the_optimum_with_unequal_sites(name, training):
     history = train(name, training=training, rounds=70)
     assert error(history) < 1e-3
-    assert not history.notices
+    assert [notice.code for notice in history.notices] == ["algorithm"]
     assert history.model.buffers_B == pytest.approx(np.average(range(4), weights=SIZES))
 
 
@@ -70,7 +70,7 @@ def test_optimum_follows_growing_and_empty_sites(name):
     sizes = [lambda round: 40 if round < 6 else 900, 100, lambda round: 0 if round < 4 else 300, 0]
     history = train(name, sizes, rounds=70)
     assert error(history, [900, 100, 300]) < 1e-3
-    assert not history.notices
+    assert [notice.code for notice in history.notices] == ["algorithm"]
 
 
 @pytest.mark.slow
