@@ -11,9 +11,9 @@ import sys
 import time
 from contextlib import ExitStack, closing
 
-import clock_in_2020
 import numpy as np
 import pytest
+import release_clock
 from foedus.server.config import ServerHome
 from foedus.server.database import open_store
 from foedus.server.database.migrations import MIGRATIONS
@@ -64,8 +64,8 @@ def unpack(tmp_path, request):
 @pytest.fixture
 def minutes_later(monkeypatch):
     """Run all processes five minutes after the recording began, as after an upgrade."""
-    monkeypatch.setenv("CLOCK_OFFSET", str(time.time() - clock_in_2020.START_OF_2020 - 300))
-    monkeypatch.setattr(local, "FOEDUS", [sys.executable, clock_in_2020.__file__])
+    monkeypatch.setenv("CLOCK_OFFSET", str(time.time() - release_clock.START_OF_2020 - 300))
+    monkeypatch.setattr(local, "FOEDUS", [sys.executable, release_clock.__file__])
 
 
 def read_reported(federation):

@@ -14,12 +14,12 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from clock_in_2020 import START_OF_2020, set_clock_back
 from foedus.cli import main
 from foedus.privacy import anonymous
 from foedus.server import init
 from foedus.server.store import Store
 from foedus.simulations import local
+from release_clock import START_OF_2020, set_clock_back
 from release_federation import MASKS, Federation, invoke
 
 CERTIFICATE_SECONDS = 200 * 365 * 86_400

@@ -23,11 +23,11 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from clock_in_2020 import set_clock_back
 from foedus.cli import main
 from foedus.server.commands import init
 from foedus.server.database import Store
 from foedus.simulations import local
+from release_clock import set_clock_back
 from release_federation import INTERRUPTED, Federation, invoke
 from services import Postgres
 from write_homes import CERTIFICATE_SECONDS, anonymise
