@@ -14,6 +14,7 @@ from ..errors import ConfigError, FoedusError, TooFewUpdates
 from ..layout import Layout
 from ..modelfile import ModelFile
 from ..plan import Plan
+from ..privacy.mechanisms.adaptive_clipping import sum_multiplier
 from ..privacy.mechanisms.central_dp import list_central_dp_conflicts, validate_central_dp_model
 from ..privacy.secagg.parameters.descriptor import MAX_SITES
 from ..privacy.secagg.planning.fallback import make_fallback_plan
@@ -49,6 +50,7 @@ def find_conflicts(plan: Plan) -> list[Conflict]:
         "algorithm/options": list_algorithm_conflicts,
         "aggregator/reference": _check_reference,
         "compression/options": list_compression_conflicts,
+        "dp-sgd/adaptive-clipping": _check_adaptive_clipping,
         "central-dp": list_central_dp_conflicts,
         "split-learning": _check_split,
     }
@@ -113,6 +115,14 @@ def _check_reference(plan: Plan) -> Iterator[Conflict]:
             "compares updates with a reference or with earlier rounds, which the algorithm's server half does not keep",
             'use a rule such as "median" or "multi-krum", or choose another algorithm',
         )
+
+
+def _check_adaptive_clipping(plan: Plan) -> Iterable[Conflict]:
+    """Raise ConfigError if DP-SGD's batches are too small for adaptive clipping, so that every site would fail."""
+    privacy = plan.example_privacy
+    if privacy is not None and privacy.clipping == "adaptive" and privacy.noise_multiplier is not None:
+        sum_multiplier(privacy.noise_multiplier, plan.training.batch_size)
+    return ()
 
 
 def _check_limits(plan: Plan) -> Iterator[Conflict]:

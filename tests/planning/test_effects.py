@@ -42,6 +42,7 @@ MODES = {
 }
 
 DP_SGD = {"privacy.unit": "example", "privacy.noise_multiplier": 1.0}
+ADAPTIVE = DP_SGD | {"privacy.clipping": "adaptive", "training.batch_size": 16}
 CALIBRATED = {"privacy.unit": "example", "privacy.target_epsilon": 8.0, "training.batch_size": 64}  # no sampling
 CENTRAL = {"privacy.unit": "site", "privacy.noise_multiplier": 0.1, "cohort.count": 2}
 TREE = CENTRAL | {"privacy.mechanism": "tree"}
@@ -114,7 +115,7 @@ RUN_CHANGES = {
     "algorithm.name": change("ditto"),
     "compression.name": change("int8"),
     "compression.fraction": change(0.9, TOP_K),
-    "compression.error_feedback": change(False, TOP_K),
+    "compression.error_feedback": change(True, {"compression.name": "random-k"}),
     "compression.download": change("int8"),
     "compression.download_fraction": change(0.9, {"compression.download": "top-k"}),
     "aggregator.name": change("median"),
@@ -127,7 +128,7 @@ RUN_CHANGES = {
     "aggregator.weighting": change("uniform"),
     "aggregator.max_examples": change(10),
     "aggregator.clip_norm": change(0.01),
-    "aggregator.reject_norm": change(0.2),
+    "aggregator.reject_norm": change(2.0, QUORUM, "large"),
     "aggregator.pre": change(["nnm"], TRIMMED),
     "aggregator.buckets": change(3, TRIMMED | {"aggregator.pre": ["bucketing"]}),
     "aggregator.reference": change(SITES[1], {"aggregator.name": "fltrust", "aggregator.reference": SITES[0]}),
@@ -138,20 +139,20 @@ RUN_CHANGES = {
     "privacy.target_epsilon": change(2.0, CALIBRATED),
     "privacy.delta": change(1e-3, CALIBRATED),
     "privacy.clipping": change("per-layer", DP_SGD),
-    "privacy.quantile": change(0.9, DP_SGD | {"privacy.clipping": "adaptive"}),
-    "privacy.clip_learning_rate": change(0.5, DP_SGD | {"privacy.clipping": "adaptive"}),
+    "privacy.quantile": change(0.9, ADAPTIVE),
+    "privacy.clip_learning_rate": change(0.5, ADAPTIVE),
     "privacy.population": change(8, CENTRAL),
     "privacy.mechanism": change("tree", CENTRAL),
     "privacy.separation": change(1, TREE),
     "server_optimizer.name": change("fedavgm"),
-    "server_optimizer.learning_rate": change(0.5),
+    "server_optimizer.learning_rate": change(0.5, {"server_optimizer.name": "fedavg"}),
     "server_optimizer.momentum": change(0.5, {"server_optimizer.name": "fedavgm"}),
     "server_optimizer.beta1": change(0.5, ADAM),
     "server_optimizer.beta2": change(0.5, ADAM),
     "server_optimizer.tau": change(0.1, ADAM),
     "evaluation.every": change(2),
-    "evaluation.metric": change("missing"),
-    "evaluation.goal": change("max"),
+    "evaluation.metric": change("missing", {"evaluation.target": 1e6, "evaluation.goal": "min"}),
+    "evaluation.goal": change("max", {"evaluation.target": 1e6}),
     "evaluation.target": change(1e6),
     "evaluation.privacy": change({"bounds": {"loss": [0.0, 10.0]}, "noise_multiplier": 1.0}),
 }
@@ -210,13 +211,20 @@ def make_task(site, trouble):
         middle = nn.BatchNorm1d(WIDTH) if trouble == "buffers" else nn.Tanh()
         return nn.Sequential(nn.Linear(5, WIDTH), middle, nn.Linear(WIDTH, 1))
 
-    def compute_loss(model, batch):
+    def compute_losses(model, batch):
         if number == 0 and trouble == "fails":
             raise RuntimeError("broken")
-        scale = foedus.current_parameters().get("scale", 1.0)
-        return scale * nn.functional.mse_loss(model(batch[0]), batch[1]) / 10
+        scale = 30.0 if number == 0 and trouble == "large" else foedus.current_parameters().get("scale", 1.0)
+        return scale * (model(batch[0]) - batch[1]).square().sum(1) / 10
 
-    return TorchTask(name="keys", model=build_model, loss=compute_loss, train_data=make_data, test_data=make_data)
+    return TorchTask(
+        name="keys",
+        model=build_model,
+        loss=lambda model, batch: compute_losses(model, batch).mean(),
+        example_losses=compute_losses,
+        train_data=make_data,
+        test_data=make_data,
+    )
 
 
 def observe_run(config, spec, trouble):

@@ -66,6 +66,12 @@ def test_a_codec_that_saves_nothing_gets_a_warning(codec):
     assert not list_warnings(resolve(plan, NUM_SITES, make_flat_layout(10_000)))
 
 
+def test_adaptive_clipping_is_refused_if_every_site_would_fail():
+    adaptive = {"privacy.unit": "example", "privacy.noise_multiplier": 1.0, "privacy.clipping": "adaptive"}
+    assert refuse(adaptive | {"training.batch_size": 10}).rules == ("dp-sgd/adaptive-clipping",)
+    assert resolve(make_plan(adaptive | {"training.batch_size": 11}), NUM_SITES).obstacle is None
+
+
 def test_a_stored_run_continues_and_says_what_it_lacks():
     plan = make_plan({"secure.noise": "skellam", "secure.noise_multiplier": 1.0})
     stored = Plan.model_validate_json(plan.model_dump_json())
