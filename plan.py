@@ -39,6 +39,7 @@ UNLIMITED_STEPS = (1 << 31) - 1  # a prime, so a sampler's position, steps · ro
 DEFAULT_CLIP_NORM = 10.0  # L2 bound on an update, in the secure aggregation modes that need one
 MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the sum
 DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
+MAX_EXAMPLES_OF_0_1 = 1_000_000  # that release's default of aggregator.max_examples, which all its plans contain
 DEFAULT_STRAGGLER_FACTOR = 3.0
 DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
 

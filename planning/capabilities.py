@@ -13,7 +13,9 @@ from enum import StrEnum
 from ..aggregators.registry import aggregator_for
 from ..algorithms.registry import algorithm_for
 from ..core.conflict import Conflict
-from ..plan import AggregatorPlan, FedAvg, Plan
+from ..plan import MAX_EXAMPLES_OF_0_1, AggregatorPlan, FedAvg, Plan
+
+_DEFAULT_AGGREGATORS = (AggregatorPlan(), AggregatorPlan(max_examples=MAX_EXAMPLES_OF_0_1))
 
 
 class Coordination(StrEnum):
@@ -168,7 +170,7 @@ SETTINGS = (
     Setting(
         "aggregator",
         "[aggregator]",
-        lambda plan: plan.aggregator.model_copy(update={"buffers": "average"}) != AggregatorPlan(),
+        lambda plan: plan.aggregator.model_copy(update={"buffers": "average"}) not in _DEFAULT_AGGREGATORS,
         {Coordination.AGGREGATION},
         'remove [aggregator], and set gossip.mixing = "clipped" to tolerate Byzantine sites',
     ),

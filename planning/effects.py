@@ -14,12 +14,20 @@ from pydantic import BaseModel
 from ..aggregators.registry import aggregator_for
 from ..core.conflict import Conflict
 from ..core.notice import Notice
-from ..plan import Plan, SecureAggregation
+from ..plan import MAX_EXAMPLES_OF_0_1, AggregatorPlan, Cohort, Evaluation, LocalTraining, Plan, SecureAggregation
 from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
 from ..privacy.secagg.planning.session import MODES, is_example_weighted
 from ..privacy.secagg.protocol.share_sizes import GROUPED_RULES
 
 Predicate = Callable[[Plan], object]
+
+# The keys that are missing from a table that release 0.1.0 has serialised.
+_ADDED_AFTER_0_1: dict[type[BaseModel], set[str]] = {
+    Cohort: {"straggler_factor"},
+    LocalTraining: {"schedule_span", "parameters"},
+    SecureAggregation: {"min_honest", "max_word_bits"},
+    Evaluation: {"privacy", "protection", "metrics"},
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,10 +199,12 @@ def _list_stated(table: BaseModel) -> set[str]:
     fields, given = type(table).model_fields, table.model_fields_set
     changed = {key for key, value in table if value != fields[key].get_default(call_default_factory=True)}
     adaptive = set(table.adaptive_keys) if isinstance(table, SecureAggregation) else set()
-    if not given >= table.model_dump().keys() - adaptive - {"defaulted"}:
+    if not given >= table.model_dump().keys() - adaptive - {"defaulted"} - _ADDED_AFTER_0_1.get(type(table), set()):
         return changed | {key for key in given if getattr(table, key) not in (None, "none", False, 0)}
-    # Serialisation keeps track of the adaptive keys, except in release 0.1.0, whose plans have all of them.
-    return changed if given >= adaptive else changed | (given & adaptive)
+    if isinstance(table, AggregatorPlan) and table.max_examples == MAX_EXAMPLES_OF_0_1:
+        changed.remove("max_examples")
+    # Serialisation keeps track of the adaptive keys, except in release 0.1.0, whose plans have all that it knew.
+    return changed if given >= adaptive - _ADDED_AFTER_0_1[SecureAggregation] else changed | (given & adaptive)
 
 
 def check_protective_keys(plan: Plan, stated: Collection[str]) -> Iterator[Conflict]:
