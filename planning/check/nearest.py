@@ -21,12 +21,12 @@ Changes: TypeAlias = dict[str, Any]  # new values by dotted key, such as "cohort
 
 _RULE_OPTIONS = ("m", "iterations", "clip", "selections", "coordinates", "parameters", "reference")
 _OPTIONAL_KEYS = {  # by table: keys that the search may remove
-    "aggregator": (*_RULE_OPTIONS, "pre", "clip_norm", "reject_norm", "weighting", "buffers"),
+    "aggregator": (*_RULE_OPTIONS, "pre", "clip_norm", "reject_norm", "weighting", "buffers", "buckets"),
     "cohort": ("minimum", "count", "fraction", "quorum", "over_selection", "late", "deadline_seconds"),
     "buffer": ("algorithm", "staleness", "exponent", "slope", "max_staleness"),
     "secure": (
         *("min_sites", "min_honest", "colluders", "group_size", "regroup", "wrong_holders", "dropouts", "packing"),
-        *("fallback", "scale", "examples_per_weight", "clip_norm", "max_word_bits"),
+        *("fallback", "scale", "examples_per_weight", "clip_norm", "max_word_bits", "strict"),
     ),
     "privacy": ("population", "separation", "mechanism", "clipping"),
 }
@@ -113,7 +113,8 @@ def _list_choices(plan: Plan, num_sites: int) -> Iterator[tuple[Changes, int]]:
 
 
 def _list_modes(plan: Plan) -> Iterator[Changes]:
-    protected = plan.protection != "none" or (plan.gossip is not None and plan.gossip.mixing == "masked")
+    masked_gossip = plan.gossip is not None and plan.gossip.mixing == "masked"
+    protected = plan.protection != "none" or masked_gossip or plan.secure.noise != "none"
     auto: Changes = {"protection": "auto"} if protected else {}
     if plan.gossip is None or plan.protection == "none":
         yield {}
