@@ -95,6 +95,7 @@ def test_the_wheel_holds_the_compiled_kernel(wheel: Path, tmp_path: Path) -> Non
     assert run_installed(wheel, tmp_path, script) == "False\n"
 
 
+@pytest.mark.slow
 def test_without_a_compiler_numpy_does_the_work(tmp_path: Path) -> None:
     wheel = build(tmp_path / "build", CC="/nonexistent/cc")
     assert not [name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(".so")]

@@ -82,6 +82,7 @@ async def shout(channel, path, method, draw) -> grpc.StatusCode:
         call.cancel()
 
 
+@pytest.mark.slow
 async def test_noise_is_answered_and_harms_nobody(tmp_path, caplog):
     draw = random.Random(20_240_101)
     settings = {"reflection": True, "limits": {"calls_per_second": 1e6, "burst": 10**6}}

@@ -36,6 +36,7 @@ def test_fedavg_misses_the_optimum(training):
     assert error(train(None, training=training, rounds=20)) > 0.1
 
 
+@pytest.mark.quick("steps-scaffold", "steps-feddyn", "steps-fedsplit")
 @pytest.mark.parametrize("name", EXACT)
 @pytest.mark.parametrize("training", [STEPS, EPOCHS], ids=["steps", "epochs"])
 def test_defaults_reach_the_optimum_with_unequal_sites(name, training):
@@ -46,7 +47,6 @@ def test_defaults_reach_the_optimum_with_unequal_sites(name, training):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("scaffold-sampled")
 @pytest.mark.parametrize(
     ("keys", "weights"),
     [

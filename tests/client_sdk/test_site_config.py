@@ -65,6 +65,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(text, values))
 def test_any_parameters_survive_being_written(parameters):
     entry = TaskEntry(entry="m:t", parameters=parameters)

@@ -37,7 +37,6 @@ def ten_sites(tmp_path_factory, release):
     yield from run_federation(tmp_path_factory.mktemp("ten"), [release, CURRENT] * 5)
 
 
-@pytest.mark.quick("masks")
 @pytest.mark.parametrize(("settings", "seed"), [("", 1), (MASKS, 2)], ids=["plain", "masks"])
 def test_fedavg_matches_reference(five_sites, settings, seed):
     run = five_sites.submit_plan(settings, sites=5, rounds=2, seed=seed)

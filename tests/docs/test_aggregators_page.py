@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from foedus.aggregators import registry as lookup
 from foedus.plan import AggregatorPlan, Plan
-from foedus.planning.validation import validate_plan
+from foedus.planning.resolver import resolve
 from foedus.server.config import Reputation
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "robust-aggregation.md").read_text()
@@ -36,7 +36,8 @@ def test_with_the_keys_of_a_plan_that_it_takes(name: str) -> None:
 
 @pytest.mark.parametrize("block", PLANS, ids=[block["aggregator"]["name"] for block in PLANS])
 def test_each_plan_that_is_shown_can_work(block: dict[str, object]) -> None:
-    validate_plan(Plan.model_validate({"name": "n", "task": "t", "rounds": 1, "training": {"steps": 1}, **block}))
+    plan = Plan.model_validate({"name": "n", "task": "t", "rounds": 1, "training": {"steps": 1}, **block})
+    assert resolve(plan, 10).obstacle is None
 
 
 def test_the_settings_that_are_shown_exist() -> None:

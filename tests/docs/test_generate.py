@@ -18,6 +18,7 @@ def generator():
     return runpy.run_path(ROOT / "docs" / "generate.py")
 
 
+@pytest.mark.slow
 def test_check_fails_on_an_edited_page(generator, tmp_path):
     def run(*flags):
         return CliRunner().invoke(generator["main"], ["--out", str(tmp_path), *flags])

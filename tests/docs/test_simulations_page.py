@@ -6,12 +6,14 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
 from foedus.simulations.scenarios.settings import read_scenario
 from foedus.simulations.scenarios.sites import build_sites
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "simulation.md"
 
 
+@pytest.mark.slow
 def test_the_code_runs_from_top_to_bottom() -> None:
     names: dict[str, Any] = {}
     for block in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL):

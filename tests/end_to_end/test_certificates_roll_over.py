@@ -14,6 +14,7 @@ from peer_sites import connected, peer_trial
 from real_sites import enrolled, serving
 
 
+@pytest.mark.slow
 async def test_work_goes_on_after_every_certificate_has_expired(tmp_path):
     async with loopback(tmp_path, certificate_seconds=4) as local:
         began = time.time()

@@ -75,6 +75,7 @@ def proxy() -> Iterator[ConnectProxy]:
         yield found
 
 
+@pytest.mark.slow
 def test_a_site_takes_part_through_a_proxy(tmp_path: Path, proxy: ConnectProxy) -> None:
     (tmp_path / "task.py").write_text(TASK)
     entry = f"{tmp_path / 'task.py'}:task"

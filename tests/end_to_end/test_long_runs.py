@@ -52,6 +52,7 @@ async def made(local, rounds, sites):
     return run.id, sha256
 
 
+@pytest.mark.slow
 async def test_many_rounds_of_many_sites(tmp_path):
     async with loopback(tmp_path) as local:
         run, sha256 = await made(local, rounds=400, sites=20)
@@ -67,6 +68,7 @@ async def test_many_rounds_of_many_sites(tmp_path):
         assert await fetch(stub, run, "last", tmp_path / "out") == sha256
 
 
+@pytest.mark.slow
 async def test_many_runs(tmp_path):
     async with loopback(tmp_path) as local:
         await local.submit()

@@ -110,6 +110,7 @@ RULES = [
 ]
 
 
+@pytest.mark.slow
 async def test_every_rule_gives_on_the_disk_what_it_gives_in_memory(tmp_path):
     async with five_sites(tmp_path) as local:
         for wanted in RULES:

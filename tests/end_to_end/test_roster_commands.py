@@ -32,6 +32,7 @@ async def published(local):
     return reply.version, reply.signed
 
 
+@pytest.mark.slow
 async def test_roster_key_sign_and_show(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)

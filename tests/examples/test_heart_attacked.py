@@ -55,6 +55,7 @@ def test_every_attack_is_a_site_like_the_others(name: str) -> None:
     assert result.num_examples == (10**12 if name == "weight-inflation" else NUM_TRAINING)
 
 
+@pytest.mark.quick("ipm")
 @pytest.mark.parametrize("name", ["ipm", "sign-flip", "label-flip", "scaled-backdoor", "weight-inflation"])
 def test_these_push_the_model_back(name: str) -> None:
     honest_D = np.mean([trained(task, site=site)[1] for site, task in TASKS.items()], axis=0)

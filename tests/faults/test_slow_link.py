@@ -25,6 +25,7 @@ async def test_site_is_invited_and_joins_at_600_ms(tmp_path, monkeypatch, proxie
             assert proxy.num_up > 0
 
 
+@pytest.mark.slow
 async def test_peer_is_dialled_at_600_ms(tmp_path, proxies):
     async with (
         peer_trial(tmp_path, listening=("berlin",), dialling=("anna",)) as trial,

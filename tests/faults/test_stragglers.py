@@ -67,7 +67,6 @@ def test_a_run_whose_rounds_keep_failing_fails_and_says_who_was_silent(trial):
     assert failed.last_sha256 == failed.initial_sha256
 
 
-@pytest.mark.quick
 def test_with_over_selection_the_round_closes_at_its_target(trial):
     three_sites(trial)
     trial.hold("train", "c")

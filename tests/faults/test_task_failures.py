@@ -26,7 +26,6 @@ def block(trial):
     return run, [psutil.Process(pid) for pid in troubled_pids(trial)[before:]]
 
 
-@pytest.mark.quick("segfault")
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [

@@ -282,7 +282,7 @@ def judge(config, key, case, variants, observe, num_sites):
     return verdicts
 
 
-@pytest.mark.quick("aggregator.clip_norm")
+@pytest.mark.slow
 @pytest.mark.parametrize("key", RUN_CHANGES)
 def test_no_coordinator_ignores_a_key(key, pytestconfig):
     verdicts = judge(pytestconfig, key, RUN_CHANGES[key], COORDINATORS, observe_run, len(SITES))

@@ -74,6 +74,7 @@ async def test_local_federation_gives_the_simulated_model_and_leaves_nothing(tas
     assert [process.poll() for process in federation.processes.values()] == [0] * (4 if processes else 1)
 
 
+@pytest.mark.slow
 def test_ctrl_c_does_not_stop_the_server_of_a_local_federation(tasks):
     with foedus.local_federation(tasks) as federation:
         federation.processes["server"].send_signal(signal.SIGINT)

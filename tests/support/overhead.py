@@ -1,12 +1,17 @@
-"""Pytest plugin that cuts the suite's overhead: garbage collection, waits for the disk, and idle workers."""
+"""Pytest plugin that cuts the suite's overhead: garbage collection, plugin scans, fsync and idle workers."""
 
 import gc
+import importlib.metadata
 import os
 import shutil
+import sys
 import tempfile
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
+import foedus.algorithms.registry
+import foedus.update_compression.registry
 import pytest
 
 YOUNG_OBJECTS = 10_000  # net allocations between garbage collections, as in a server
@@ -25,8 +30,23 @@ def _has_memory_folder():
     return status.f_bavail * status.f_frsize >= MEMORY_BYTES and not status.f_flag & os.ST_NOEXEC
 
 
+def _cache_entry_points(config):
+    """Scan the installed packages once per ``sys.path``. Every site scans them for plugins when it connects."""
+    scan = importlib.metadata.entry_points
+    scan_once = cache(lambda _path, group: scan(group=group))
+
+    def entry_points(**selection):
+        return scan_once(tuple(sys.path), selection["group"]) if selection.keys() == {"group"} else scan(**selection)
+
+    patch = pytest.MonkeyPatch()
+    config.add_cleanup(patch.undo)
+    for module in (foedus.algorithms.registry, foedus.update_compression.registry):
+        patch.setattr(module, "entry_points", entry_points)
+
+
 def pytest_configure(config):
     """Keep the quick tier's ``tmp_path`` in memory, where fsync returns at once. Files survive a kill there too."""
+    _cache_entry_points(config)
     if config.getoption("tier") != "quick":
         return
     config.option.loadscopereorder = False

@@ -140,6 +140,7 @@ def test_the_same_bits_across_the_parts_that_they_work_on(compiled: CompiledKern
         assert_same(compiled, *draw(11, columns))
 
 
+@pytest.mark.slow
 def test_the_same_bits_for_many_rows(compiled: CompiledKernel) -> None:
     assert_same(compiled, *draw(130, 1100))
 
@@ -450,6 +451,7 @@ def test_what_does_not_fit_is_refused_before_memory_is_touched(shipped: Path) ->
         kernel.squared_distances(block, np.zeros((4, 4)))
 
 
+@pytest.mark.slow
 def test_no_memory_is_an_error_and_no_crash(compile_c: Compile, tmp_path: Path) -> None:
     none = tmp_path / "none.c"
     none.write_text("void *__wrap_aligned_alloc(void); void *__wrap_aligned_alloc(void) { return 0; }")

@@ -67,6 +67,7 @@ def test_a_hundred_updates_of_which_45_lie(num_dimensions: int) -> None:
             assert squared_NN[np.ix_(swapped, swapped)].max() >= diameter
 
 
+@pytest.mark.slow
 def test_a_thousand_updates_overflow_no_stack() -> None:
     place_N = np.arange(1000.0)
     squared_NN = (place_N[:, None] - place_N[None, :]) ** 2

@@ -85,6 +85,7 @@ def test_code_that_was_changed_after_it_was_allowed_is_not_run(tmp_path: Path) -
         require_code("code.py:task", tmp_path, installed.code_sha256)
 
 
+@pytest.mark.slow
 def test_evaluation_over_stages_measures_what_one_process_does(tmp_path: Path) -> None:
     site = Round(tmp_path, {"dp": 2, "pp": 2})
     site.prepare()
@@ -99,6 +100,7 @@ def test_evaluation_over_stages_measures_what_one_process_does(tmp_path: Path) -
     assert not site.alive()
 
 
+@pytest.mark.slow
 def test_an_evaluation_that_is_called_off_leaves_no_rank_behind(tmp_path: Path) -> None:
     # Nobody is killed: without an answer the ranks would be given longer than this test has.
     site = Round(tmp_path, {"pp": 2}, cluster={"grace_seconds": 1000.0})

@@ -301,6 +301,7 @@ def test_an_idle_worker_that_only_a_thread_keeps_alive_costs_no_job(bench, tmp_p
     assert bench.train(control=Control(hang_seconds=20)).metrics["pid"] != pid
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the setting is glibc's")
 @pytest.mark.parametrize(
     ("own", "merged"), [("glibc.malloc.arena_max=2", True), ("glibc.malloc.tcache_count=7", False)]

@@ -113,6 +113,7 @@ async def test_a_bug_in_one_fetch_leaves_the_site_hearing(tmp_path, monkeypatch,
     store.close()
 
 
+@pytest.mark.slow
 async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(tmp_path, monkeypatch):
     run, site, message = confirmed(monkeypatch)
     home, begun, may_end, said = SiteHome(tmp_path), [], threading.Event(), []
@@ -156,6 +157,7 @@ async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(t
     assert [one.body for one in said] == [site.receive(message)] * 2
 
 
+@pytest.mark.slow
 async def test_files_of_sessions_that_are_over_are_removed_when_the_site_starts(tmp_path, monkeypatch):
     run, site, _ = confirmed(monkeypatch)
     home = SiteHome(tmp_path)

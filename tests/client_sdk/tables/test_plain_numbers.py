@@ -167,6 +167,7 @@ def test_a_late_point_is_a_thousands_separator_among_decimal_commas(tmp_path):
     assert reader.read_table(write(tmp_path / "t.csv", cells, make_column("commas"))).numbers("a")[-1] == 1234
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.slow)], ids=["few", "many"]
 )

@@ -62,6 +62,7 @@ async def test_preview_quotes_clipped_values_on_the_terminal_only(tmp_path):
     assert "999.5" not in (tmp_path / "preview" / "query.json").read_text()
 
 
+@pytest.mark.slow
 async def test_analytics_run_ls_and_show(tmp_path):
     (tmp_path / "ages.toml").write_text(QUERY)
     (tmp_path / "noisy.toml").write_text(QUERY + NOISE)

@@ -32,6 +32,7 @@ async def assert_mean(trial, run, values):
     return {notice.code: notice.text for notice in shown.notices}
 
 
+@pytest.mark.quick("3-settings0")
 @pytest.mark.parametrize(
     ("num_sites", "settings"),
     [
@@ -168,6 +169,7 @@ async def test_repeat_that_omits_or_adds_a_strict_site_is_not_unmasked(trial, st
     assert ("strict policy of strict." in notices.get("secagg_repeated_start", "")) == strict_first
 
 
+@pytest.mark.slow
 async def test_default_sites_repeat_without_one_of_them(trial):
     homes = await trial.enrol(*VALUES[:4])
     trial.sign()
@@ -177,6 +179,7 @@ async def test_default_sites_repeat_without_one_of_them(trial):
             assert shown.state == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_sites", [3, pytest.param(4, marks=pytest.mark.slow)])
 async def test_asynchronous_buffer_larger_than_the_federation_matches_plain(trial, num_sites):
     homes = await trial.enrol(*VALUES[:num_sites])

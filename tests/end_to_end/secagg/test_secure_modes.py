@@ -58,7 +58,7 @@ async def test_multi_krum_over_sketches_leaves_the_liar_out(tmp_path, operator):
         assert 1.0 < model.trainable_D[0] < 2.0
 
 
-@pytest.mark.quick("run")
+@pytest.mark.slow
 @pytest.mark.parametrize("regroup", ["run", "round"])
 async def test_the_trimmed_mean_of_groups_withstands_a_liar(tmp_path, operator, regroup):
     policy = "secure = { colluding_percent_in_groups = 13, regrouping = true }\n"

@@ -148,6 +148,7 @@ async def test_an_attempt_with_too_few_is_made_again_with_fresh_keys_and_nothing
     assert [trial.trained(home) for home in trial.homes[:5]] == [["1"]] * 5
 
 
+@pytest.mark.slow
 async def test_a_dealer_whose_shares_do_not_open_is_left_out_of_the_next_attempt(trial):
     await trial.enrol(*VALUES)
     (home,) = await trial.enrol(8.0, names=("eve",))

@@ -39,7 +39,6 @@ async def masked_by(member, value):
     assert (await member.upload(words, member.site.sent[-1])).accepted
 
 
-@pytest.mark.quick
 async def test_a_site_that_reconnects_before_each_answer_is_told_again_what_it_has_to_answer(trial):
     async with serving(trial.local, *trial.homes[:5]):
         eve = await trial.raw(trial.homes[5])

@@ -49,6 +49,7 @@ async def test_two_masked_rounds_end_in_the_exact_mean(tmp_path, operator):
         assert {(part.verdict, part.num_examples, len(part.metrics)) for part in parts} == {("accepted", 0, 0)}
 
 
+@pytest.mark.slow
 async def test_twelve_sites_of_whom_three_may_collude_end_in_the_exact_mean(tmp_path, operator):
     values = [n / 8 for n in range(12)]
     async with loopback(tmp_path) as local:

@@ -59,6 +59,7 @@ async def run_of(local, operator, wanted):
         return await local.ended(await local.submit(wanted, initial()))
 
 
+@pytest.mark.slow
 async def test_the_geometric_median_over_shares_withstands_a_liar(tmp_path, operator):
     async with loopback(tmp_path) as local:
         shown = await run_of(local, operator, shared_plan({"name": "geometric-median", "f": 1}))

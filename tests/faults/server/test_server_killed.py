@@ -149,7 +149,6 @@ def test_an_update_whose_file_was_damaged_is_sent_again_but_not_trained_again(tr
     assert trains(trial) == ["a train 1", "b train 1"]
 
 
-@pytest.mark.quick
 def test_sigterm_drains_and_the_run_goes_on_after_the_restart(trial):
     two_sites(trial, grow=0.25)
     plan = trial.plan(rounds=3, server_optimizer=FedAdam(name="fedadam"))

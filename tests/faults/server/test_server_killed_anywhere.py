@@ -97,7 +97,6 @@ def sweep(tmp_path_factory, module_trial):
     return Sweep(module_trial(tmp_path_factory.mktemp("sweep")))
 
 
-@pytest.mark.quick
 def test_the_steps_are_all_tried(sweep):
     assert len(sweep.steps) <= MOST_STEPS
     assert sum("committing round" in step for step in sweep.steps) == 2 * ROUNDS

@@ -17,6 +17,7 @@ ROUND = PoissonSampledGaussian(
 )
 
 
+@pytest.mark.slow
 def test_how_many_rounds_a_budget_lasts() -> None:
     allowed = BUDGET["rounds_allowed"]
     assert rounds_left((), (ROUND,), BUDGET["budget_epsilon"], BUDGET["delta"]) == allowed

@@ -59,6 +59,7 @@ def by_ranks(cohorts: list[frozenset[bytes]], num_sites: int) -> bool:
     return any(np.linalg.matrix_rank(np.delete(matrix, out, axis=1)) < rank for out in few)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.sets(st.integers(0, 8), min_size=3), min_size=1, max_size=6))
 def test_isolation_is_what_ranks_say(chosen: list[set[int]]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import numpy as np
+import pytest
 from dense_reference import degree_answers
 from distinguishers import CRITICAL, chi_squared
 from foedus.privacy.sharing.dealer_checks import compute_mask_checks
@@ -66,6 +67,7 @@ def transcripts(updates_ND: np.ndarray, *, masked: bool) -> np.ndarray:
     return np.hstack([of_runs for answers in sent for of_runs in answers])
 
 
+@pytest.mark.slow
 def test_updates_with_the_same_products_and_sum_look_the_same() -> None:
     np.testing.assert_array_equal(UPDATES @ UPDATES.T, REORDERED @ REORDERED.T)
     np.testing.assert_array_equal(UPDATES.sum(axis=0), REORDERED.sum(axis=0))
@@ -77,6 +79,7 @@ def test_updates_with_the_same_products_and_sum_look_the_same() -> None:
     assert chi_squared(*(add(runs, np.roll(runs, 1, axis=1)) for runs in seen)).max() < CRITICAL
 
 
+@pytest.mark.slow
 def test_without_masks_the_products_of_blocks_tell_them_apart() -> None:
     seen = [transcripts(updates_ND, masked=False) for updates_ND in (UPDATES, REORDERED)]
     assert chi_squared(*seen).max() > CRITICAL

@@ -317,6 +317,7 @@ def _peak_bytes(folder: Path, size: int) -> int:
     return peak
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
     small, large = _peak_bytes(tmp_path, 1 << 16), _peak_bytes(tmp_path, 1 << 20)
     # A sixteenfold model; how many blocks the threads hold at the peak differs a little from run to run.

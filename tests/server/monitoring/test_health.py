@@ -103,6 +103,7 @@ def test_a_request_in_pieces_is_put_together(served: Served) -> None:
         assert connection.recv(65_536).startswith(b"HTTP/1.1 200 OK\r\n")
 
 
+@pytest.mark.slow
 def test_slow_clients_on_every_thread_are_cut_off(served: Served) -> None:
     slow = [connect(served.port) for _ in range(2 * NUM_THREADS)]
     for connection in slow:

@@ -102,6 +102,7 @@ def test_a_supervised_life(supervised: Supervised) -> None:
     assert any('"event": "server_stopped"' in line for line in lines)
 
 
+@pytest.mark.slow
 def test_a_taken_port_ends_it_with_the_status_that_is_not_retried(supervised: Supervised) -> None:
     supervised.reports("READY=1")
     home = Path(supervised.process.args[-1])  # type: ignore[index]
@@ -115,6 +116,7 @@ def test_a_taken_port_ends_it_with_the_status_that_is_not_retried(supervised: Su
     assert "Traceback" not in second.stderr
 
 
+@pytest.mark.slow
 def test_a_home_in_use_ends_it_with_the_status_that_is_retried(supervised: Supervised) -> None:
     """The server that works there may be about to end."""
     supervised.reports("READY=1")

@@ -99,7 +99,6 @@ async def s3(tmp_path, storage_url, monkeypatch):
     await made.stack.aclose()
 
 
-@pytest.mark.quick
 async def test_blobs_and_uploads_survive_a_restart_until_they_are_removed(storage):
     await storage.add(b"old", b"new")
     updates = [storage.inbox.update("run", round, "a") for round in (1, 11)]

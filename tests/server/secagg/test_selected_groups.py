@@ -75,6 +75,7 @@ def test_both_stages_are_the_engines_own() -> None:
     np.testing.assert_allclose(aggregate_D, np.median(means_GD, axis=0), rtol=1e-6)  # one of three is kept
 
 
+@pytest.mark.slow
 def test_a_liar_in_one_coordinate_is_selected_and_spoils_one_group_alone() -> None:
     """Where the plain mean of the selected follows it."""
     plan = planned()

@@ -56,6 +56,7 @@ MOVES = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(st.sampled_from(MOVES), max_size=12))
 def test_terminal_states_are_final(moves):

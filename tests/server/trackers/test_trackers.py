@@ -151,6 +151,7 @@ class Hanging:
         self.release.wait()
 
 
+@pytest.mark.slow
 def test_failing_and_hanging_trackers_affect_neither_the_wait_nor_other_trackers(client, tmp_path, monkeypatch):
     monkeypatch.setattr(following, "FLUSH_SECONDS", 2.0)
     warnings, hanging, path = [], Hanging(), tmp_path / "run.csv"

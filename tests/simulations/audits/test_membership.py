@@ -21,6 +21,7 @@ from foedus.simulations.audits.shadow_models import (
 FEW = 4
 
 
+@pytest.mark.slow
 def test_non_private_training_leaks_membership() -> None:
     included_SN = sample_members(FEW, seed=0)
     losses_SN = train_shadows(make_records(seed=0), included_SN)
@@ -29,6 +30,7 @@ def test_non_private_training_leaks_membership() -> None:
     assert run_calibrated_attack(losses_SN, included_SN).tpr > 0.08
 
 
+@pytest.mark.slow
 def test_dp_sgd_hides_membership() -> None:
     included_SN = sample_members(FEW, seed=0)
     noises = (GaussianNoise(bytes([model]) * 32) for model in range(FEW))

@@ -95,6 +95,7 @@ def test_what_an_attacker_guesses_of_a_site_with_a_model_of_its_own_does_not_bec
     assert np.array_equal(sent, expected)
 
 
+@pytest.mark.slow
 def test_a_slow_site_adds_the_noise_of_all_epochs() -> None:
     made, jobs = case(), list[TrainingJob]()
     task = next(iter(build_sites(made).tasks.values()))

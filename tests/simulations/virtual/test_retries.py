@@ -71,7 +71,7 @@ def test_short_outage_costs_seconds(settings):
     assert 3 <= result.seconds <= 4
 
 
-@pytest.mark.quick("synchronous")
+@pytest.mark.slow
 @every_coordinator
 def test_overnight_outage_is_waited_for_across_a_restart(settings):
     plan, outage = pulling(3, cohort=ALL, **settings), Outage(14 * HOUR)

@@ -63,6 +63,7 @@ def test_the_optimizer_and_shared_layers_take_time() -> None:
     assert alone == 0
 
 
+@pytest.mark.slow
 def test_measuring_is_progress_and_can_be_called_off(tmp_path: Path) -> None:
     site = Round(tmp_path, {}, cluster={"grace_seconds": 1000.0, "processes_per_machine": 2})
     site.prepare()

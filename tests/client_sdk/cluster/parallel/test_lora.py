@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from cluster_launching import launch
 from cluster_lora_cases import handed_over
 from cluster_models import ADAPTED, LAYERS
@@ -15,6 +16,7 @@ from foedus.client_sdk.cluster_settings import ParallelLayout
 L = ParallelLayout
 
 
+@pytest.mark.slow
 def test_adapters_alone_are_trained_and_handed_back(tmp_path: Path) -> None:
     first, _ = launch(handed_over, 2, tmp_path, [L(dp=2), L(dp=2, shard=True), L(tp=2), L(pp=2)])
     for handed in first:

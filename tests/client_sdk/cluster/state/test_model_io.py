@@ -18,7 +18,7 @@ from torch import nn
 pytestmark = pytest.mark.parity
 
 
-@pytest.mark.quick("shards-2", "tensor-2", "pipeline-2")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "num_ranks"),
     [

@@ -48,6 +48,7 @@ def test_every_pattern_of_leaving_that_the_thresholds_allow(n: int) -> None:
         assert not run.refusals
 
 
+@pytest.mark.quick("6")
 @pytest.mark.parametrize("n", [6, 7, 8, 9, 10, 11, 12, 20])
 def test_sums_of_more_sites(n: int) -> None:
     made = federation(n)

@@ -80,6 +80,7 @@ def test_multi_krum_selects_exactly_what_it_selects_in_the_clear(d: int, f: int,
     np.testing.assert_array_equal(run.collection.candidates.squared_PP, geometry(rows_ND).squared_PP)  # type: ignore[union-attr]
 
 
+@pytest.mark.quick("rule0")
 @pytest.mark.parametrize("rule", [GeometricMedian(f=1), CenteredClipping(clip=10.0 * 4096, iterations=3, f=1)])
 def test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_of_weights(rule: DistanceRule) -> None:
     described = shared(TEN, num_coordinates=200, rule="weighing")

@@ -64,6 +64,7 @@ def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(
         assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
 
 
+@pytest.mark.quick("one_sum")
 @either
 def test_every_message_repeated_gets_the_very_same_bytes(begun: Callable[[], ShareServer]) -> None:
     """Killed after the state was stored and before the answer left, or before the server had it."""
