@@ -108,7 +108,8 @@ def test_real_processes(site_packages, tmp_path, monkeypatch):
 
         def run(plan):
             shown = federation.wait(federation.submit(plan, initial))
-            assert (shown.state, shown.reason) == ("finished", "")
+            assert shown.state == "finished"
+            assert shown.reason.startswith("went on without d")
             federation.fetch(shown.id, "last", tmp_path / shown.id)
             return shown, ModelFile.open(tmp_path / shown.id).read().trainable_D
 
