@@ -43,7 +43,8 @@ async def aggregate_plain(fed: Federation, round: ClosedRound) -> Aggregate:
         )
 
     aggregate = await round.temporary.write_in_thread(apply_rule)
-    return replace(aggregate, notices=tuple(check_plain_weights(run.plan, (part for _, part in round.parts))))
+    capped = check_plain_weights(run.plan, (part for _, part in round.parts))
+    return replace(aggregate, notices=(*aggregate.notices, *capped))
 
 
 def _open_updates(fed: Federation, round: ClosedRound) -> dict[str, SiteUpdate]:

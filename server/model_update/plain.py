@@ -5,7 +5,7 @@ Shape suffix: N updates.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -14,6 +14,7 @@ from ...aggregators.aggregator import Aggregator
 from ...aggregators.buffers import choose_buffer_combination
 from ...aggregators.compute.engine import squared_norms
 from ...aggregators.decision import WeightedSum
+from ...core.notice import Notice
 from ...privacy.mechanisms.central_dp import expected_sites
 from ...privacy.mechanisms.clipped_mean import clipped_weights
 from ..storage.records import UpdateScore
@@ -22,6 +23,8 @@ from .central_dp import CentralDpRound
 from .combine import map_trainable_rows
 from .selection import apply_rule, gather_rule_input, score_update
 from .update_file import UpdateFile
+
+MAX_NAMED = 10  # sites in a warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,7 @@ def aggregate_by_rule(
         total_weight=sum(weights.values()),
         norm_bound=None,  # even with clip_norm, one site can change how a rule weighs the others
         rule_state=RuleState(inputs.reference, inputs.state, keeps_update=aggregator.rule.reference == "optional"),
+        notices=tuple(_warn_of_empty_sites(updates)),
     )
 
 
@@ -99,6 +103,14 @@ def aggregate_clipped(dp: CentralDpRound, context: StepContext, updates: Mapping
         norm_bound=dp.clip_norm,
         norms_N=norms_N,
     )
+
+
+def _warn_of_empty_sites(updates: Mapping[str, SiteUpdate]) -> Iterator[Notice]:
+    """Name the sites without training data. Their updates are valid, so they never count as missing."""
+    if empty := sorted(site for site, update in updates.items() if not update.num_examples):
+        names = ", ".join(empty[:MAX_NAMED]) + (f" and {len(empty) - MAX_NAMED} more" if empty[MAX_NAMED:] else "")
+        text = f"{names} trained on no examples, and so added nothing to the model. Check the training data there."
+        yield Notice("sites_without_examples", text)
 
 
 def _weigh_site(aggregator: Aggregator, num_examples: int) -> int:

@@ -257,3 +257,14 @@ def test_every_plan_that_can_run_is_simulated(name):
     assert bool(history.privacy) == bool(spec.privacy)
     assert not re.search("planned|no privacy budget has been spent", history.privacy)
     assert len(history.personal_models) == (NUM_SITES if "ditto" in name else 0)
+
+
+@pytest.mark.parametrize("fleet", [None, INSTANT_FLEET], ids=["in process", "virtual time"])
+def test_a_site_without_examples_is_named(fleet):
+    empty = foedus.ArrayTask(
+        name="shift", initial=lambda seed: {"w": np.zeros(2, np.float32)}, train=lambda arrays, job: (arrays, 0)
+    )
+    history = foedus.simulate(make_tasks() | {"e": empty}, BASE, fleet=fleet)
+    (text,) = (notice.text for notice in history.notices if notice.code == "sites_without_examples")
+    assert text.startswith("e trained on no examples")
+    assert "sites_without_examples" not in list_codes(foedus.simulate(make_tasks(), BASE, fleet=fleet))
