@@ -116,7 +116,7 @@ def resolve(
     notices = (
         *fitting.notices,
         *warn_of_other_keys(fitted, stated),
-        *_check_tolerance(fitted),
+        *_check_tolerance(fitted, num_sites),
         *check_exposure(fitted, num_sites),
         *(check_savings(fitted, layout) if layout else ()),
     )
@@ -142,13 +142,14 @@ def prepare_plan(plan: Plan, num_sites: int = 0) -> Plan:
     return resolve(plan, num_sites).plan
 
 
-def _check_tolerance(plan: Plan) -> Iterator[Notice]:
+def _check_tolerance(plan: Plan, num_sites: int) -> Iterator[Notice]:
     """Warn if a stated quorum or a small federation leaves a rule without ``f`` too few updates to be robust."""
     if plan.protection == "none" and plan.fewest_updates < (needed := count_robust_inputs(plan)):
         fewest = f"{plan.fewest_updates} update{'' if plan.fewest_updates == 1 else 's'}"
+        fix = f"the plan has only {num_sites}" if 0 < num_sites < needed else f"set cohort.quorum to {needed} or more"
         text = (
-            f"A round may finish with {fewest}, among which {plan.aggregator.name} tolerates no Byzantine site. It "
-            f"needs {needed}: set cohort.quorum to {needed} or more."
+            f"A round may finish with {fewest}, among which {plan.aggregator.name} tolerates no Byzantine site. "
+            f"Tolerating one takes {needed} sites: {fix}."
         )
         yield Notice("rule_not_robust", text)
 

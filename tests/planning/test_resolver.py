@@ -138,3 +138,12 @@ def test_a_resolved_plan_resolves_to_itself():
         assert resolve(stored, NUM_SITES).plan.model_dump() == stored.model_dump(), name
         resolved += 1
     assert resolved > 150
+
+
+def test_a_small_federation_is_not_advised_a_quorum_that_it_cannot_reach():
+    def advise(changes, num_sites):
+        (text,) = (one.text for one in resolve(make_plan(changes), num_sites).notices if one.code == "rule_not_robust")
+        return text
+
+    assert advise(MEDIAN, 2).endswith("takes 3 sites: the plan has only 2.")
+    assert advise(MEDIAN | {"cohort.quorum": 2}, 5).endswith("set cohort.quorum to 3 or more.")
