@@ -96,11 +96,13 @@ async def test_asynchronous_runs(trial, protection):
 async def test_a_kept_late_update_counts_only_if_it_was_trained_from_the_counted_state(trial):
     """Site 0 is one round behind in rounds 2 and 3. It trains round 3 before its update of round 2 is counted."""
     await connect(trial, 3)
-    gates = {name: trial.folder / f"hold-site-{name}" for name in ("0-2", "0-3", "0-4", "1-3", "1-4")}
+    gates = {name: trial.folder / f"hold-site-{name}" for name in ("0-2", "0-3", "0-4", "1-1", "1-3", "1-4")}
     for gate in gates.values():
         gate.touch()
     cohort = {"minimum": 2, "count": 2, "over_selection": 0.5, "late": "keep"}
     run = await submit(trial, cohort=cohort, compression={"name": "bf16"})
+    await trial.until(lambda: trial.fed.rounds.find(run, 2))  # site 1 is held, so site 0 is on time in round 1
+    gates["1-1"].unlink()
     for number in (2, 3):
         await trial.until(lambda number=number: trial.fed.rounds.find(run, number + 1))
         gates[f"0-{number}"].unlink()
