@@ -25,7 +25,7 @@ from .federation import Federation
 from .rounds.assignments import list_open_work
 from .rounds.best_model_upgrade import upgrade_best_models
 from .rounds.buffer import list_buffered, list_training, make_training_work
-from .rounds.membership import describe_missed, record_round
+from .rounds.membership import describe_missed, record_round, warn_of_exclusions
 from .rounds.peers import describe_unmerged
 from .rounds.secure_evaluation import close_session
 from .rounds.stopping import check_privacy_budget, is_last_round
@@ -182,6 +182,7 @@ class RunManager:
             if last is not None and last.state in (RoundState.COMMITTED, RoundState.EVALUATED):
                 record_round(self._fed, run, last)
             if last is not None and last.state is RoundState.EVALUATED and is_last_round(run, last):
+                warn_of_exclusions(self._fed, run)
                 early = check_privacy_budget(last) if last.number < run.plan.rounds else ""
                 remarks = (early, describe_missed(self._fed, run, last), describe_unmerged(self._fed, run, last))
                 self._end(run.id, RunState.FINISHED, "; ".join(filter(None, remarks)))

@@ -236,7 +236,7 @@ def run_untimed(
     return History(
         rounds=tuple(map(complete, rounds)),
         model=executor.model,
-        notices=tuple(executor.notices.values()),
+        notices=tuple(executor.list_notices()),
         personal_models=personalise_all(plan, executor.model, executor.states),
         privacy=describe_spent_privacy(plan, executor.ledgers),
     )

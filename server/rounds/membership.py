@@ -13,6 +13,7 @@ from ...core.site_names import require_known_sites
 from ...plan import Cohort
 from ...protos.messages import Phase
 from ..federation import Federation
+from ..notice_sources.exclusion import check_exclusions
 from ..notices import record_notice
 from ..storage.records import EXCLUDED, Participation, Round, Run, Verdict
 from ..storage.run_sites import RunSite, SiteStatus
@@ -215,6 +216,12 @@ def _note_answer(run: Run, record: RunSite, origin: int, number: int, part: Part
         record = attendance.note_failure(record, number, reason, refuses=False)
     # In an asynchronous run, the site may already have a new assignment in round ``number``.
     return attendance.note_miss(run.plan, record, Miss(origin, max(origin, number - 1), reason, lasting=refuses))
+
+
+def warn_of_exclusions(fed: Federation, run: Run) -> None:
+    """Record a finishing run's warning about the sites that the rule has mostly excluded."""
+    for notice in check_exclusions(*fed.participations.count_valid(run.id)):
+        record_notice(fed, run.id, notice)
 
 
 def describe_missed(fed: Federation, run: Run, last: Round) -> str:

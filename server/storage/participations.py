@@ -108,6 +108,16 @@ class ParticipationRecords:
             )
         )
 
+    def count_valid(self, run: str) -> tuple[dict[str, int], dict[str, int]]:
+        """Return each site's number of valid updates in a run, and how many of them the aggregation rule excluded."""
+        rows = self.store.query(
+            "SELECT site, count(*), count(CASE WHEN code = ?2 THEN 1 END) FROM participations "
+            "WHERE run = ?1 AND phase = 'train' AND (verdict = 'accepted' OR code = ?2) GROUP BY site",
+            run,
+            EXCLUDED,
+        )
+        return {row[0]: row[1] for row in rows}, {row[0]: row[2] for row in rows}
+
     def list_invalid(self, run: str, number: int) -> list[str]:
         """Return the sites that sent an invalid update between the close of the previous round and of this one."""
         rows = self.store.query(

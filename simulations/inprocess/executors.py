@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -16,6 +17,7 @@ from ...core.parameters import use_parameters
 from ...modelfile import Model
 from ...plan import Plan
 from ...privacy.evaluation import clamp_metrics, decode_counts, decode_metrics, encode_metrics
+from ...server.notice_sources.exclusion import check_exclusions
 from ...server.notice_sources.metrics import check_evaluation_complete, check_pooled_complete
 from ...server.optimizers import build_optimizer
 from ...server.rounds.comparison import Score, score_pooled, score_reports
@@ -47,6 +49,8 @@ class TaskExecutor:
         self.states = {site: NoSiteState() if plan.gossip else SiteState() for site in tasks}
         self.site_metrics: dict[int, dict[str, Mapping[str, float]]] = {}
         self.traffic: dict[int, tuple[int, int]] = {}
+        self._num_sent: Counter[str] = Counter()
+        self._num_excluded: Counter[str] = Counter()
         self._selection = Selection()
         self._staged: dict[str, SiteState] = {}
         self._broadcast: Tensors = {}
@@ -69,6 +73,11 @@ class TaskExecutor:
     def has_reached_target(self) -> bool:
         """Return whether a comparable evaluation has met the plan's target."""
         return has_reached_target(self.plan, self._selection)
+
+    def list_notices(self) -> Iterator[Notice]:
+        """Yield the notices of a finished run."""
+        yield from self.notices.values()
+        yield from check_exclusions(self._num_sent, self._num_excluded)
 
     def _judge(self, score: Score) -> None:
         attendance = Attendance(frozenset(self.tasks), frozenset(self.get_site_models()))
@@ -158,4 +167,6 @@ class SynchronousExecutor(TaskExecutor):
         self.traffic[number] = self._links.upload_bytes, self._links.download_bytes
         self.model, self._broadcast = step.model, self._updater.broadcast
         self._record(step.notices, number)
+        self._num_sent.update(results.keys())
+        self._num_excluded.update(site for site in step.excluded if results[site].num_examples)
         self.states |= {site: state.advance() for site, state in self._staged.items() if site not in step.excluded}

@@ -268,3 +268,19 @@ def test_a_site_without_examples_is_named(fleet):
     (text,) = (notice.text for notice in history.notices if notice.code == "sites_without_examples")
     assert text.startswith("e trained on no examples")
     assert "sites_without_examples" not in list_codes(foedus.simulate(make_tasks(), BASE, fleet=fleet))
+
+
+@pytest.mark.parametrize("fleet", [None, INSTANT_FLEET], ids=["in process", "virtual time"])
+def test_a_site_that_the_rule_keeps_excluding_is_named(fleet):
+    def list_warnings(rounds_out):
+        def train(arrays, job):
+            return {"w": arrays["w"] + (1e3 if job.round in rounds_out else 1.0)}, 10
+
+        large = foedus.ArrayTask(name="shift", initial=lambda seed: {"w": np.zeros(2, np.float32)}, train=train)
+        plan = BASE | {"rounds": 5, "aggregator": {"reject_norm": 100.0}}
+        history = foedus.simulate(make_tasks() | {"large": large}, plan, fleet=fleet)
+        return [notice.text for notice in history.notices if notice.code == "sites_excluded"]
+
+    (text,) = list_warnings({1, 2, 3, 5})
+    assert text.startswith("The rule excluded most updates of large (4 of 5), so")
+    assert list_warnings({1, 2, 3}) == []
