@@ -143,3 +143,12 @@ def test_secure_multi_krum_excludes_the_outlier(ten_sites, protection, seed):
     assert 9 not in selected
     expected_D = reference_model(selected, rounds=1, seed=seed, weighted=False)
     np.testing.assert_allclose(ten_sites.last_model(run), expected_D, atol=1e-3)
+
+
+@pytest.mark.parametrize(("settings", "seed"), [("", 11), (MASKS, 12)], ids=["plain", "masks"])
+def test_released_operator_submits_a_plan(five_sites, release, settings, seed, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(five_sites, "operator_version", release)
+        run = five_sites.submit_plan(settings, sites=5, rounds=1, seed=seed)
+    five_sites.finish(run)
+    np.testing.assert_allclose(five_sites.last_model(run), reference_model(range(5), rounds=1, seed=seed), atol=1e-4)
