@@ -141,7 +141,7 @@ async def test_endless_progress_ends_at_the_straggler_limit(world, stage):
     run, site = await begin(world, stage)
     await world.until(lambda: world.count_accepted(run, stage) == 4)
     session = world.fed.sessions.get("s4")
-    for progress in range(1, 5):
+    for progress in range(1, 37):  # an hour
         assert world.parts(run)["s4"].verdict == "asked"  # an honest slow site has this long too
         seen = session.last_seen
         site.say(site_message_to_pb(Heartbeat(Work(run, 1, Phase.TRAIN), progress)))
