@@ -79,9 +79,9 @@ MIN_HEARTBEAT_SECONDS = 1.0  # between the heartbeats that report a change of ac
 EARLY_HEARTBEATS_PER_SECOND = 200  # of all sites of a cohort together
 POLICY_POLL_SECONDS = 2.0
 RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel after a certificate renewal
-# A server of release 0.2.0 calls itself 0.1.0, so it takes this version for more than one minor version newer.
-MISNAMED_SERVER = "this server runs foedus 0.1.0 "
-VERSION_FOR_MISNAMED_SERVER = "0.2.0"
+# Servers of releases 0.1.0 and 0.2.0 both report 0.1.0, and refuse a site that is more than one minor version newer.
+RELEASED_SERVER = "this server runs foedus 0.1.0"
+VERSION_FOR_RELEASED_SERVER = "0.2.0"
 
 
 @dataclass(slots=True)
@@ -181,8 +181,8 @@ class ServerConnection:
                 failure = await self._find_server() or await self._run_session({worker, secagg, peers, renewal})
                 _require_running(worker, secagg, peers, renewal)
                 announced, self._version = self._version, __version__
-                if announced == __version__ and _is_from_misnamed_server(failure):
-                    self._version = VERSION_FOR_MISNAMED_SERVER
+                if announced == __version__ and _is_from_released_server(failure):
+                    self._version = VERSION_FOR_RELEASED_SERVER
                     continue
                 if isinstance(failure, FATAL_ERRORS):
                     raise failure
@@ -412,8 +412,8 @@ class ServerConnection:
         return self.home.credentials().channel(self._server.current)
 
 
-def _is_from_misnamed_server(failure: FoedusError | None) -> bool:
-    return isinstance(failure, VersionMismatch) and str(failure).startswith(MISNAMED_SERVER)
+def _is_from_released_server(failure: FoedusError | None) -> bool:
+    return isinstance(failure, VersionMismatch) and str(failure).startswith(RELEASED_SERVER)
 
 
 def _require_running(*tasks: asyncio.Task[None]) -> None:
