@@ -109,7 +109,7 @@ def _warn_of_empty_sites(updates: Mapping[str, SiteUpdate]) -> Iterator[Notice]:
     """Name the sites without training data. Their updates are valid, so they never count as missing."""
     if empty := sorted(site for site, update in updates.items() if not update.num_examples):
         names = ", ".join(empty[:MAX_NAMED]) + (f" and {len(empty) - MAX_NAMED} more" if empty[MAX_NAMED:] else "")
-        text = f"{names} trained on no examples, and so added nothing to the model. Check the training data there."
+        text = f"{names} trained on no examples, and so added nothing to the round. Check the training data there."
         yield Notice("sites_without_examples", text)
 
 

@@ -70,7 +70,7 @@ def test_optimum_follows_growing_and_empty_sites(name):
     sizes = [lambda round: 40 if round < 6 else 900, 100, lambda round: 0 if round < 4 else 300, 0]
     history = train(name, sizes, rounds=70)
     assert error(history, [900, 100, 300]) < 1e-3
-    assert [notice.code for notice in history.notices] == ["algorithm"]
+    assert [notice.code for notice in history.notices] == ["algorithm", "sites_without_examples"]
 
 
 @pytest.mark.slow
