@@ -1,4 +1,4 @@
-"""The check that site names in a plan or a query are spelt correctly."""
+"""Site names: checking their spelling in a plan or a query, and listing them in a message."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import difflib
 from collections.abc import Collection, Iterable
 
 from ..errors import ConfigError
+
+MAX_NAMED = 10  # sites in one message
 
 
 def require_known_sites(
@@ -17,3 +19,9 @@ def require_known_sites(
             nearest = difflib.get_close_matches(name, known, n=1)
             hint = f"did you mean {nearest[0]!r}?" if nearest else hint
             raise ConfigError(f"{key} names {name[:64]!r}, but the federation has no such site", hint=hint)
+
+
+def format_sites(sites: Collection[str]) -> str:
+    """List sites in alphabetical order, such as "anna, bert", and count those beyond the first ten."""
+    named = ", ".join(sorted(sites)[:MAX_NAMED])
+    return f"{named} and {len(sites) - MAX_NAMED} more" if len(sites) > MAX_NAMED else named

@@ -15,6 +15,7 @@ from ...aggregators.buffers import choose_buffer_combination
 from ...aggregators.compute.engine import squared_norms
 from ...aggregators.decision import WeightedSum
 from ...core.notice import Notice
+from ...core.site_names import format_sites
 from ...privacy.mechanisms.central_dp import expected_sites
 from ...privacy.mechanisms.clipped_mean import clipped_weights
 from ..storage.records import UpdateScore
@@ -23,8 +24,6 @@ from .central_dp import CentralDpRound
 from .combine import map_trainable_rows
 from .selection import apply_rule, gather_rule_input, score_update
 from .update_file import UpdateFile
-
-MAX_NAMED = 10  # sites in a warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +107,7 @@ def aggregate_clipped(dp: CentralDpRound, context: StepContext, updates: Mapping
 def _warn_of_empty_sites(updates: Mapping[str, SiteUpdate]) -> Iterator[Notice]:
     """Name the sites without training data. Their updates are valid, so they never count as missing."""
     if empty := sorted(site for site, update in updates.items() if not update.num_examples):
-        names = ", ".join(empty[:MAX_NAMED]) + (f" and {len(empty) - MAX_NAMED} more" if empty[MAX_NAMED:] else "")
+        names = format_sites(empty)
         text = f"{names} trained on no examples, and so added nothing to the round. Check the training data there."
         yield Notice("sites_without_examples", text)
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ...core.notice import Notice
+from ...core.site_names import format_sites
 from ...plan import Plan
 
 MAX_CHANGES = 5  # changes of the evaluating sites that get a notice of their own
-MAX_NAMED = 10
 
 
 def warn_of_incomplete(plan: Plan, missing: Collection[str], *, used: bool) -> Notice:
     """Warn that an evaluation lacks some sites. ``used`` tells whether its model could still become the best."""
-    text = f"The evaluation lacks {_list_sites(missing) or 'some sites'}"
+    text = f"The evaluation lacks {format_sites(missing) or 'some sites'}"
     text += f", so its {plan.evaluation.metric!r} is not comparable with that of other rounds."
     if plan.gossip is None and used:
         text += " Its model is compared with others only on the sites that evaluated both."
@@ -34,8 +34,8 @@ def describe_change(
 
     ``replaced`` is the round of the best model, if that was given up because it cannot be compared any more.
     """
-    changes = [f"no longer covers {_list_sites(left)}"] if left else []
-    changes += [f"now also covers {_list_sites(joined)}"] if joined else []
+    changes = [f"no longer covers {format_sites(left)}"] if left else []
+    changes += [f"now also covers {format_sites(joined)}"] if joined else []
     text = f"The metric {plan.evaluation.metric!r} {' and '.join(changes) or 'covers other sites than before'}"
     text += ", so its earlier values are not comparable."
     if plan.evaluation.target is not None:
@@ -53,7 +53,7 @@ def describe_change(
 def warn_of_few_reports(plan: Plan, sites: Collection[str], f: int) -> Notice:
     """Warn that an evaluation has too few reports for an honest majority."""
     text = (
-        f"Only {_list_sites(sites)} reported {plan.evaluation.metric!r}, and {2 * f + 1} reports are needed to outvote "
+        f"Only {format_sites(sites)} reported {plan.evaluation.metric!r}, and {2 * f + 1} reports are needed to outvote "
         f"f = {f}. Such an evaluation selects a best model or meets a target only if an earlier one had enough reports "
         f"and {f + 1} sites agree. Give at least {2 * f + 1} sites held-out data."
     )
@@ -85,8 +85,3 @@ def warn_of_no_comparison(plan: Plan, last_round: int) -> Notice:
         "The run could not meet a target, and has no reliable best model; evaluate its last model before you use it."
     )
     return Notice("metric_never_comparable", text)
-
-
-def _list_sites(sites: Collection[str]) -> str:
-    more = f" and {len(sites) - MAX_NAMED} more" if len(sites) > MAX_NAMED else ""
-    return ", ".join(sorted(sites)[:MAX_NAMED]) + more

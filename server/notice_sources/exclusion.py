@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from ...core.notice import Notice
+from ...core.site_names import format_sites
 
 MIN_EXCLUSIONS = 3
 MIN_SHARE = 0.75
-MAX_NAMED = 10
 
 
 def check_exclusions(num_sent: Mapping[str, int], num_excluded: Mapping[str, int]) -> Iterator[Notice]:
@@ -18,9 +18,7 @@ def check_exclusions(num_sent: Mapping[str, int], num_excluded: Mapping[str, int
     )
     if not sites:
         return
-    named = ", ".join(f"{site} ({num_excluded[site]} of {num_sent[site]})" for site in sites[:MAX_NAMED])
-    if len(sites) > MAX_NAMED:
-        named += f" and {len(sites) - MAX_NAMED} more"
+    named = format_sites([f"{site} ({num_excluded[site]} of {num_sent[site]})" for site in sites])
     yield Notice(
         "sites_excluded",
         f"The rule excluded most updates of {named}, so the model has learnt little from their data. This also happens "

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from ...core.notice import Notice
-from ...core.site_names import require_known_sites
+from ...core.site_names import MAX_NAMED, require_known_sites
 from ...plan import Cohort
 from ...protos.messages import Phase
 from ..federation import Federation
@@ -20,7 +20,7 @@ from ..storage.run_sites import RunSite, SiteStatus
 from . import attendance
 from .attendance import Miss
 from .buffer import BufferEntry, make_training_work
-from .shortfall import MAX_NAMED, Shortfall, describe_silence, format_reasons, is_policy_refusal
+from .shortfall import Shortfall, describe_silence, format_reasons, is_policy_refusal
 from .stopping import is_last_round
 
 MISSING_CODE = "sites_missing"

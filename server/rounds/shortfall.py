@@ -6,13 +6,12 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from ... import errors
+from ...core.site_names import MAX_NAMED
 from ...protos.messages import Phase
 from ..federation import Federation
 from ..monitoring.refusals import group_sites
 from ..storage.members import Member, MemberState
 from ..storage.records import Participation, Round, Verdict
-
-MAX_NAMED = 10  # sites named in one explanation
 
 # A site answers the same request with these errors until someone changes the plan, the policy or the task.
 _PERMANENT_ERRORS = (
