@@ -53,9 +53,9 @@ def describe_change(
 def warn_of_few_reports(plan: Plan, sites: Collection[str], f: int) -> Notice:
     """Warn that an evaluation has too few reports for an honest majority."""
     text = (
-        f"Only {format_sites(sites)} reported {plan.evaluation.metric!r}, and {2 * f + 1} reports are needed to outvote "
-        f"f = {f}. Such an evaluation selects a best model or meets a target only if an earlier one had enough reports "
-        f"and {f + 1} sites agree. Give at least {2 * f + 1} sites held-out data."
+        f"Only {format_sites(sites)} reported {plan.evaluation.metric!r}, and {2 * f + 1} reports are needed to "
+        f"outvote f = {f}. Such an evaluation selects a best model or meets a target only if an earlier one had enough "
+        f"reports and {f + 1} sites agree. Give at least {2 * f + 1} sites held-out data."
     )
     return Notice("metric_too_few_reports", text)
 
