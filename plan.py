@@ -551,6 +551,8 @@ class ExamplePrivacy(Settings):
         quantile: For "adaptive": quantile of the gradient norms that the bound tracks.
         clip_learning_rate: For "adaptive": learning rate of the bound's logarithm.
         clipper: Ignored by current sites, which choose the clipping method per operation. Only 0.1.0 sites use it.
+        noise: With "local", each site adds the whole noise. With "shared", each adds a part of it to a masked sum, in
+            one step per round. The guarantee then depends on secure aggregation, and every site must opt in.
     """
 
     unit: Literal["example"] = "example"
@@ -562,6 +564,13 @@ class ExamplePrivacy(Settings):
     quantile: Annotated[float, Field(gt=0, lt=1)] = 0.5
     clip_learning_rate: Positive = 0.2
     clipper: Literal["auto", "foedus", "hooks", "functorch", "ghost"] = "auto"
+    noise: Literal["local", "shared"] = "local"
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Keep the digests of plans that use no newer key equal to those of releases 0.1.0 and 0.2.0."""
+        defaults: tuple[tuple[str, object], ...] = (("noise", "local"),)
+        return {key: value for key, value in handler(self).items() if (key, value) not in defaults}
 
     @model_validator(mode="after")
     def _validate_noise_level(self) -> ExamplePrivacy:
@@ -994,6 +1003,11 @@ class Plan(_AdaptiveSettings):
     def example_privacy(self) -> ExamplePrivacy | None:
         """DP-SGD settings, if the plan uses DP-SGD."""
         return self.privacy if isinstance(self.privacy, ExamplePrivacy) else None
+
+    @property
+    def shares_noise(self) -> bool:
+        """True if the sites share the noise of DP-SGD."""
+        return isinstance(self.privacy, ExamplePrivacy) and self.privacy.noise == "shared"
 
     @property
     def site_privacy(self) -> SitePrivacy | None:

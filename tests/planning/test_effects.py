@@ -187,6 +187,7 @@ ELSEWHERE = {
     "aggregator.parameters": "aggregators/test_aggregator.py",
     "secure.regroup": "adversarial/secagg/test_spent_rounds.py",
     "privacy.clipper": "client_sdk/dpsgd/test_clipper.py",
+    "privacy.noise": "planning/test_shared_noise_plans.py",
     "evaluation.protection": "end_to_end/secagg/test_protected_evaluation.py",
     "evaluation.metrics": "end_to_end/secagg/test_protected_evaluation.py",
 }
