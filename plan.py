@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, get_args
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, cast, get_args
 
 from pydantic import (
     ConfigDict,
@@ -51,6 +51,7 @@ MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the
 DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
 MAX_EXAMPLES_OF_0_1 = 1_000_000  # that release's default of aggregator.max_examples, which all its plans contain
 DEFAULT_STRAGGLER_FACTOR = 3.0
+TUNED_STEPS = 60  # steps of a whole run with privacy.tune = "auto"
 DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
 
 
@@ -534,6 +535,9 @@ class SecureAggregation(_AdaptiveSettings):
         return self
 
 
+TunedKey = Literal["batch_size", "learning_rate", "clip_norm"]
+
+
 class ExamplePrivacy(Settings):
     """Record-level differential privacy by DP-SGD at each site (Abadi et al. 2016, algorithm 1).
 
@@ -553,6 +557,9 @@ class ExamplePrivacy(Settings):
         clipper: Ignored by current sites, which choose the clipping method per operation. Only 0.1.0 sites use it.
         noise: With "local", each site adds the whole noise. With "shared", each adds a part of it to a masked sum, in
             one step per round. The guarantee then depends on secure aggregation, and every site must opt in.
+        tune: With "auto", foedus chooses the steps, batch size, learning rate, schedule and clip norm, except those
+            that the plan sets. The first round then only estimates statistics, within the same ε.
+        tuned: For "auto": the keys that are chosen during the run. Defaults to those that the plan does not set.
     """
 
     unit: Literal["example"] = "example"
@@ -565,18 +572,28 @@ class ExamplePrivacy(Settings):
     clip_learning_rate: Positive = 0.2
     clipper: Literal["auto", "foedus", "hooks", "functorch", "ghost"] = "auto"
     noise: Literal["local", "shared"] = "local"
+    tune: Literal["none", "auto"] = "none"
+    tuned: tuple[TunedKey, ...] | None = None
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Keep the digests of plans that use no newer key equal to those of releases 0.1.0 and 0.2.0."""
-        defaults: tuple[tuple[str, object], ...] = (("noise", "local"),)
+        defaults: tuple[tuple[str, object], ...] = (("noise", "local"), ("tune", "none"), ("tuned", None))
         return {key: value for key, value in handler(self).items() if (key, value) not in defaults}
 
     @model_validator(mode="after")
     def _validate_noise_level(self) -> ExamplePrivacy:
         if (self.noise_multiplier is None) == (self.target_epsilon is None):
             raise ValueError("give exactly one of noise_multiplier and target_epsilon")
+        if self.tune == "auto" and self.target_epsilon is None:
+            raise ValueError('tune = "auto" chooses the noise too: give target_epsilon instead of noise_multiplier')
+        if self.tune == "none" and self.tuned is not None:
+            raise ValueError('tuned requires tune = "auto"')
         return self
+
+    def tunes(self, key: TunedKey) -> bool:
+        """Return whether ``key`` is chosen during the run."""
+        return self.tuned is not None and key in self.tuned
 
 
 class SitePrivacy(Settings):
@@ -835,7 +852,7 @@ class Plan(_AdaptiveSettings):
         max_failed_rounds: If set, the largest number of retries of a round. The listed default limits only retries that
             waiting cannot help or that cost privacy budget. Also limits consecutive rounds that abort after unmasking.
         cohort: Site sampling, quorum and deadlines.
-        training: Local training settings.
+        training: Local training settings. Optional with ``privacy.tune = "auto"``.
         algorithm: Algorithm for non-IID data, personalisation or continual learning. A name alone selects its default
             options. Defaults to FedAvg.
         split: Split learning, for sites that are too small for the model.
@@ -885,6 +902,43 @@ class Plan(_AdaptiveSettings):
     def limits_attempts(self) -> bool:
         """True if the plan sets ``max_failed_rounds``, which then limits retries of every kind."""
         return "max_failed_rounds" in self.model_fields_set
+
+    @model_validator(mode="before")
+    @classmethod
+    def _add_tuned_defaults(cls, values: Any) -> Any:
+        """With ``privacy.tune = "auto"``, fill in the unit, the number of steps and the schedule."""
+        if not isinstance(values, dict):
+            return values
+        privacy, training, rounds = values.get("privacy"), values.get("training", {}), values.get("rounds")
+        stated = dict(privacy) if isinstance(privacy, dict | ExamplePrivacy) else {}
+        if isinstance(privacy, dict) and "tune" in privacy:
+            values = values | {"privacy": {"unit": "example"} | privacy}
+        if isinstance(training, LocalTraining):
+            training = training.model_dump(include=training.model_fields_set | {"steps"})
+        if stated.get("tune") != "auto" or not isinstance(training, dict):
+            return values
+        defaults: dict[str, Any] = {}
+        if not training.keys() & {"schedule", "schedule_span"} and training.get("steps") != UNLIMITED_STEPS:
+            defaults |= {"schedule": "linear", "schedule_span": "run"}
+        if not training.keys() & {"steps", "epochs"}:
+            is_spread = isinstance(rounds, int) and rounds > 1 and stated.get("noise") != "shared"
+            defaults["steps"] = -(-TUNED_STEPS // (cast(int, rounds) - 1)) if is_spread else 1
+        return values | {"training": defaults | training}
+
+    @model_validator(mode="after")
+    def _list_tuned_keys(self) -> Plan:
+        """Record the keys that the author left out. A value that is edited later is no longer tuned."""
+        privacy = self.example_privacy
+        if privacy is None or privacy.tune == "none":
+            return self
+        tuned = []
+        for key in get_args(TunedKey):
+            table = privacy if key == "clip_norm" else self.training
+            is_left_out = key not in table.model_fields_set if privacy.tuned is None else key in privacy.tuned
+            if is_left_out and getattr(table, key) == type(table).model_fields[key].default:
+                tuned.append(key)
+        object.__setattr__(self, "privacy", privacy.model_copy(update={"tuned": tuple(tuned)}))
+        return self
 
     @model_validator(mode="after")
     def _validate_coordinator(self) -> Plan:
@@ -1003,6 +1057,11 @@ class Plan(_AdaptiveSettings):
     def example_privacy(self) -> ExamplePrivacy | None:
         """DP-SGD settings, if the plan uses DP-SGD."""
         return self.privacy if isinstance(self.privacy, ExamplePrivacy) else None
+
+    @property
+    def is_tuned(self) -> bool:
+        """True if the settings of DP-SGD are chosen automatically."""
+        return isinstance(self.privacy, ExamplePrivacy) and self.privacy.tune == "auto"
 
     @property
     def shares_noise(self) -> bool:

@@ -59,7 +59,8 @@ UNCONDITIONAL = {
     "compression": "name fraction error_feedback parameters download download_fraction",
     "aggregator": "name f m iterations clip selections coordinates parameters weighting clip_norm reject_norm pre "
     "reference buffers",
-    "privacy": "unit clip_norm noise_multiplier target_epsilon delta clipping population mechanism separation noise",
+    "privacy": "unit clip_norm noise_multiplier target_epsilon delta clipping population mechanism separation noise "
+    "tune tuned",
     "server_optimizer": "name learning_rate momentum beta1 beta2 tau",
     "evaluation": "every target",
 }

@@ -321,6 +321,8 @@ def _privacy_to_pb(privacy: ExamplePrivacy) -> session_pb2.ExamplePrivacy:
         quantile=privacy.quantile,
         clip_learning_rate=privacy.clip_learning_rate,
         clipper=privacy.clipper,
+        tune=privacy.tune == "auto",
+        tuned=privacy.tuned,
     )
 
 
@@ -335,6 +337,8 @@ def _privacy_from_pb(message: session_pb2.ExamplePrivacy) -> ExamplePrivacy:
             quantile=message.quantile,
             clip_learning_rate=message.clip_learning_rate,
             clipper=message.clipper,  # type: ignore[arg-type]  # pydantic checks it
+            tune="auto" if message.tune else "none",
+            tuned=tuple(message.tuned) if message.tune else None,  # type: ignore[arg-type]  # pydantic checks it
         )
     except ValueError as error:
         raise ProtocolError(f"the server sent invalid privacy settings: {error}") from None
