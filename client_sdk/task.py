@@ -18,6 +18,7 @@ from ..models.modelfile import Model
 from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from ..privacy.events import Event, PoissonSampledGaussian
+from ..privacy.guarantee import Unit
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,10 +27,11 @@ class DpSgdParameters:
 
     Attributes:
         privacy: The plan's DP-SGD settings.
-        num_examples: Dataset size, which is treated as public.
+        num_examples: Number of privacy units in the dataset, which is treated as public.
         batch_size: Expected batch size, by which the noisy gradient sum is divided.
         steps: Maximum number of steps.
         noise_multiplier: Standard deviation of the noise, divided by the clip norm.
+        unit: The privacy unit, which is sampled and clipped, and which ``num_examples`` and ``batch_size`` count.
     """
 
     privacy: ExamplePrivacy
@@ -37,6 +39,7 @@ class DpSgdParameters:
     batch_size: int
     steps: int
     noise_multiplier: float
+    unit: Unit = "example"
 
     @property
     def sampling_probability(self) -> float:

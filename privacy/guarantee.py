@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, Literal, TypeAlias
+
+Unit: TypeAlias = Literal["example", "person"]  # whose addition or removal a guarantee covers
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

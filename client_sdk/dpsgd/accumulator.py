@@ -26,7 +26,10 @@ def split_examples(part: MicroBatch) -> list[MicroBatch]:
         return leaf[index : index + 1] if isinstance(leaf, Tensor) else leaf
 
     seeds = [int.from_bytes(hashlib.sha256(f"{part.seed}/{index}".encode()).digest()) for index in range(part.size)]
-    return [MicroBatch(map_batch(partial(row, index), part.batch), 1, seed) for index, seed in enumerate(seeds)]
+    return [
+        MicroBatch(map_batch(partial(row, index), part.batch), 1, seed, part.members[index : index + 1])
+        for index, seed in enumerate(seeds)
+    ]
 
 
 def accumulate(

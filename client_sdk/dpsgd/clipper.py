@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors
 from .frozen_linear import FrozenLinears
 from .hooks import capture_gradients, upcast_half
+from .per_sample_gradients import DenseGradient, PerSampleGradient
 
 
 class Clipper(Protocol):
@@ -19,6 +20,14 @@ class Clipper(Protocol):
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Clip and sum the gradients of ``size`` examples. ``losses()`` returns one loss per example, or the sum."""
+        ...
+
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        """Run the first half of a call: return the unclipped gradients by name. Unused parameters may be missing."""
+        ...
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
+        """Run the second half of a call, on the result of ``capture`` or on linear combinations of its examples."""
         ...
 
 
@@ -33,7 +42,12 @@ class GhostClipper:
     _frozen_linears: FrozenLinears = field(default_factory=FrozenLinears, init=False, repr=False, compare=False)
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        gradients = capture_gradients(self.model, losses, size, frozen_linears=self._frozen_linears)
+        return self.clip(self.capture(losses, size), size, bound)
+
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        return capture_gradients(self.model, losses, size, frozen_linears=self._frozen_linears)
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
         return clip_and_sum(trainable_parameters(self.model), gradients, size, bound)
 
 
@@ -45,6 +59,25 @@ class SingleExampleClipper:
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Return the clipped gradient, or zeros if it is not finite. ``size`` must be 1."""
+        grads = self._differentiate(losses, size)
+        # Elementwise operations only: TF32 and autocast do not round them. Shapes: K parameter tensors, 1 example.
+        squared_K1 = torch.stack([grad.square().sum() for grad in grads.values()])[:, None]
+        squared_1 = squared_K1.sum(0)
+        factors_K1, _ = clip_factors((squared_K1 if bound.per_layer else squared_1[None]).sqrt(), bound)
+        # A non-finite gradient has the factor 0, which leaves zeros and NaN.
+        sums = {
+            name: (grad * factor).nan_to_num_()
+            for (name, grad), factor in zip(grads.items(), factors_K1[:, 0].expand(len(grads)), strict=True)
+        }
+        return ClippedSums(sums, squared_1.sqrt())
+
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        return {name: DenseGradient(grad[None]) for name, grad in self._differentiate(losses, size).items()}
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
+        return clip_and_sum(self._parameters, gradients, size, bound)
+
+    def _differentiate(self, losses: Callable[[], Tensor], size: int) -> dict[str, Tensor]:
         if size != 1:
             raise ValueError(f"the single-example DP-SGD clipper expected one example, got {size}")
         for parameter in self._parameters.values():
@@ -59,16 +92,7 @@ class SingleExampleClipper:
                 torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
             )
             parameter.grad = None
-        # Elementwise operations only: TF32 and autocast do not round them. Shapes: K parameter tensors, 1 example.
-        squared_K1 = torch.stack([grad.square().sum() for grad in grads.values()])[:, None]
-        squared_1 = squared_K1.sum(0)
-        factors_K1, _ = clip_factors((squared_K1 if bound.per_layer else squared_1[None]).sqrt(), bound)
-        # A non-finite gradient has the factor 0, which leaves zeros and NaN.
-        sums = {
-            name: (grad * factor).nan_to_num_()
-            for (name, grad), factor in zip(grads.items(), factors_K1[:, 0].expand(len(grads)), strict=True)
-        }
-        return ClippedSums(sums, squared_1.sqrt())
+        return grads
 
 
 def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

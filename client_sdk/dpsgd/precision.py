@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from ..training.precision import autocast
 from .clipper import Clipper
 from .clipping import ClipBound, ClippedSums
 from .losses import Losses
+from .per_sample_gradients import PerSampleGradient
 from .probe import Runner
 
 LOSS_SCALE = 64.0  # a power of two, so that scaling is exact; float16 then holds gradient values from 1e-9 to 1e3
@@ -30,13 +32,27 @@ class ScaledClipper:
     clipper: Clipper
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        def scaled_losses() -> Tensor:
-            values = losses()
-            return values.to(torch.promote_types(values.dtype, torch.float32)) * LOSS_SCALE
+        return _unscale(self.clipper(partial(_scale_losses, losses), size, _scale_bound(bound)))
 
-        scaled = self.clipper(scaled_losses, size, replace(bound, clip_norm=bound.clip_norm * LOSS_SCALE))
-        sums = {name: value / LOSS_SCALE for name, value in scaled.sums.items()}
-        return replace(scaled, sums=sums, norms_B=scaled.norms_B / LOSS_SCALE)
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        return self.clipper.capture(partial(_scale_losses, losses), size)
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
+        return _unscale(self.clipper.clip(gradients, size, _scale_bound(bound)))
+
+
+def _scale_losses(losses: Callable[[], Tensor]) -> Tensor:
+    values = losses()
+    return values.to(torch.promote_types(values.dtype, torch.float32)) * LOSS_SCALE
+
+
+def _scale_bound(bound: ClipBound) -> ClipBound:
+    return replace(bound, clip_norm=bound.clip_norm * LOSS_SCALE)
+
+
+def _unscale(scaled: ClippedSums) -> ClippedSums:
+    sums = {name: value / LOSS_SCALE for name, value in scaled.sums.items()}
+    return replace(scaled, sums=sums, norms_B=scaled.norms_B / LOSS_SCALE)
 
 
 class AutocastRunner(Runner):

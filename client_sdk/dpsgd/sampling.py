@@ -23,8 +23,9 @@ from torch.utils.data import default_collate
 
 from ...errors import ConfigError
 from ...privacy.mechanisms.poisson import PoissonSampler as PoissonSampler
+from ..people.columns import CollateWithoutPerson
 from ..training.batch_types import batch_leaves, batch_structure, map_batch
-from ..training.loading import Load
+from ..training.loading import Collate, Load
 from ..training.rng import seed_everything
 from ..training.schedule import Indices
 from ..training.trainer import Batches
@@ -42,11 +43,12 @@ _STACKING = (default_collate, torch.tensor, torch.stack)  # collate functions kn
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """A collated batch, its number of examples, and the seed for its forward pass."""
+    """A collated batch, its number of examples, the seed for its forward pass, and the index of each example."""
 
     batch: Any
     size: int
     seed: int
+    members: Sequence[int] = ()
 
 
 def micro_batches(
@@ -77,13 +79,19 @@ def micro_batches(
         members = part.tolist()
         if limit == 1 and not secret_seeds:
             batch = load(members[0])
-            yield MicroBatch(batch, 1, _hash_contents(batch, seed))
-        elif data.collate in _STACKING:
+            yield MicroBatch(batch, 1, _hash_contents(batch, seed), members)
+        elif _is_stacking(data.collate):
             seed_everything(derive("data", members[0]), data.device)
-            yield MicroBatch(host.batch(members), len(members), derive("model", members[0]))
+            yield MicroBatch(host.batch(members), len(members), derive("model", members[0]), members)
         else:
-            for number, group in enumerate(group_by_shape([load(index) for index in members])):
-                yield MicroBatch(concatenate(group), len(group), derive("model", members[number]))
+            singles = [load(index) for index in members]
+            for places in _list_equal_shapes(singles):
+                batch, own = concatenate([singles[place] for place in places]), [members[place] for place in places]
+                yield MicroBatch(batch, len(own), derive("model", own[0]), own)
+
+
+def _is_stacking(collate: Collate) -> bool:
+    return (collate.collate if isinstance(collate, CollateWithoutPerson) else collate) in _STACKING
 
 
 def list_loads(
@@ -99,13 +107,17 @@ def _load(part: Indices, limit: int, secret: bytes, seed: int, secret_seeds: boo
 
 def group_by_shape(singles: Sequence[Any]) -> list[list[Any]]:
     """Group one-example batches that can be concatenated without padding."""
-    groups: dict[Hashable, list[Any]] = {}
+    return [[singles[place] for place in places] for places in _list_equal_shapes(singles)]
+
+
+def _list_equal_shapes(singles: Sequence[Any]) -> list[list[int]]:
+    groups: dict[Hashable, list[int]] = {}
     for number, single in enumerate(singles):
         leaves = batch_leaves(single)
         stackable = all(leaf is None or (isinstance(leaf, Tensor) and leaf.shape[:1] == (1,)) for leaf in leaves)
         shapes = (None if leaf is None else (leaf.shape, leaf.dtype) for leaf in leaves)
         key = (batch_structure(single), *shapes) if stackable else number
-        groups.setdefault(key, []).append(single)
+        groups.setdefault(key, []).append(number)
     return list(groups.values())
 
 

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
 
 from torch import Tensor, nn
 
 from ..cluster_settings import Precision
+from ..people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.batch_types import to_device
 from ..training.checkpoint import Progress
@@ -26,6 +26,7 @@ from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
 from .precision import AutocastRunner, ScaledClipper
 from .sampling import MicroBatch, PoissonSampler, list_loads
+from .units import UnitClipper
 
 
 @dataclass(slots=True)
@@ -47,6 +48,7 @@ class DpSgd:
         seed: The job's public seed.
         writes_frozen: Whether the forward pass may write frozen parameters, which then have to be restored.
         precision: The autocast dtype.
+        people: The people of the training set. If given, they are sampled and clipped instead of examples.
     """
 
     module: nn.Module
@@ -60,16 +62,20 @@ class DpSgd:
     seed: int = 0
     writes_frozen: bool = True
     precision: Precision = "as-built"
+    people: People | None = None
     _mechanism: DpSgdMechanism = field(init=False)
+    _units: UnitClipper = field(init=False)
     _prefetcher: Prefetcher[list[MicroBatch]] = field(init=False)
 
     def __post_init__(self) -> None:
         self._mechanism = DpSgdMechanism(self.terms, self.noise)
-        limit = 1 if self.losses is None else self.at_once or sys.maxsize
-        loads = partial(_list_loads, limit, self.noise.secret, self.seed, self.losses is not None)
-        self._prefetcher = Prefetcher(self.data, loads)
+        # One person may have more examples than fit in memory.
+        limit = 1 if self.losses is None else self.at_once or (self.terms.batch_size if self.people else sys.maxsize)
         if needs_loss_scale(self.precision, self.module):
             self.clipper = ScaledClipper(self.clipper)
+        self._units = UnitClipper(self.clipper, self.people, trainable_parameters(self.module), limit)
+        loads = partial(_list_loads, self._units, limit, self.noise.secret, self.seed, self.losses is not None)
+        self._prefetcher = Prefetcher(self.data, loads)
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
         if progress.clip_norm is not None:
@@ -103,17 +109,20 @@ class DpSgd:
         runner = AutocastRunner(self.module, self.precision, device)
 
         def clip(part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            if part.batch is None:
+                return self._units.close(bound)
             seed_everything(part.seed, device)
             batch = to_device(part.batch, device)
-            return self.clipper(partial(runner.forward, losses, batch, part.size), part.size, bound)
+            return self._units.add(part, partial(runner.forward, losses, batch, part.size), bound)
 
         with isolated_randomness(step_seed(self.seed, step), device):
-            parts = chain.from_iterable(self._prefetcher.take(step, indices))
+            parts = self._units.feed(self._units.list_groups(indices), self._prefetcher.take(step, indices))
             bound = self._mechanism.bound
             return accumulate(self.module, losses, parameters, parts, clip, bound, writes_frozen=self.writes_frozen)
 
 
 def _list_loads(
-    limit: int, secret: bytes, seed: int, declared: bool, step: int, indices: Indices
+    units: UnitClipper, limit: int, secret: bytes, seed: int, declared: bool, step: int, indices: Indices
 ) -> list[Load[list[MicroBatch]]]:
-    return list_loads(indices, limit, secret, step_seed(seed, step), secret_seeds=declared)
+    seed = step_seed(seed, step)
+    return units.list_loads(indices, lambda examples: list_loads(examples, limit, secret, seed, secret_seeds=declared))

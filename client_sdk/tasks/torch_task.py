@@ -25,7 +25,10 @@ from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.step import DpSgd
+from ..dpsgd.units import plan_people
 from ..dpsgd.validation import choose_path, infer_example_losses
+from ..people.columns import Person, find_people, hide_person
+from ..people.identifiers import People
 from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob, no_check
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
@@ -125,6 +128,10 @@ class TorchTask:
         micro_batch_size: Most examples per forward pass. The gradients of a larger batch are accumulated.
         precision: Autocast dtype; "as-built" disables autocast, and "fp16" adds loss scaling. In every case, the
             optimizer updates float32 copies of half-precision parameters.
+        person: The ID of each example's person, which makes the person the unit of differential privacy. A name is an
+            attribute of the dataset with one ID per example, or else a key or attribute of each example. An integer
+            is a position in each example. Such a key or position is removed before ``collate``. A function takes an
+            example and returns its ID.
     """
 
     name: str
@@ -146,6 +153,7 @@ class TorchTask:
     optimizer: OptimizerFactory | None = None
     micro_batch_size: int | None = None
     precision: Precision = "as-built"
+    person: Person | None = None
 
     def __post_init__(self) -> None:
         problems = {
@@ -155,6 +163,9 @@ class TorchTask:
             ),
             f"precision = {self.precision!r}, expected one of {get_args(Precision)}": (
                 self.precision not in get_args(Precision)
+            ),
+            f"person = a {type(self.person).__name__}, expected a column's name, a position or a function": not (
+                self.person is None or callable(self.person) or type(self.person) in (str, int)
             ),
             "a train_function, which would ignore its optimizer and micro_batch_size: remove one or the other": bool(
                 self.train_function and (self.optimizer or self.micro_batch_size)
@@ -167,7 +178,12 @@ class TorchTask:
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
         """Return the batches of the result of ``train_data`` or ``test_data``; raise ConfigError for other values."""
         workers = WorkerOptions(self.num_workers, pin_memory=True, seed=seed)
-        return open_batches(data, batch_size, self.collate, device, workers)
+        batches = open_batches(data, batch_size, self.collate, device, workers)
+        return replace(batches, collate=hide_person(batches.collate, self.person))
+
+    def find_people(self, examples: Examples, check: Callable[[], None] = no_check) -> People | None:
+        """Group examples by person, or return None if the task names none. Raise ConfigError for an invalid ID."""
+        return None if self.person is None else find_people(examples, self.person, check)
 
     def training_batches(self, job: TrainingJob, device: torch.device, *, private: bool) -> Batches:
         """Return the training set's batches; with ``private``, raise ConfigError if DP-SGD cannot sample from it."""
@@ -230,8 +246,10 @@ class TorchTask:
                 f"task {self.name!r} has a custom train_function, to which DP-SGD cannot be applied",
                 hint="remove train_function to use the built-in training loop",
             )
-        examples = self.training_batches(job, torch.device("cpu"), private=True).examples
-        return calibrate_dp_sgd(job.privacy, job.training, len(examples), job.rounds)
+        data = self.training_batches(job, torch.device("cpu"), private=True)
+        if (people := self.find_people(data.examples, data.check)) is None:
+            return calibrate_dp_sgd(job.privacy, job.training, len(data.examples), job.rounds)
+        return replace(calibrate_dp_sgd(job.privacy, job.training, len(people), job.rounds), unit="person")
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train with DP-SGD (Abadi et al. 2016). The training loss has no noise, so it is not reported.
@@ -241,8 +259,8 @@ class TorchTask:
         """
         terms = self.private_terms(job)
 
-        def dp_sgd(module: nn.Module, data: Batches) -> GradientMethod:
-            require_charged(terms, job, len(data.examples))
+        def dp_sgd(module: nn.Module, data: Batches, people: People | None) -> GradientMethod:
+            require_charged(terms, job, len(data.examples if people is None else people))
             losses = infer_example_losses(Losses(self.loss, self.example_losses), lambda: module)
             runner = AutocastRunner(module, self.precision, data.device)
             path = choose_path(module, data, losses, self.examples_at_once or self.micro_batch_size, runner)
@@ -257,6 +275,7 @@ class TorchTask:
                 seed=job.seed,
                 writes_frozen=path.writes_frozen,
                 precision=self.precision,
+                people=people,
             )
 
         return self._train(received, job, dp_sgd)
@@ -338,16 +357,20 @@ class TorchTask:
         return Measurement(num_examples=count, metrics={"loss": total / count} | custom)
 
     def _train(
-        self, received: Model, job: TrainingJob, dp_sgd: Callable[[nn.Module, Batches], GradientMethod] | None
+        self,
+        received: Model,
+        job: TrainingJob,
+        dp_sgd: Callable[[nn.Module, Batches, People | None], GradientMethod] | None,
     ) -> LocalResult:
         module, private, job = self._load_module(received), dp_sgd is not None, with_proximal_term(received, job)
         data = self.training_batches(job, self.checked_device, private=private)
-        plan = data.plan(job)
+        people = self.find_people(data.examples, data.check) if private else None
+        plan = data.plan(job) if people is None else plan_people(job.training, people)
         if not plan.num_steps:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         scale = LossScale() if needs_loss_scale(self.precision, module) and not private else None
         if dp_sgd is not None:
-            method = dp_sgd(module, data)
+            method = dp_sgd(module, data, people)
         updater = Updater(
             module,
             job.training,
@@ -385,6 +408,7 @@ class TorchTask:
             f"/{type(updater.optimizer).__name__}{groups}": self.optimizer,
             f"/micro-batches of {self.micro_batch_size}": self.micro_batch_size,
             f"/{self.precision}": self.precision != "as-built",
+            "/per person": self.person is not None and job.privacy is not None,
             f"/{job.rounds} rounds": job.training.schedule_span == "run",
         }
         correction = f"/{job.corrector.correction.digest()}" if job.corrector and job.corrector.required else ""

@@ -11,6 +11,7 @@ from ....errors import ConfigError
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
 from ...dpsgd.calibration import calibrate_dp_sgd
+from ...dpsgd.units import plan_people
 from ...task import TrainingJob, no_check
 from ...tasks.torch_task import TorchTask
 from ...training.checkpoint import Progress
@@ -72,7 +73,8 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         should_stop=rank.heartbeat.should_stop,
     )
     data = replace(task.training_batches(training_job, device, private=job.privacy is not None), check=no_check)
-    plan = data.plan(training_job)
+    people = task.find_people(data.examples) if job.privacy else None
+    plan = data.plan(training_job) if people is None else plan_people(job.training, people)
     if not plan.num_steps:
         _commit(rank, JobResult(num_examples=0, metrics={}))
         return
@@ -84,7 +86,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     dpsgd = None
     if job.privacy is not None:
         parameters = calibrate_dp_sgd(job.privacy, job.training, plan.num_examples, rounds=1)
-        dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size)
+        dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size, people)
     monitoring = monitor_job(job, rank.env.rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()

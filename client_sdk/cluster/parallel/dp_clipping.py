@@ -9,7 +9,7 @@ Name suffixes give tensor shapes: B is the number of examples (``size``).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 import torch
@@ -41,12 +41,15 @@ class ShardedClipper:
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Clip each example's gradient to ``bound`` and return the sums."""
+        return self.clip(self.capture(losses, size), size, bound)
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
+        """Clip and sum gradients of which this rank holds its tensor-parallel parts."""
         parameters = trainable_parameters(self.model)
-        per_sample = self._capture(losses, size)
-        parts = {name: self._part(parameter, per_sample.get(name), size) for name, parameter in parameters.items()}
+        parts = {name: self._part(parameter, gradients.get(name), size) for name, parameter in parameters.items()}
         return clip_and_sum(parameters, parts, size, bound, self._total)
 
-    def _capture(self, losses: Callable[[], Tensor], size: int) -> dict[str, PerSampleGradient]:
+    def capture(self, losses: Callable[[], Tensor], size: int) -> dict[str, PerSampleGradient]:
         """Capture the gradients. FSDP replicas gather their weights together, so they also give up a batch together."""
         per_sample, error = {}, None
         try:

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import chain
 from typing import Any, cast
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -25,7 +25,9 @@ from ...dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from ...dpsgd.precision import ScaledClipper
 from ...dpsgd.probe import Runner
 from ...dpsgd.sampling import MicroBatch, PoissonSampler, list_loads
+from ...dpsgd.units import EMPTY_GROUP, UnitClipper
 from ...dpsgd.validation import choose_path, infer_example_losses
+from ...people.identifiers import People
 from ...task import DpSgdParameters
 from ...tasks.torch_task import TorchTask
 from ...training.batch_types import to_device
@@ -51,8 +53,8 @@ class ClusterDPSGD:
     """A ``ClusterMethod`` that divides the noisy sum of clipped per-sample gradients by the expected batch size.
 
     Sampling and noise derive from secrets that rank 0 draws from the operating system and broadcasts. They are redrawn
-    on every start or resume and are never checkpointed. Examples are assigned to replicas round-robin, and a replica
-    without examples still takes the step. The constructor is collective.
+    on every start or resume and are never checkpointed. Examples, or whole people, are assigned to replicas
+    round-robin, and a replica without any still takes the step. The constructor is collective.
 
     Args:
         model: A model without pipeline stages.
@@ -60,13 +62,21 @@ class ClusterDPSGD:
         seed: The job's seed, used only for randomness that need not be secret.
         terms: DP-SGD parameters that the site accepted.
         at_once: Maximum number of examples per forward pass, if the model allows batched per-sample gradients.
+        people: The people of the training set. If given, they are sampled and clipped instead of examples.
 
     Raises:
         ConfigError: If the model or loss does not support DP-SGD.
     """
 
     def __init__(
-        self, model: ShardedModel, task: TorchTask, data: Batches, seed: int, terms: DpSgdParameters, at_once: int
+        self,
+        model: ShardedModel,
+        task: TorchTask,
+        data: Batches,
+        seed: int,
+        terms: DpSgdParameters,
+        at_once: int,
+        people: People | None = None,
     ) -> None:
         if not isinstance(model.engine, SingleStageEngine):
             raise AssertionError("DP-SGD with a pipeline should have been rejected earlier")
@@ -76,8 +86,9 @@ class ClusterDPSGD:
         self._losses = infer_example_losses(Losses(task.loss, task.example_losses), partial(build_on_meta, task))
         path = choose_path(self._module, data, self._losses, at_once, self._runner)
         self._at_once, self._writes_frozen = path.at_once or at_once, path.writes_frozen
-        self._clipper = ScaledClipper(path.build(self._module)) if model.loss_scale else path.build(self._module)
+        clipper = ScaledClipper(path.build(self._module)) if model.loss_scale else path.build(self._module)
         self._parameters = trainable_parameters(self._module)
+        self._units = UnitClipper(clipper, people, self._parameters, self._at_once)
         sampling, noise = run_on_rank_0(lambda: (fresh_secret(), fresh_secret()), "drawing a secret")
         self._sampler = PoissonSampler(terms.num_examples, terms.sampling_probability, sampling)
         self._mechanism = DpSgdMechanism(terms, GaussianNoise(noise))
@@ -133,17 +144,28 @@ class ClusterDPSGD:
 
     def _parts(self, step: int, indices: Indices) -> Iterator[MicroBatch]:
         """Yield this replica's micro-batches. Under FSDP, add empty ones until all replicas have finished."""
-        parts, self.data_seconds = chain.from_iterable(self._prefetcher.take(step, indices)), 0.0
+        groups, self.data_seconds = self._units.list_groups(self._select_own(indices)), 0.0
+        groups += [EMPTY_GROUP] * (self._max_over_shards(len(groups)) - len(groups))
+        return self._units.feed(groups, self._prefetcher.take(step, indices), partial(self._pad, step, indices))
+
+    def _pad(self, step: int, indices: Indices, parts: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
         while True:
             began = time.perf_counter()
             part = next(parts, None)
             self.data_seconds += time.perf_counter() - began
             if not self._max_over_shards(int(part is not None)):
                 return
-            yield part or replace(self._list_loads(step, indices[:1])[0](self._data)[0], size=0)
+            yield part or self._load_empty(step, indices)
+
+    def _load_empty(self, step: int, indices: Indices) -> MicroBatch:
+        examples = np.concatenate([group.examples for group in self._units.list_groups(indices[:1])])
+        return replace(self._list_loads(step, examples[:1])[0](self._data)[0], size=0)
+
+    def _select_own(self, indices: Indices) -> Indices:
+        return indices[self._mesh.dp_rank :: self._mesh.layout.dp]
 
     def _list_own_loads(self, step: int, indices: Indices) -> list[Load[list[MicroBatch]]]:
-        return self._list_loads(step, indices[self._mesh.dp_rank :: self._mesh.layout.dp])
+        return self._units.list_loads(self._select_own(indices), partial(self._list_loads, step))
 
     def _list_loads(self, step: int, indices: Indices) -> list[Load[list[MicroBatch]]]:
         secret, declared = self._mechanism.noise.secret, self._losses.example_losses is not None
@@ -161,6 +183,8 @@ class ClusterDPSGD:
         return int(largest)
 
     def _clip(self, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+        if part.batch is None:
+            return self._units.close(bound)
         batch, size = to_device(part.batch, self._data.device), max(1, part.size)
 
         def forward() -> Tensor:
@@ -168,7 +192,7 @@ class ClusterDPSGD:
             return losses if part.size else losses * 0
 
         with self._runner.context(part.seed, self._data.device):
-            return self._clipper(forward, size, bound)
+            return self._units.add(part, forward, bound)
 
 
 class _RankRunner(Runner):

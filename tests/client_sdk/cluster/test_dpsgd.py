@@ -50,6 +50,12 @@ OTHERS = [
     Case(L(dp=2, shard=True), "cnn-counting", batched=False),
     Case(L(dp=2, shard=True), "adapted", batched=False),
     Case(L(tp=2), batched=False),
+    Case(L(dp=2), per_person=True),
+    Case(L(dp=2, shard=True), per_person=True),
+    Case(L(dp=2, shard=True), "cnn", per_person=True),
+    Case(L(dp=2, shard=True), "ragged", batched=False, per_person=True),
+    Case(L(tp=2), by_sequence=True, per_person=True),
+    Case(L(dp=2, tp=2, shard=True), per_person=True),
 ]
 WRONG_SUMS = [
     Case(L(tp=2), mistake="replicas of a weight counted twice"),
@@ -80,7 +86,7 @@ def same_size(one: Case, other: Case) -> bool:
 
 def far(case: Case) -> float:
     """The largest relative error of a sample's sum on any rank; absolute where nobody was drawn."""
-    expected = by_one(case.model, case.clipping)
+    expected = by_one(case.model, case.clipping, case.per_person)
     return max(
         norm({name: mine[name] - value for name, value in its.items()}) / (norm(its) or 1.0)
         for rank in ranks(case)
@@ -89,8 +95,8 @@ def far(case: Case) -> float:
 
 
 @cache
-def by_one(model: ModelName, clipping: Clipping) -> list[dict[str, np.ndarray]]:
-    return one_at_a_time(model, clipping)
+def by_one(model: ModelName, clipping: Clipping, per_person: bool) -> list[dict[str, np.ndarray]]:
+    return one_at_a_time(model, clipping, per_person)
 
 
 def norm(tensors: dict[str, np.ndarray]) -> float:

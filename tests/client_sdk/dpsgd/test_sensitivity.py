@@ -1,4 +1,4 @@
-"""Adding any record moves the clipped sum by at most one clip norm, whatever the model, loss and collate function."""
+"""Adding any record or person moves the clipped sum by at most one clip norm, whatever the model, loss and collate."""
 
 import logging
 from dataclasses import replace
@@ -10,6 +10,7 @@ import pytest
 import torch
 from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.dpsgd import model_state as state
+from foedus.client_sdk.dpsgd import units
 from foedus.client_sdk.dpsgd.sampling import micro_batches
 from foedus.client_sdk.losses import CausalLMLoss, ClassificationLoss
 from foedus.client_sdk.training.rng import isolated_randomness
@@ -127,7 +128,8 @@ def clipped_sum(task, records, **options):
     """Take one full-batch step with negligible noise. The result includes any change to the buffers."""
     task = replace(task, train_data=lambda: records)
     privacy = ExamplePrivacy(noise_multiplier=1e-9, clip_norm=CLIP, **options)
-    training = LocalTraining(steps=1, batch_size=len(records), learning_rate=len(records))
+    count = len(records) if task.person is None else len({record[task.person] for record in records})
+    training = LocalTraining(steps=1, batch_size=count, learning_rate=count)
     start = task.initial(0)
     end = task.train_privately(
         start, TrainingJob(run="r", round=1, site="s", seed=0, training=training, privacy=privacy)
@@ -136,15 +138,18 @@ def clipped_sum(task, records, **options):
 
 
 def reference(task, records, loss, per_layer=False):
-    """Clip in float64, with a new model for every record."""
-    total = {}
-    for record in records:
+    """Clip each record's gradient, or each person's mean gradient, in float64, with a new model for every record."""
+    total, by_unit = {}, {}
+    for number, record in enumerate(records):
         model = task.fresh().train()
         for module in model.modules():
             if isinstance(module, nn.BatchNorm1d):
                 module.eval()
-        loss(model, task.collate([record])).sum().backward()
+        loss(model, task.collate([record if task.person is None else record[:2]])).sum().backward()
         grads = {name: p.grad.to_dense().double().numpy() for name, p in model.named_parameters() if p.grad is not None}
+        by_unit.setdefault(number if task.person is None else record[2], []).append(grads)
+    for own in by_unit.values():
+        grads = {name: np.mean([one[name] for one in own], 0) for name in own[0]}
         for name, grad in grads.items():
             norm = np.linalg.norm(grad) * len(grads) ** 0.5 if per_layer else distance(grads, {})
             if np.isfinite(norm):
@@ -164,6 +169,26 @@ def check_bound(task, seed, **options):
         place = rng.integers(len(records) + 1)
         after = clipped_sum(task, [*records[:place], record, *records[place:]], **options)
         assert distance(after, before) <= CLIP * (1 + 1e-4)
+    return records, before
+
+
+def draw_people(rng, counts=(1, 3, 1, 2, 5)):
+    """Return (input, label, person ID) in random order, with lengths that differ within a person."""
+    records = [(*draw(rng, 3 + n % 2, label=n % 3), f"p{p}") for p, count in enumerate(counts) for n in range(count)]
+    return [records[index] for index in rng.permutation(len(records))]
+
+
+def check_person_bound(task, seed, **options):
+    rng = np.random.default_rng(seed)
+    records = draw_people(rng)
+    before = clipped_sum(task, records, **options)
+    assert distance(before, {}) > 0.01
+    extreme = [draw(rng, 40, label=2), draw(rng, 3, rng.choice([255, 1e30]), 2)]
+    for added in ([draw(rng, 3, 30, 2)] * 9, extreme, [draw(rng, 3, np.nan), draw(rng, 4)]):
+        larger = list(records)
+        for record in added:
+            larger.insert(rng.integers(len(larger) + 1), (*record, "new"))
+        assert distance(clipped_sum(task, larger, **options), before) <= CLIP * (1 + 1e-4)
     return records, before
 
 
@@ -191,6 +216,56 @@ def test_declared_path_is_bounded_and_falls_back_where_needed(layer, logged):
     assert (logged()[0]["path"] == "batched") == (
         layer in ("plain", "batch norm", "stateful", "sparse", "lstm", "no rule")
     )
+
+
+@pytest.mark.parametrize("declared", [False, True])
+@pytest.mark.parametrize(
+    "layer", [name if name in ("plain", "stateful") else pytest.param(name, marks=pytest.mark.slow) for name in LAYERS]
+)
+def test_a_person_is_bounded_and_matches_reference(layer, declared, logged):
+    number = list(LAYERS).index(layer)
+    loss = PER_EXAMPLE if declared else list(LOSSES.values())[number % 4]
+    options = {"example_losses": loss, "examples_at_once": 4} if declared else {"loss": loss}
+    task = make_task(LAYERS[layer], person=2, collate=(pad, mix)[number % 2], **options)
+    records, found = check_person_bound(task, number)
+    assert distance(found, reference(task, records, loss)) < 1e-4
+    if declared and layer == "plain":
+        assert logged()[0]["path"] == "batched"
+
+
+@pytest.mark.parametrize(
+    ("group_values", "options"),
+    [
+        (0, {}),
+        (200, {}),
+        (200, {"examples_at_once": 2}),
+        pytest.param(200, {"num_workers": 1}, marks=pytest.mark.slow),
+    ],
+)
+@pytest.mark.parametrize("clipping", ["flat", "per-layer"])
+def test_people_get_the_same_gradient_in_groups_of_any_size(group_values, options, clipping, monkeypatch):
+    monkeypatch.setattr(units, "GROUP_VALUES", group_values)  # the model has 35 values
+    task = make_task(example_losses=PER_EXAMPLE, person=2, **options)
+    records = draw_people(np.random.default_rng(0), (2, 2, 1, 30, 3, 1, 2))
+    found = clipped_sum(task, records, clipping=clipping)
+    assert distance(found, reference(task, records, PER_EXAMPLE, per_layer=clipping == "per-layer")) < 1e-4
+
+
+def test_people_keep_their_examples_when_a_batch_is_split():
+    def sort_long_texts(self, x):
+        order = x[:, 0, 0].argsort() if x.shape[1] > 4 else slice(None)
+        return self.inner(x[order])[order.argsort() if x.shape[1] > 4 else order]
+
+    task = make_task(lambda: Apply(sort_long_texts, nn.Linear(WIDTH, WIDTH)), example_losses=PER_EXAMPLE, person=2)
+    rng = np.random.default_rng(0)
+    records = [*draw_people(rng, (5, 5, 1, 1)), *((*draw(rng, 5, 3), person) for person in ("p0", "q", "q", "p1"))]
+    assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
+
+
+def test_added_person_does_not_shift_dropout_masks():
+    task, records = make_task(nn.Dropout, person=2), draw_people(np.random.default_rng(0), [3] * 20)
+    fewer = [record for record in records if record[2] != records[0][2]]
+    assert distance(clipped_sum(task, records), clipped_sum(task, fewer)) <= CLIP * (1 + 1e-4)
 
 
 @pytest.mark.parametrize("clipper", ["foedus", "hooks", "functorch", "ghost"])

@@ -22,7 +22,9 @@ from foedus.client_sdk.cluster.training import dpsgd as private
 from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
+from foedus.client_sdk.dpsgd import units
 from foedus.client_sdk.dpsgd.clipper import trainable_parameters
+from foedus.client_sdk.people.identifiers import People, group_by_person
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches
@@ -33,6 +35,8 @@ CLIP_NORM, LITTLE, MUCH = 1.0, 1e-9, 2.0  # noise multipliers: too small to see,
 NUM, EXPECTED, AT_ONCE = 22, 8, 3
 NOISY_STEPS = 14
 SAMPLES = ([], [3], [1, 2, 5, 7, 11, 12, 20, 21])  # the last is dealt out evenly
+PERSON_IDS = [0, 1, 2, 3, 3, 4, 3, 5, 6, 5, 3, 3, 7, 7, 3, 8, 8, 8, 3, 9, 9, 1]
+PERSON_SAMPLES = ([], [3], [0, 3, 2, 5, 4, 7, 6, 8, 9, 1])  # two replicas get unequal numbers of groups
 
 Clipping = Literal["flat", "per-layer", "adaptive"]
 Mistake = Literal[
@@ -50,6 +54,7 @@ class Case:
     mistake: Mistake | None = None
     clipping: Clipping = "flat"
     batched: bool = True
+    per_person: bool = False
 
 
 @dataclass(frozen=True)
@@ -73,6 +78,7 @@ class Group:
     work: TorchTask
     model: ShardedModel
     data: Batches
+    people: People | None = None
 
     @staticmethod
     def of(case: Case, num: int = NUM) -> Group:
@@ -81,12 +87,14 @@ class Group:
         work = replace(work, example_losses=example_losses) if case.batched else work
         data = Batches(work.train_data(), EXPECTED, work.collate, CPU)
         settings, mesh = ClusterSettings(micro_batch_size=AT_ONCE), make_mesh(case.layout, "cpu")
-        return Group(work, parallelize_model(work, mesh, settings, TRAINING, CPU, data.batch(range(2))), data)
+        model = parallelize_model(work, mesh, settings, TRAINING, CPU, data.batch(range(2)))
+        return Group(work, model, data, group_by_person(PERSON_IDS) if case.per_person else None)
 
     def dp_sgd(self, noise_multiplier: float, clipping: Clipping, expected: int = EXPECTED) -> ClusterDPSGD:
         privacy = ExamplePrivacy(noise_multiplier=noise_multiplier, clip_norm=CLIP_NORM, clipping=clipping)
         terms = DpSgdParameters(privacy, len(self.data.examples), expected, 10, noise_multiplier)
-        return ClusterDPSGD(self.model, self.work, self.data, 3, terms, AT_ONCE)
+        with patch.object(units, "GROUP_VALUES", 5 * sum(p.numel() for p in self.parameters.values())):
+            return ClusterDPSGD(self.model, self.work, self.data, 3, terms, AT_ONCE, self.people)
 
     @property
     def parameters(self) -> dict[str, torch.nn.Parameter]:
@@ -105,7 +113,7 @@ def found(cases: list[Case]) -> list[Found]:
 
 
 def _found(case: Case) -> Found:
-    samples = SAMPLES[-1:] if case.mistake else SAMPLES
+    samples = SAMPLES[-1:] if case.mistake else PERSON_SAMPLES if case.per_person else SAMPLES
     with _mistaken(case.mistake):
         group = Group.of(case)
         little, much = group.dp_sgd(LITTLE, case.clipping), group.dp_sgd(MUCH, case.clipping)
@@ -141,17 +149,19 @@ def unbatchable_on_one_replica() -> tuple[dict[str, np.ndarray], dict[str, np.nd
     return before, _sums(group, method, 1, sample)
 
 
-def one_at_a_time(name: ModelName, clipping: Clipping) -> list[dict[str, np.ndarray]]:
+def one_at_a_time(name: ModelName, clipping: Clipping, per_person: bool) -> list[dict[str, np.ndarray]]:
     """The sums in one process, by autograd."""
     work = task(name)
     examples, parameters = work.train_data(), trainable_parameters(work.fresh())
     sums = []
-    for sample in SAMPLES:
+    for sample in PERSON_SAMPLES if per_person else SAMPLES:
         total = {key: np.zeros(tuple(p.shape)) for key, p in parameters.items()}
         for index in sample:
             model = work.fresh().train(name != "cnn")  # BatchNorm uses its running statistics
             parameters = trainable_parameters(model)
-            grads = torch.autograd.grad(work.loss(model, work.collate([examples[index]])), list(parameters.values()))
+            own = [n for n, person in enumerate(PERSON_IDS) if person == index] if per_person else [index]
+            loss = sum(work.loss(model, work.collate([examples[n]])) for n in own) / len(own)
+            grads = torch.autograd.grad(loss, list(parameters.values()))
             norms = np.array([float(grad.norm()) for grad in grads])
             limits = CLIP_NORM / (len(norms) ** 0.5 * norms if clipping == "per-layer" else np.linalg.norm(norms))
             for value, grad, factor in zip(total.values(), grads, np.minimum(1.0, limits + 0 * norms), strict=True):

@@ -1,0 +1,149 @@
+"""Clip the mean gradient of each sampled person.
+
+A person's examples may differ in shape and need several forward passes. The gradients of a small group of people are
+therefore summed in memory, one row per person, and clipped when the group is complete. A person with a single example
+needs no such row. Shape suffixes: B examples, G people in a group, P the shape of a parameter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain, islice
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ...plan import LocalTraining
+from ..people.identifiers import People
+from ..training.loading import Load
+from ..training.order import StepPlan
+from ..training.schedule import Indices, planned_steps
+from .clipper import Clipper
+from .clipping import ClipBound, ClippedSums, full_precision
+from .per_sample_gradients import DenseGradient, PerSampleGradient
+from .sampling import MicroBatch, split_batch
+
+GROUP_VALUES = 1 << 25  # most per-sample gradient values of a group, unless it is a single person
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Group:
+    """Examples that are processed together, and the people whose gradients they add up to.
+
+    ``people`` is None if each example is a privacy unit of its own.
+    """
+
+    examples: Indices
+    people: Indices | None = None
+
+
+EMPTY_GROUP = Group(np.empty(0, np.int64), np.empty(0, np.int64))
+
+
+def plan_people(training: LocalTraining, people: People) -> StepPlan:
+    """Plan a round of DP-SGD, which draws its own samples. The number of examples is secret, so people are counted."""
+    return StepPlan(planned_steps(training, len(people)), len(people), lambda _first: iter(()))
+
+
+class UnitClipper:
+    """Turns a Poisson sample of privacy units into micro-batches, and clips the gradient of each unit.
+
+    Args:
+        clipper: The model's clipper.
+        people: The people of the training set, or None if the units are examples.
+        parameters: The trainable parameters.
+        limit: The most examples per forward pass.
+    """
+
+    def __init__(self, clipper: Clipper, people: People | None, parameters: Mapping[str, Tensor], limit: int) -> None:
+        self._clipper, self._people, self._limit = clipper, people, limit
+        first, num_values = next(iter(parameters.values())), sum(one.numel() for one in parameters.values())
+        self._device, self._dtype = first.device, torch.promote_types(first.dtype, torch.float32)
+        self._group_size = 1 if limit == 1 else GROUP_VALUES // max(1, num_values)
+        self._rows: dict[int, int] | None = None  # of the open group, by example
+        self._counts: list[int] = []
+        self._sums: dict[str, Tensor] = {}
+
+    def list_groups(self, units: Indices) -> list[Group]:
+        """Divide the sampled units into groups. The first holds all units that have a single example."""
+        if self._people is None:
+            return [Group(units)]
+        examples, singles, size = self._people.examples, [], 0
+        groups: list[list[int]] = []
+        for person in units.tolist():
+            if (count := len(examples[person])) == 1:
+                singles.append(examples[person][0])
+                continue
+            if not groups or size + count > self._group_size:
+                groups.append([])
+                size = 0
+            groups[-1].append(person)
+            size += count
+        return [
+            Group(np.array(singles, np.int64)),
+            *(Group(np.concatenate([examples[person] for person in group]), np.array(group)) for group in groups),
+        ]
+
+    def list_loads(
+        self, units: Indices, list_loads: Callable[[Indices], Sequence[Load[list[MicroBatch]]]]
+    ) -> list[Load[list[MicroBatch]]]:
+        """Return the loads of all groups, given a function that lists those of some examples."""
+        return [load for group in self.list_groups(units) for load in list_loads(group.examples)]
+
+    def feed(
+        self,
+        groups: Iterable[Group],
+        loaded: Iterator[list[MicroBatch]],
+        pad: Callable[[Iterator[MicroBatch]], Iterator[MicroBatch]] = iter,
+    ) -> Iterator[MicroBatch]:
+        """Yield the loaded micro-batches, and after each group of people a part without a batch, for ``close``.
+
+        ``pad`` may add empty micro-batches to those of a group.
+        """
+        for group in groups:
+            self._open(group)
+            yield from pad(chain.from_iterable(islice(loaded, len(split_batch(group.examples, self._limit)))))
+            if group.people is not None:
+                yield MicroBatch(None, len(group.people), 0)
+
+    def add(self, part: MicroBatch, losses: Callable[[], Tensor], bound: ClipBound) -> ClippedSums:
+        """Return the clipped sum of a micro-batch, or an empty one if its gradients wait for ``close``."""
+        size = max(1, part.size)
+        if self._rows is None:
+            return self._clipper(losses, size, bound)
+        gradients = self._clipper.capture(losses, size)
+        if part.size:
+            with torch.no_grad(), full_precision(self._device):
+                self._add_to_rows(gradients, [self._rows[member] for member in part.members])
+        return ClippedSums({}, torch.empty(0))
+
+    def close(self, bound: ClipBound) -> ClippedSums:
+        """Return the clipped sum of the open group. A person whose gradient is not finite counts as zero."""
+        sums, self._sums = self._sums, {}
+        means = {}
+        for name, sums_GP in sums.items():
+            counts_G = torch.tensor(self._counts).to(sums_GP, non_blocking=True)
+            means[name] = DenseGradient(sums_GP.div_(counts_G.reshape(-1, *[1] * (sums_GP.dim() - 1))))
+        return self._clipper.clip(means, max(1, len(self._counts)), bound)
+
+    def _open(self, group: Group) -> None:
+        self._rows, self._sums = None, {}
+        if group.people is not None and self._people is not None:
+            self._counts = [len(self._people.examples[person]) for person in group.people.tolist()]
+            rows = np.repeat(np.arange(len(self._counts)), self._counts)
+            self._rows = dict(zip(group.examples.tolist(), rows.tolist(), strict=True))
+
+    def _add_to_rows(self, gradients: Mapping[str, PerSampleGradient], rows: Sequence[int]) -> None:
+        rows_B = torch.tensor(rows).to(self._device, non_blocking=True)
+        ones_B = torch.ones(len(rows), dtype=self._dtype, device=self._device)
+        for name, gradient in gradients.items():
+            if len(self._counts) == 1:  # the model may be too large to materialise a gradient for each example
+                own_1P = gradient.weighted_sum(ones_B)[None]
+                self._sums[name] = self._sums[name].add_(own_1P) if name in self._sums else own_1P
+                continue
+            grad_BP = gradient.materialise()
+            if name not in self._sums:
+                self._sums[name] = grad_BP.new_zeros(len(self._counts), *grad_BP.shape[1:])
+            self._sums[name].index_add_(0, rows_B, grad_BP.to(self._sums[name].dtype))
