@@ -39,7 +39,7 @@ COMMANDS = {  # name -> (import path, help summary)
         "Inspect a site's data use and privacy loss.",
     ),
     "roster": ("foedus.server.commands.roster:roster", "Manage the signed list of site keys (operators)."),
-    "task": ("foedus.client_sdk.commands.task:task", "Create a task's initial model or show its code digest."),
+    "task": ("foedus.client_sdk.commands.task:task", "Check a task, create its model or show its code digest."),
     "plan": ("foedus.server.commands.plan:plan", "Check a plan before submitting it."),
     "run": ("foedus.server.commands.run:run", "Submit and follow training runs (operators)."),
     "dashboard": ("foedus.server.commands.dashboard:dashboard", "Watch the federation in a browser (operators)."),

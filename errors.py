@@ -46,6 +46,10 @@ class ConfigError(FoedusError):
     rules: tuple[str, ...] = ()  # identifiers of the checks that refused a plan; they are not sent to a client
 
 
+class CannotLearn(ConfigError):
+    """DP-SGD would train the task on noise alone. The site refused before it charged its privacy ledger."""
+
+
 class EnrolmentError(FoedusError):
     """Joining the federation failed."""
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +21,8 @@ from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from ..privacy.events import Event, PoissonSampledGaussian
 from ..privacy.guarantee import Unit
+
+_unpadded = ContextVar("foedus_unpadded_evaluation", default=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,6 +244,21 @@ def evaluate_model(task: Task, model: Model, check: Callable[[], None]) -> Measu
     if isinstance(task, InterruptibleTask):
         return task.evaluate_interruptibly(model, check)
     return task.evaluate(model)
+
+
+@contextmanager
+def unpadded_evaluation(*, enabled: bool) -> Iterator[None]:
+    """Make torch tasks evaluate without padding examples to each other's length within the block, as DP-SGD trains."""
+    token = _unpadded.set(enabled)
+    try:
+        yield
+    finally:
+        _unpadded.reset(token)
+
+
+def evaluates_unpadded() -> bool:
+    """Return whether the caller is within an enabled ``unpadded_evaluation``."""
+    return _unpadded.get()
 
 
 def job_seed(run_seed: int, round: int, site: str) -> int:

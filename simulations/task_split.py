@@ -23,7 +23,7 @@ with explain_imports():
         WeightedRandomSampler,
     )
 
-from ..client_sdk.task import Measurement
+from ..client_sdk.task import Measurement, evaluates_unpadded
 from ..client_sdk.tasks.torch_task import TorchTask
 from ..client_sdk.training.datasets import Data, distinct_examples, visits_all
 from ..client_sdk.training.loading import Batches, Examples
@@ -207,9 +207,10 @@ class _CachedEvaluator:
         self._splits: dict[str, str] = {}
 
     def __call__(self, model: Model) -> Measurement:
-        parameters, last = to_json(current_parameters()), self._last  # sites in threads share this object
-        if last is None or last[2] != parameters or not _is_same_model(last[0], model):
-            self._last = last = model, self._task.evaluate(model), parameters
+        settings = to_json([current_parameters(), evaluates_unpadded()])
+        last = self._last  # sites in threads share this object
+        if last is None or last[2] != settings or not _is_same_model(last[0], model):
+            self._last = last = model, self._task.evaluate(model), settings
         return last[1]
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:

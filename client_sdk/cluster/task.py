@@ -22,7 +22,16 @@ from ..config import TaskEntry
 from ..dpsgd.calibration import require_charged, resolve_privacy
 from ..frozen import build_frozen, with_own_base
 from ..home import SiteHome
-from ..task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, never_stop, no_check
+from ..task import (
+    DpSgdParameters,
+    LocalResult,
+    Measurement,
+    Task,
+    TrainingJob,
+    evaluates_unpadded,
+    never_stop,
+    no_check,
+)
 from ..tasks.torch_task import TorchTask
 from ..training.datasets import Data
 from ..training.schedule import list_rates
@@ -203,6 +212,7 @@ class ClusterTask:
                 layout=parallel,
                 settings=settings,
                 training=training,
+                unpadded=evaluates_unpadded(),
             )
             result = self._launch(cluster_job, folder, report, never_stop)
         if result is None:

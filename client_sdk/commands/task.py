@@ -7,7 +7,8 @@ from typing import Any
 
 import click
 
-from ...core.output import emit, json_option, print_warning, skip_option
+from ...core.output import echo, emit, escape, json_option, print_warning, skip_option
+from ...errors import EXIT_FAILED
 
 _parameters_option = click.option(
     "--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function."
@@ -16,13 +17,68 @@ _parameters_option = click.option(
 
 @click.group()
 def task() -> None:
-    """Write a task's initial model, export a trained one, or show the code digest.
+    """Check a task, write its initial model, export a trained one, or show the code digest.
 
     \b
+    foedus task check training.py:task --plan plan.toml
     foedus task init training.py:task initial.safetensors
     foedus task export training.py:task model.safetensors exported
     foedus task digest training.py:task
     """
+
+
+@task.command()
+@click.argument("entry")
+@click.option("--plan", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The plan to try.")
+@_parameters_option
+@click.option("--model", type=click.Path(path_type=Path), help="Start from this model or checkpoint, not a fresh one.")
+@click.option(
+    "--sites", type=click.IntRange(1, 10_000), help="Number of sites that train, to which the plan is fitted."
+)
+@click.option(
+    "--seconds",
+    type=click.FloatRange(min=0),
+    default=60.0,
+    show_default=True,
+    help="Time for trying the examples of each dataset one at a time.",
+)
+@json_option
+def check(
+    entry: str,
+    plan: Path,
+    parameters: tuple[str, ...],
+    model: Path | None,
+    sites: int | None,
+    seconds: float,
+    as_json: bool,
+) -> None:
+    """Try a task with a plan, and suggest fixes.
+
+    ENTRY is FILE.py:NAME or MODULE:NAME. Checks that DP-SGD can learn from the loss, looks for examples that raise,
+    trains for one step and evaluates. Nothing is sent, and no privacy budget is spent. The output describes the real
+    records, so keep it at the site.
+    """
+    from ...core.configuration import load
+    from ...plan import Plan
+    from ..diagnostics.task_check import check_task
+    from ..frozen import with_own_base
+    from ..task_source import load_task
+    from ..tasks.interchange.importing import import_model
+    from .site import parse_parameter
+
+    stated = load(Plan, plan)
+    found = load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
+    initial = with_own_base(import_model(model, found), found) if model else found.initial(0)
+    report = check_task(found, stated, initial, num_sites=sites or 0, seconds=seconds)
+    for text in () if as_json else report.tracebacks.values():
+        echo(text, err=True)
+    lines = [
+        f"{'ok  ' if f.ok else 'FAIL'} {f.name}: {escape(f.detail)}" + (f"\n     {escape(f.hint)}" if f.hint else "")
+        for f in report.findings
+    ]
+    emit(report.to_json(), "\n".join(lines), as_json=as_json)
+    if not report.ok:
+        raise SystemExit(EXIT_FAILED)
 
 
 @task.command()

@@ -42,8 +42,10 @@ from .doctor_algorithms import check_algorithms
 from .doctor_committee import examine_committee
 from .doctor_peers import examine_peers
 from .findings import Finding, fail_check
+from .torch_tasks import find_torch_task
 
 WAIT_SECONDS: Final = 10.0  # timeout of each network check
+SCAN_SECONDS: Final = 10.0  # time for trying single examples of each dataset
 DAY_SECONDS: Final = 86_400.0
 MAX_SKEW_SECONDS: Final = 60.0
 NO_TASK = "warning: no task is installed, so this site does not train; to train, add [tasks.NAME] to site.toml"
@@ -184,7 +186,21 @@ def check_tasks(
                 findings.append(Finding(label, False, detail, "there is nothing to train on: check the task's data"))
                 continue
         findings.append(Finding(label, True, detail))
+        if has_data:  # the model of a cluster or of split learning may not fit in this process
+            findings += _check_examples(name, installed.task, run_model=name not in split and entry.layout is None)
     return findings, codes, needed_bytes
+
+
+def _check_examples(name: str, task: Task, *, run_model: bool) -> list[Finding]:
+    if (torch_task := find_torch_task(task)) is None:
+        return []
+    from .example_scan import check_examples
+
+    try:
+        return check_examples(f" of {name}", torch_task, SCAN_SECONDS, run_model=run_model)
+    except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+        hint = "run 'foedus task check' with the task and a plan for the traceback"
+        return [Finding(f"examples of {name}", False, f"{type(error).__name__}: {error}", hint)]
 
 
 def _list_split_tasks(home: SiteHome) -> list[str]:

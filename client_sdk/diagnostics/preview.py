@@ -113,7 +113,7 @@ def preview(
         )
     installed = tasks[task].task
     stated = load(Plan, plan) if plan else None
-    run_plan = _resolve(stated, num_sites, None).plan if stated else None
+    run_plan = resolve_plan(stated, num_sites, None).plan if stated else None
     training = run_plan.training if run_plan else LocalTraining(steps=1)
     job = TrainingJob(
         state=SiteState(),
@@ -129,10 +129,12 @@ def preview(
     policy = load(Policy, site_home.policy)
     budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
     if stated and stated.split:  # this site may be too small to build the whole model
-        return _preview_split(_resolve(stated, num_sites, None), stated.split, tasks, job, budgets, task, model, folder)
+        return _preview_split(
+            resolve_plan(stated, num_sites, None), stated.split, tasks, job, budgets, task, model, folder
+        )
     received = with_own_base(import_model(model, installed), installed) if model else installed.initial(0)
     protection: Protection = run_plan.protection if run_plan else "none"
-    spec, use = _resolve(stated, num_sites, received.layout) if stated else None, None
+    spec, use = resolve_plan(stated, num_sites, received.layout) if stated else None, None
     uploads: UploadPreview = PlainPreview(None)
     if run_plan:
         _check_policy(run_plan, policy, task)
@@ -190,7 +192,7 @@ def preview(
     return sent
 
 
-def _resolve(plan: Plan, num_sites: int, layout: Layout | None) -> RunSpec:
+def resolve_plan(plan: Plan, num_sites: int, layout: Layout | None) -> RunSpec:
     """Resolve the plan, and refuse it if no round can finish among a given number of sites."""
     try:
         spec = resolve(plan, num_sites, layout)
@@ -330,6 +332,7 @@ def _evaluate(
             job.rounds,
             parameters=plan.training.parameters if plan else None,
             algorithm=job.algorithm,
+            dp_sgd=job.privacy is not None,
         )
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:

@@ -8,12 +8,24 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...errors import ConfigError
 from ..training.attention_masks import keep_attention_masks
 from ..training.trainer import Loss
 from .sampling import concatenate, group_by_shape
 
 NEEDS_BATCH = "more than 1 value per channel"  # from BatchNorm's error message
+
+
+class UnsupportedLoss(Exception):
+    """A model or loss does not give one loss per example.
+
+    Attributes:
+        summary: The cause, without the shapes of any record.
+        hint: The fix.
+    """
+
+    def __init__(self, summary: str, hint: str, shape: tuple[int, ...] | None = None) -> None:
+        super().__init__(summary if shape is None else f"{summary}, but has shape {shape}")
+        self.summary, self.hint = summary, hint
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +44,7 @@ class Losses:
         """Return the losses of ``size`` examples, [B], or their sum if there is no ``example_losses``.
 
         Raises:
-            ConfigError: the result has the wrong shape, or a normalization layer needs several examples.
+            UnsupportedLoss: the result has the wrong shape, or a normalization layer needs several examples.
         """
         try:
             with keep_attention_masks():
@@ -40,8 +52,8 @@ class Losses:
         except ValueError as error:
             if NEEDS_BATCH not in str(error):
                 raise
-            raise ConfigError(
-                "a BatchNorm layer without running statistics cannot normalize a single example, as DP-SGD requires",
+            raise UnsupportedLoss(
+                "a BatchNorm layer without running statistics cannot normalize a single example",
                 hint="use GroupNorm or LayerNorm",
             ) from error
 
@@ -49,7 +61,11 @@ class Losses:
         if self.example_losses is not None:
             losses_B = self.example_losses(model, batch)
             if losses_B.shape != (size,):
-                raise ConfigError(f"example_losses has shape {tuple(losses_B.shape)}, expected one for each example")
+                raise UnsupportedLoss(
+                    "example_losses is not one number for each example",
+                    "return a tensor of shape [B]",
+                    tuple(losses_B.shape),
+                )
             return losses_B
         try:
             value = self.loss(model, batch)
@@ -60,5 +76,5 @@ class Losses:
             # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.
             value = self.loss(model, concatenate([batch, batch]))
         if value.numel() != 1:
-            raise ConfigError(f"the loss has shape {tuple(value.shape)}, expected one number")
+            raise UnsupportedLoss("the loss is not one number", "return the mean over the batch", tuple(value.shape))
         return value.reshape(()) * size

@@ -7,7 +7,6 @@ LoRA's initial B, hides every layer before it.
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -22,6 +21,7 @@ from ...errors import ConfigError
 from ..training.batch_types import map_batch, to_device
 from ..training.conversion import HALF
 from ..training.examples import read_example
+from ..training.loading import collate_copies
 from ..training.rng import isolated_randomness, seed_everything, seed_torch
 from ..training.trainer import Batches, module_mode
 from .clipper import Clipper, GhostClipper, trainable_parameters
@@ -115,7 +115,7 @@ class Probe:
         self._limit = limit or _SAMPLED
         total, count = len(data.examples), min(_SAMPLED, len(data.examples))
         self._examples = [read_example(data.examples, place * total // count) for place in range(count)]
-        self._noiseless = _Noiseless()
+        self._noiseless = Noiseless()
         self.writes_frozen = False
 
     def runs(self) -> bool:
@@ -145,11 +145,7 @@ class Probe:
         """
         before, _, after = (self._evaluate([self._examples[index]]) for index in (0, -1, 0))
         if self._differ(before, after):
-            raise ConfigError(
-                "the loss of an example changes from call to call, so DP-SGD cannot bound the influence of one example",
-                hint="keep the state of the loss and the collate function in the model, and draw random numbers from "
-                "the global generators of torch, numpy or random",
-            )
+            raise unrepeatable_error()
 
     def loss_depends_on_batch(self) -> bool:
         """Return whether the mean loss of a batch differs from the mean of its examples' own losses."""
@@ -224,11 +220,26 @@ class Probe:
 
     def _collate(self, examples: Sequence[Any]) -> Any:
         seed_everything(0, self._data.device)
-        # Collate functions often remove keys from the examples they are given.
-        return self._data.collate([copy.copy(e) if isinstance(e, (Mapping, list)) else e for e in examples])
+        return collate_copies(self._data.collate, examples)
 
     def _differ(self, first: float, second: float) -> bool:
         return self._runner.any(abs(first - second) > self._tolerance / 10 * max(abs(first), abs(second)) + 1e-6)
+
+
+def unrepeatable_error() -> ConfigError:
+    """Return the error for a task that keeps state outside its model."""
+    return ConfigError(
+        "the loss of an example changes from call to call, so DP-SGD cannot bound the influence of one example",
+        hint="keep the state of the loss and the collate function in the model, and draw random numbers from "
+        "the global generators of torch, numpy or random",
+    )
+
+
+def spread_indices(total: int, first: int) -> Iterator[int]:
+    """Yield ``first`` evenly spaced indices below ``total``, and then the others."""
+    leading = _spread(range(total), first)
+    yield from leading
+    yield from (index for index in range(total) if index not in leading)
 
 
 def _spread(items: Sequence[Any], most: int) -> list[Any]:
@@ -237,7 +248,7 @@ def _spread(items: Sequence[Any], most: int) -> list[Any]:
     return [items[place * len(items) // count] for place in range(count)]
 
 
-class _Noiseless(TorchFunctionMode):
+class Noiseless(TorchFunctionMode):
     """Disables dropout, stochastic depth and added noise, whose draws differ between batch sizes.
 
     The model stays in training mode. Single draws, which may switch mixup on, are left alone.

@@ -15,7 +15,7 @@ from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import AlgorithmPlan, Evaluation, EvaluationPrivacy
 from ...privacy.evaluation import calibrate, release_means
-from ..task import Measurement, Task, evaluate_model, no_check
+from ..task import Measurement, Task, evaluate_model, no_check, unpadded_evaluation
 from ..tasks.personal.evaluation import EvaluatedModels
 from .validation import validate_measurement
 
@@ -65,6 +65,8 @@ def evaluate_task(
     parameters: Mapping[str, Any] | None = None,
     algorithm: AlgorithmPlan | None = None,
     state: SiteState | None = None,
+    *,
+    dp_sgd: bool = False,
 ) -> Measurement:
     """Evaluate ``model``. Under ``evaluation.privacy`` every call draws new noise and must be charged.
 
@@ -74,6 +76,7 @@ def evaluate_task(
         parameters: the plan's ``[training.parameters]``.
         algorithm: the plan's algorithm. If it personalises, the site's own model is evaluated, and ``model`` beside it.
         state: the site's state, which holds its personal weights.
+        dp_sgd: whether the run trains with DP-SGD, which pads no example to the length of another.
 
     Raises:
         ConfigError, TaskFailed: the task cannot provide the metrics.
@@ -85,7 +88,7 @@ def evaluate_task(
             check()
             yield flatten_metrics(example)
 
-    with use_parameters(parameters or {}):
+    with use_parameters(parameters or {}), unpadded_evaluation(enabled=dp_sgd):
         if evaluation.privacy is None:
             measured = models.evaluate(lambda one: evaluate_model(task, one, check))
         else:

@@ -94,7 +94,13 @@ class JobExecutor:
         await self.reporter.report(use.run)
         state = self._states.select(assignment)
         call = Evaluate(
-            model, assignment.evaluation_settings, assignment.rounds, assignment.training, state, assignment.algorithm
+            model,
+            assignment.evaluation_settings,
+            assignment.rounds,
+            assignment.training,
+            state,
+            assignment.algorithm,
+            dp_sgd=assignment.privacy is not None,
         )
         with self.job.timer.measure(ActivityKind.EVALUATE):
             result = await self._call(call, self._control_pass())

@@ -162,12 +162,21 @@ class Evaluate(Call[Summary]):
     training: LocalTraining
     state: StoredState = field(default_factory=StoredState)
     algorithm: AlgorithmPlan | None = None
+    dp_sgd: bool = False
 
     def perform(self, task: Task, control: Control) -> Summary:
         parameters, state = self.training.parameters, self.state.open()
         with guard_base(self.model.read(), task) as model:
             result = evaluate_task(
-                task, model, self.evaluation, self.rounds, control.check, parameters, self.algorithm, state
+                task,
+                model,
+                self.evaluation,
+                self.rounds,
+                control.check,
+                parameters,
+                self.algorithm,
+                state,
+                dp_sgd=self.dp_sgd,
             )
         return Summary(result.num_examples, dict(result.metrics))
 

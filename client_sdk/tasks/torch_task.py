@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Literal, get_args
 
 from ...core.extras import explain_imports
@@ -26,10 +26,11 @@ from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.step import DpSgd
 from ..dpsgd.units import plan_people
+from ..dpsgd.unpadded import evaluate_unpadded
 from ..dpsgd.validation import choose_path, infer_example_losses
 from ..people.columns import Person, find_people, hide_person
 from ..people.identifiers import People
-from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob, no_check
+from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob, evaluates_unpadded, no_check
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
 from ..training.conversion import frozen_parameters, load_model, module_to_layout, module_to_model
@@ -63,6 +64,7 @@ from ..training.update import Updater
 from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
 from .torch_evaluation import evaluate_separately
+from .torch_learnability import LearnabilityCheck
 from .torch_split import fingerprint_split, hash_sample
 
 BUILD_SEED = 0  # seed wherever no job supplies one: building the module, evaluating and hashing examples
@@ -238,6 +240,7 @@ class TorchTask:
         Raises:
             ConfigError: the task has a custom training loop, a stream, a sampler or no examples, or the target ε is
                 unreachable.
+            CannotLearn: the loss of a single example has no gradient.
         """
         if job.privacy is None:
             raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
@@ -247,6 +250,8 @@ class TorchTask:
                 hint="remove train_function to use the built-in training loop",
             )
         data = self.training_batches(job, torch.device("cpu"), private=True)
+        if len(data.examples):
+            self._require_learnable(job, data)
         if (people := self.find_people(data.examples, data.check)) is None:
             return calibrate_dp_sgd(job.privacy, job.training, len(data.examples), job.rounds)
         return replace(calibrate_dp_sgd(job.privacy, job.training, len(people), job.rounds), unit="person")
@@ -339,7 +344,8 @@ class TorchTask:
         self, model: Callable[..., Any], examples: Data, device: torch.device, check: Callable[[], None]
     ) -> Measurement:
         """Evaluate a module in evaluation mode, or an equivalent callable, calling ``check`` before every batch."""
-        return self._measure(model, replace(self.test_batches(examples, device), check=check))
+        batches, measure = replace(self.test_batches(examples, device), check=check), partial(self._measure, model)
+        return evaluate_unpadded(batches, measure) if evaluates_unpadded() else measure(batches)
 
     def test_batches(self, data: Data, device: torch.device) -> Batches:
         """Return the batches of the result of ``test_data``."""
@@ -431,6 +437,11 @@ class TorchTask:
     @cached_property
     def _layout(self) -> Layout:
         return module_to_layout(self._build(BUILD_SEED))
+
+    @cached_property
+    def _require_learnable(self) -> LearnabilityCheck:
+        losses = Losses(self.loss, self.example_losses)
+        return LearnabilityCheck(self.fresh, self.layout(), losses, self.precision, self.device)
 
     @cached_property
     def checked_device(self) -> torch.device:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -144,6 +145,11 @@ class Batches:
                 self.check()
                 yield to_device(loaded[0], self.device), len(draw)
         return iter(())
+
+
+def collate_copies(collate: Collate, examples: Sequence[Any]) -> Any:
+    """Collate examples that will be used again. Collate functions often remove keys from their arguments."""
+    return collate([copy.copy(example) if isinstance(example, (Mapping, list)) else example for example in examples])
 
 
 def _load_if_deterministic(draw: Draw, data: Batches) -> list[Any]:

@@ -99,6 +99,7 @@ class TaskExecutor:
                 parameters=plan.training.parameters,
                 algorithm=plan.algorithm,
                 state=self.states[site],
+                dp_sgd=plan.example_privacy is not None,
             )
             reports.append((site, result.num_examples, result.metrics))
         if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated

@@ -55,6 +55,7 @@ class ClusterJob(Settings):
         layout: Requested parallel layout. Its data-parallel degree shrinks if machines are missing.
         checkpoints: Checkpoint folder or URL. None disables checkpointing.
         privacy: DP-SGD settings with a calibrated noise multiplier, or None.
+        unpadded: Evaluate without padding examples to each other's length, for a run with DP-SGD.
         correction: The algorithm's gradient correction, or None.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
     """
@@ -68,6 +69,7 @@ class ClusterJob(Settings):
     checkpoints: str | None = None
     training: LocalTraining | None = None
     privacy: ExamplePrivacy | None = None
+    unpadded: bool = False
     correction: JobCorrection | None = None
     seed: int = 0
     run: str = ""

@@ -12,7 +12,7 @@ from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
 from ...dpsgd.calibration import calibrate_dp_sgd
 from ...dpsgd.units import plan_people
-from ...task import TrainingJob, no_check
+from ...task import TrainingJob, no_check, unpadded_evaluation
 from ...tasks.torch_task import TorchTask
 from ...training.checkpoint import Progress
 from ...training.conversion import module_to_layout
@@ -131,7 +131,8 @@ def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     received = ModelFile.open(rank.folder.received) if rank.env.rank == 0 else None
     model, _ = _load_model(rank, task, device, UNTRAINED, examples, received)
     try:
-        evaluation = evaluate(model, task, examples, rank.heartbeat.should_stop)
+        with unpadded_evaluation(enabled=rank.local.job.unpadded):
+            evaluation = evaluate(model, task, examples, rank.heartbeat.should_stop)
     except JobCancelled:
         return
     _commit(rank, JobResult(num_examples=evaluation.num_examples, metrics=dict(evaluation.metrics)))

@@ -324,11 +324,12 @@ def test_private_training_builds_the_model_no_more_often_than_plain_training():
     task = make_task(example_losses=PER_EXAMPLE)
     counted = replace(task, model=lambda: builds.append(None) or task.model(), train_data=lambda: records)
     start, job = counted.initial(0), TrainingJob(run="r", round=1, site="s", seed=0, training=LocalTraining(steps=1))
-    counted.train(start, job)
+    private = replace(job, privacy=ExamplePrivacy(noise_multiplier=1.0))
+    counted.train_privately(start, private)  # the first round of a run also checks that the task can learn
     builds.clear()
     counted.train(start, job)
     plain = len(builds)
-    counted.train_privately(start, replace(job, privacy=ExamplePrivacy(noise_multiplier=1.0)))
+    counted.train_privately(start, private)
     assert len(builds) == 2 * plain
 
 

@@ -100,7 +100,7 @@ def test_a_step_that_drew_nobody_is_taken_with_its_noise(monkeypatch: pytest.Mon
     steps: list[int] = []
     order = job({"noise_multiplier": 1.0}, LocalTraining(steps=3, batch_size=2), report=steps.append)
     assert np.abs(moved(task(), order)).min() > 0
-    assert steps == [1, 2, 3]
+    assert [step for step in steps if step] == [1, 2, 3]
 
 
 def test_the_optimizer_and_the_proximal_term_know_the_noised_gradient_alone() -> None:
@@ -147,7 +147,7 @@ def test_every_weight_that_trains_is_noised_and_no_other_moves() -> None:
 
 def test_sampling_is_the_plan_s_and_nothing_guesses_it() -> None:
     """Of 64 examples at batches of 40 each is drawn with 0.625, not 1 / len(loader) = 1 (opacus#813)."""
-    sized = task(train_data=lambda: list(range(64)))
+    sized = task(train_data=lambda: [examples()[0]] * 64)
     assert sized.private_terms(job(training=LocalTraining(epochs=1, batch_size=40))).sampling_probability == 0.625
     assert sized.private_terms(job(training=LocalTraining(steps=1, batch_size=400))).sampling_probability == 1.0
 
@@ -195,8 +195,8 @@ def test_a_resumed_round_draws_new_noise(tmp_path: Path) -> None:
     ("changes", "words"),
     [
         ({"model": lambda: nn.BatchNorm1d(FEATURES, track_running_stats=False)}, "without running statistics"),
-        ({"loss": lambda model, batch: model(batch[0]) * batch[0]}, "expected one number"),
-        ({"example_losses": squares}, "expected one for each example"),
+        ({"loss": lambda model, batch: model(batch[0]) * batch[0]}, "is not one number"),
+        ({"example_losses": squares}, "not one number for each example"),
         ({"train_function": lambda model, data, job: (1, {})}, "has a custom train_function"),
         ({"train_data": list}, "no examples"),
     ],

@@ -172,7 +172,8 @@ def test_a_subset_sampler_limits_training_also_under_dp_sgd():
     loader = DataLoader(range(10), sampler=torch_data.SubsetRandomSampler([2, 5, 7]))
     result, seen = seen_batches(loader, make_job(epochs=1))
     assert (sorted(*seen), result.num_examples) == ([2, 5, 7], 3)
-    assert make_task(train_data=lambda: loader).private_terms(replace(make_job(), privacy=PRIVACY)).num_examples == 3
+    task = make_task(train_data=lambda: loader, loss=lambda model, _batch: model(torch.ones(8)).sum())
+    assert task.private_terms(replace(make_job(), privacy=PRIVACY)).num_examples == 3
 
 
 @pytest.mark.parametrize(("count", "expected"), [(10, [[0, 1, 2, 3], [4, 5, 6, 7]]), (3, [[0, 1, 2]])])

@@ -1,0 +1,196 @@
+"""``foedus task check``: try a task with a plan on its real data. Nothing is sent, stored or charged."""
+
+from __future__ import annotations
+
+import logging
+import math
+import statistics
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from ...core.parameters import use_parameters
+from ...errors import FoedusError
+from ...models.modelfile import Model
+from ...models.site_state import SiteState
+from ...plan import Plan
+from ..algorithm.runner import dp_sgd_parameters, train_model
+from ..rounds.evaluation import evaluate_task
+from ..rounds.validation import validate_result
+from ..task import DpSgdParameters, Task, TrainingJob, job_seed
+from .findings import Finding, fail_check
+from .preview import resolve_plan
+from .torch_tasks import find_torch_task
+
+if TYPE_CHECKING:
+    from ..tasks.torch_task import TorchTask
+
+_NOTABLE_SHARE = 0.05  # of examples whose gradient is not finite
+
+
+@dataclass(slots=True)
+class TaskReport:
+    """The results of ``check_task``.
+
+    Attributes:
+        findings: One for each check that could run.
+        dp_sgd: The parameters of one round on this data, if the plan has DP-SGD and the task supports it.
+        tracebacks: Those of the errors in the task's own code, by the name of the finding.
+    """
+
+    findings: list[Finding] = field(default_factory=list)
+    dp_sgd: DpSgdParameters | None = None
+    tracebacks: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def ok(self) -> bool:
+        """Whether every check passed."""
+        return all(finding.ok for finding in self.findings)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the report for ``--json``."""
+        keys = ("num_examples", "batch_size", "steps", "noise_multiplier")
+        checks = [
+            {"name": f.name, "ok": f.ok, "detail": f.detail, "hint": f.hint, "traceback": self.tracebacks.get(f.name)}
+            for f in self.findings
+        ]
+        dp_sgd = {key: getattr(self.dp_sgd, key) for key in keys} if self.dp_sgd else None
+        return {"ok": self.ok, "checks": checks, "dp_sgd": dp_sgd}
+
+    def add(self, name: str, detail: str, hint: str = "", *, ok: bool = True) -> None:
+        """Append a finding."""
+        self.findings.append(Finding(name, ok, detail, hint))
+
+    @contextmanager
+    def attempt(self, name: str) -> Iterator[None]:
+        """Turn an error in the block into a failed finding, and the warnings that it logs into passed ones."""
+        logger, warnings = logging.getLogger(__name__.rpartition(".diagnostics")[0]), _Warnings()
+        logger.addHandler(warnings)
+        cause: BaseException | None = None
+        try:
+            yield
+        except FoedusError as error:
+            self.findings.append(replace(fail_check(name, error), detail=f"{error.code}: {error}"))
+            cause = error.__cause__
+        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+            self.add(name, f"{type(error).__name__}: {error}", "fix the task's code or data", ok=False)
+            cause = error
+        finally:
+            logger.removeHandler(warnings)
+        if cause is not None:
+            self.tracebacks[name] = "".join(traceback.format_exception(cause))
+        for reason, hint in warnings.hints.items():
+            self.add(name, f"warning: {reason}", hint)
+
+
+def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seconds: float) -> TaskReport:
+    """Run the checks that a site makes before a round, try single examples, train for a step and evaluate.
+
+    Args:
+        task: The task.
+        stated: The plan as the operator would submit it.
+        initial: The model to start from.
+        num_sites: The number of sites to which the plan is fitted, or 0 if it is not known.
+        seconds: The time for trying single examples of each dataset.
+
+    Raises:
+        ConfigError: the plan is invalid.
+    """
+    spec, report = resolve_plan(stated, num_sites, initial.layout), TaskReport()
+    plan = spec.plan
+    if plan.task != task.name:
+        report.add("plan", f"is for task {plan.task!r}, not {task.name!r}", "correct the plan's task", ok=False)
+    else:
+        report.add("plan", f"{plan.rounds} rounds, {'with' if plan.example_privacy else 'without'} DP-SGD")
+    for notice in spec.notices:
+        if notice.level == "warning":
+            report.add("plan", f"warning: {notice.text}")
+    job = TrainingJob(
+        state=SiteState(),
+        run="check",
+        round=1,
+        site="check",
+        training=plan.training,
+        privacy=plan.example_privacy,
+        rounds=plan.rounds,
+        seed=job_seed(0, 1, "check"),
+        algorithm=plan.algorithm,
+    )
+    if job.privacy is not None:
+        with report.attempt("DP-SGD"):
+            report.dp_sgd = dp_sgd_parameters(task, job)
+        if terms := report.dp_sgd:
+            batches = f"{terms.steps} steps per round with {terms.batch_size} of {terms.num_examples:,} examples"
+            report.add("DP-SGD", f"{batches}, noise multiplier {terms.noise_multiplier:.3g}")
+    if (torch_task := find_torch_task(task)) is not None:
+        with report.attempt("examples"), use_parameters(plan.training.parameters):
+            _check_examples(report, torch_task, initial, job, seconds)
+    if job.privacy is None or report.dp_sgd is not None:
+        with report.attempt("training"):
+            one_step = replace(job, training=job.training.model_copy(update={"steps": 1, "epochs": None}))
+            result = validate_result(train_model(task, initial, one_step), [plan.evaluation.metric])
+            hint = "" if result.num_examples else "there is nothing to train on: check the task's data"
+            report.add("training", f"one step, {result.num_examples:,} examples", hint, ok=not hint)
+    if plan.evaluation.every:
+        with report.attempt("evaluation"):
+            measured = evaluate_task(
+                task,
+                initial,
+                plan.evaluation,
+                plan.rounds,
+                parameters=plan.training.parameters,
+                algorithm=plan.algorithm,
+                state=job.state,
+                dp_sgd=job.privacy is not None,
+            )
+            metrics = ", ".join(f"{name} {value:.4g}" for name, value in measured.metrics.items())
+            report.add("evaluation", f"of the initial model: {metrics}" if metrics else "warning: no held-out examples")
+    return report
+
+
+def _check_examples(report: TaskReport, task: TorchTask, initial: Model, job: TrainingJob, seconds: float) -> None:
+    from ..training.conversion import load_model  # these import torch, which other tasks do not need
+    from .example_scan import check_examples, scan_held_out_set, scan_training_set
+
+    if job.privacy is None or task.train_function is not None:
+        report.findings += check_examples("", task, seconds, run_model=True)
+        return
+    load_model(module := task.fresh(), initial)
+    training, held_out = scan_training_set(task, module, seconds), scan_held_out_set(task, seconds)
+    if training is not None:
+        report.findings.append(training.report("training examples"))
+    if held_out is not None:
+        report.findings.append(held_out.report("held-out examples"))
+    if training is not None and training.norms:
+        report.findings.append(_check_gradients(list(training.norms.values())))
+
+
+def _check_gradients(norms: list[float]) -> Finding:
+    usable = [norm for norm in norms if 0 < norm < math.inf]
+    num_invalid = sum(not math.isfinite(norm) for norm in norms)
+    detail = (
+        f"of {len(norms):,} examples, {len(norms) - len(usable) - num_invalid:,} zero and {num_invalid:,} not finite"
+    )
+    if not usable:
+        hint = "DP-SGD would train on noise alone: use a loss that has a gradient on one example, and check the labels"
+        return Finding("gradients", False, detail, hint)
+    detail += f"; median norm {statistics.median(usable):.3g}"
+    if num_invalid > _NOTABLE_SHARE * len(norms):
+        hint = "DP-SGD counts them as zero: impute missing values, and avoid means over no elements"
+        return Finding("gradients", True, f"warning: {detail}", hint)
+    return Finding("gradients", True, detail)
+
+
+class _Warnings(logging.Handler):
+    """Collects the distinct reasons of logged warnings, each with its hint."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.hints: dict[str, str] = {}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        fields = getattr(record, "fields", {})
+        if record.levelno == logging.WARNING:
+            self.hints[fields.get("reason") or record.getMessage()] = fields.get("hint", "")

@@ -1,0 +1,71 @@
+"""Synthetic examples, which have the structure, dtypes and shapes of a real one and none of its values."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from functools import partial
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ...training.batch_types import batch_leaves, batch_structure, map_batch
+
+# No single distribution suits probabilities, flags, lengths, class indices and tokens, so the checks try each of these.
+Fill = Literal["unit", "binary", "ones", "wide"]
+FILLS: tuple[Fill, ...] = ("unit", "binary", "ones", "wide")
+
+_WORDS = ("the", "of", "and", "one", "two", "red", "blue", "left")
+
+
+def can_synthesize(template: Any) -> bool:
+    """Return whether ``synthesize`` can replace every value in an example or a batch."""
+    return all(map(_is_supported, batch_leaves(template)))
+
+
+def synthesize(template: Any, fill: Fill, seed: int) -> Any:
+    """Return a copy of an example or a batch with random values."""
+    return map_batch(partial(_synthesize_leaf, fill, np.random.default_rng([FILLS.index(fill), seed])), template)
+
+
+def describe_schema(template: Any) -> Hashable:
+    """Return a value that is equal for examples or batches with the same structure, types and shapes."""
+    leaves = batch_leaves(template)
+    types = ((type(leaf), getattr(leaf, "dtype", None), getattr(leaf, "shape", None)) for leaf in leaves)
+    return batch_structure(template), *map(repr, types)
+
+
+def _is_supported(leaf: Any) -> bool:
+    if isinstance(leaf, Tensor):
+        return leaf.layout == torch.strided and not (leaf.is_nested or leaf.is_quantized)
+    if isinstance(leaf, (np.ndarray, np.generic)) and not isinstance(leaf, str):
+        return leaf.dtype.kind in "biufc"
+    return leaf is None or isinstance(leaf, (int, float, str))
+
+
+def _synthesize_leaf(fill: Fill, generator: np.random.Generator, leaf: Any) -> Any:
+    if leaf is None:
+        return None
+    if isinstance(leaf, str):
+        return " ".join(generator.choice(_WORDS, 8))
+    if isinstance(leaf, Tensor):
+        is_real = leaf.is_floating_point() or leaf.is_complex()
+        return torch.from_numpy(_draw(fill, generator, tuple(leaf.shape), is_real)).to(leaf.dtype)
+    array = np.asarray(leaf)
+    values = _draw(fill, generator, array.shape, array.dtype.kind in "fc").astype(array.dtype)
+    return values if isinstance(leaf, np.ndarray) else values[()] if isinstance(leaf, np.generic) else values.item()
+
+
+def _draw(fill: Fill, generator: np.random.Generator, shape: tuple[int, ...], is_real: bool) -> NDArray[Any]:
+    values: Any
+    if not is_real:
+        low, high = {"ones": (1, 1), "wide": (1, 4)}.get(fill, (0, 1))
+        values = generator.integers(low, high, shape, endpoint=True)
+    elif fill == "wide":
+        values = 2 * generator.standard_normal(shape)
+    else:
+        unit = generator.random(shape)
+        values = unit if fill == "unit" else np.round(unit) if fill == "binary" else np.minimum(1, 2 * unit)
+    return np.asarray(values)
